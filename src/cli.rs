@@ -38,13 +38,14 @@ const DEFAULT_CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
 const ENCRYPTION_CONFIG: &str = "/etc/kubernetes/encryption/config.yaml";
 
 /// Commands and options of release 0.3, and what to use instead.
-const REMOVED: [(&str, &str); 6] = [
+const REMOVED: [(&str, &str); 7] = [
     ("rotate", "run `vault write -f MOUNT/keys/KEY/rotate`, and then `reencrypt`"),
     ("policy", "`vault.sh --policy CLUSTER` prints the policy"),
     ("--encryption-config", "`census` shows what etcd contains"),
     ("--dry-run", "`census` shows which objects would be rewritten"),
     ("--leave-vault", "run `rollout --to identity --apply`"),
     ("--label", "leave it out: no test Secret is written any more"),
+    ("--server", "leave it out: `rollout` finds the kube-apiserver that uses --file"),
 ];
 
 /// A KMS plugin for kube-apiserver that keeps its keys in Vault or OpenBao.
@@ -124,7 +125,7 @@ fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
         Command::Probe(probe) => probe::run(&probe),
         Command::Census(census) => census::run(&census),
         Command::Reencrypt(reencrypt) => reencrypt::run(&reencrypt),
-        Command::Rollout(rollout) => rollout::run(&rollout),
+        Command::Rollout(rollout) => rollout::run(rollout),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             let mut command = Arguments::command();

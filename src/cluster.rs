@@ -11,4 +11,5 @@ pub(crate) mod kubernetes;
 pub(crate) mod plugin;
 pub(crate) mod resource;
 pub(crate) mod scan;
+pub(crate) mod servers;
 pub(crate) mod tally;

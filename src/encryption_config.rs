@@ -29,6 +29,11 @@ pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// The providers of all entries.
+pub fn providers(config: &Value) -> impl Iterator<Item = &Value> {
+    items(&config["resources"]).flat_map(|entry| items(&entry["providers"]))
+}
+
 /// The prefixes of the values in etcd that an item of `providers` decrypts. That of plain text is empty.
 pub fn prefixes(provider: &Value) -> Vec<String> {
     let Some((kind, fields)) = provider.as_object().and_then(|it| it.iter().next()) else {

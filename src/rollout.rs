@@ -1,141 +1,109 @@
-//! The rules of a rollout: which EncryptionConfiguration a node gets next, so that every kube-apiserver
-//! can always read every object.
+//! The rules of a rollout: what a node does next, so that every kube-apiserver can always read every object.
 //!
 //! Each node decides for itself, from what all kube-apiservers show. The tests explore every state that
-//! two nodes can reach, with crashes, restored files and nodes that go off. Change a rule only together
-//! with them: the obvious rules have made objects unreadable, or waited for ever.
+//! two nodes can reach, with crashes, restored files, and nodes that go off, return or join. Change a rule only
+//! together with them: the obvious rules have made objects unreadable, or waited for ever.
 
 pub mod files;
 
-use files::{Files, Stage};
+use files::{FIRST, Files, READ, WRITE};
 
 /// What a node sees before it decides.
 #[derive(Debug)]
 pub struct View<'a> {
     /// The files that follow from the one on this node's disk.
     pub files: &'a Files,
-    /// Whether a person has given the goal for this very file.
-    pub is_given: bool,
-    /// The kube-apiservers that run, in an order that is the same on every node.
-    pub servers: &'a [Server],
-    /// The index of this node's kube-apiserver.
-    pub own: usize,
-    /// The kube-apiservers that are off, but may come back with their old file.
-    pub off: &'a [String],
-    /// The prefixes of the stored values of all objects that the rollout includes.
-    pub stored: &'a [String],
-    /// Whether to remove the providers that no object needs any more.
+    /// The kube-apiserver of this node.
+    pub own: &'a Server,
+    /// The other kube-apiservers that answer.
+    pub others: &'a [Server],
+    /// Why to wait for a kube-apiserver: it is off, or would not load another file.
+    pub problem: Option<&'a str>,
+    /// Whether a control-plane node has no kube-apiserver any more. Its Node lasts longer than its Lease.
+    pub is_node_missing: bool,
+    /// Whether all objects were rewritten while the kube-apiservers used their present files.
+    pub is_rewritten: bool,
+    /// Whether to remove the providers of other plugins.
     pub clean: bool,
+    /// Whether a timer runs this, and not a person. It never begins, and never removes a provider.
+    pub is_unattended: bool,
 }
 
 /// What a kube-apiserver shows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Server {
+    /// Its host and port.
     pub name: String,
     /// The SHA-256 of the file that it uses.
     pub loaded: String,
-    /// Why it would not load another file.
-    pub problem: Option<String>,
-    /// Whether no write can still be on its way that began with an earlier file.
-    pub is_settled: bool,
 }
 
 /// What a node has to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Replace the file on this node by that of this stage.
-    Write(Stage),
-    /// Let kube-apiserver write the objects again that need another provider.
+    /// Replace the file on this node by that with this number.
+    Write(usize),
+    /// Let kube-apiserver write the objects again that need another provider or key.
     Rewrite,
-    /// Another node has to do something first.
+    /// A kube-apiserver has to do something first.
     Wait(String),
     /// A person has to do something first.
     Stop(String),
     Done,
 }
 
+const OTHER_FILE: &str = "uses another file than this node. Add the providers of one file to the end of the other \
+    one, write a new comment into it, copy it to every node, and run this command again";
+
+const NOT_BEGUN: &str = "nobody has given this goal for the file on this node; if the file is right, run this \
+    command by hand";
+
+const NODE_MISSING: &str = "a control-plane node has no kube-apiserver. If it returns with its old file, the others \
+    cannot read what it writes. Start it, or delete its Node: see `kubectl get nodes`";
+
 // === impl View ===
 
 impl View<'_> {
     /// Decides what this node does next.
     pub fn next(&self) -> Step {
-        let Self { files, servers, .. } = self;
-        let own = &servers[self.own];
-        let others = || servers.iter().filter(|server| server.name != own.name);
-        let stage = |server: &Server| files.stage(&server.loaded);
-        let unknown = others().find(|server| stage(server).is_none());
-        let sick =
-            servers.iter().find_map(|it| Some(format!("{}: {}", it.name, it.problem.as_ref()?)));
-        let off = self.off.first().map(|name| {
-            format!(
-                "{name} is off or just starting, and may have an old file; start it, or delete its Lease in \
-                 kube-system if it will never return"
-            )
-        });
-        let obstacle = off.or(sick);
+        let Self { files, own, others, .. } = *self;
+        let all = || others.iter().chain([own]);
+        let number = |server: &Server| files.number(&server.loaded);
 
-        // This node has not begun.
-        let Some(present) = files.present() else {
-            // A person has written this file for the same goal.
-            let is_everywhere = servers.iter().all(|server| server.loaded == files.hash);
-            if files.encrypts_with_target && is_everywhere && obstacle.is_none() && !self.clean {
-                return if self.has_old() { Step::Rewrite } else { Step::Done };
-            }
-            let is_alone = others().all(|server| stage(server).is_none());
-            if !self.is_given && is_alone {
-                return Step::Stop(
-                    "nobody has given this goal for the file on this node; if the file is right, run this \
-                     command by hand"
-                        .to_owned(),
-                );
-            }
-            let all_can_read = obstacle.is_none() && unknown.is_none();
-            return Step::Write(match files.encrypts_with_target || all_can_read {
-                true => Stage::Write,
-                false => Stage::Learn,
-            });
-        };
-
-        if let Some(why) = obstacle {
-            return Step::Stop(why);
+        // Somebody already writes with the new provider, and this node may be unable to read that.
+        if files.present < WRITE && all().any(|it| number(it) >= Some(WRITE)) {
+            return Step::Write(WRITE);
         }
-        if own.loaded != files.hash {
+        if let Some(other) = others.iter().find(|it| number(it).is_none()) {
+            return Step::Stop(format!("{} {OTHER_FILE}", other.name));
+        }
+
+        // A person or an earlier release may already have written the file of the goal.
+        let removal = files.next_removal(self.clean).filter(|_| !self.is_unattended);
+        let has_begun = all().any(|it| number(it) > Some(FIRST));
+        let must_begin = files.present == FIRST
+            && (!files.encrypts_with_target || removal.is_some() || has_begun);
+        if must_begin && self.is_unattended {
+            return Step::Stop(NOT_BEGUN.to_owned());
+        }
+
+        if let Some(why) = self.problem {
+            return Step::Wait(why.to_owned());
+        }
+        if let Some(behind) = all().find(|it| number(it) < Some(files.present)) {
             return Step::Wait(format!(
-                "{} has not loaded its new file yet; this takes up to a minute, unless its log says why not",
-                own.name
+                "{} loads its next file within a minute after this command has written it there",
+                behind.name
             ));
         }
-        if let Some(other) = unknown {
-            return Step::Stop(format!(
-                "{} uses another file; run this command there, too. If it already runs there, the files have \
-                 different providers: add the missing ones to each file, and remove none",
-                other.name
-            ));
+        match removal {
+            _ if must_begin => Step::Write(READ),
+            _ if files.present == READ => Step::Write(WRITE),
+            Some(_) if self.is_node_missing => Step::Stop(NODE_MISSING.to_owned()),
+            _ if !self.is_rewritten => Step::Rewrite,
+            Some(next) => Step::Write(next),
+            None => Step::Done,
         }
-        if present == Stage::Learn {
-            return Step::Write(Stage::Write);
-        }
-        if let Some(other) = others().find(|server| stage(server) == Some(Stage::Learn)) {
-            return Step::Wait(format!("{} does not write with the new provider yet", other.name));
-        }
-        // Now all kube-apiservers write as they should. Each node tries each object with all of them.
-        if self.has_old() {
-            return Step::Rewrite;
-        }
-        if self.clean && present == Stage::Write && files.text(Stage::Clean).is_some() {
-            return match servers.iter().find(|server| !server.is_settled) {
-                Some(other) => {
-                    Step::Wait(format!("{} may still write with its last file", other.name))
-                }
-                None => Step::Write(Stage::Clean),
-            };
-        }
-        Step::Done
-    }
-
-    /// Whether an object needs another provider than that of the goal.
-    fn has_old(&self) -> bool {
-        self.stored.iter().any(|prefix| !self.files.is_target(prefix))
     }
 }
 

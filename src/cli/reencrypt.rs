@@ -20,7 +20,7 @@ use super::{fail, install_crypto_provider, invalid, print, running, runtime, sou
 use crate::cluster::data_keys::{self, EXIT_NEEDED};
 use crate::cluster::expected::Expected;
 use crate::cluster::judge::{Problems, find_problems};
-use crate::cluster::kubernetes::{Api, Kubernetes, Server};
+use crate::cluster::kubernetes::{Api, KEY_LIFE, Kubernetes, Lease, Server};
 use crate::cluster::plugin::{dial, request};
 use crate::cluster::resource;
 use crate::cluster::scan::{Pages, scan};
@@ -58,7 +58,8 @@ const COMPACTION: Duration = Duration::from_secs(660);
 
 /// Rewrite the objects that need another key or provider.
 ///
-/// These are all that are not stored as kube-apiserver's file and the current key say. First waits until every kube-apiserver uses the same EncryptionConfiguration and the current key. Then lets them
+/// These are all that are not stored as kube-apiserver's file and the current key say. First waits until every
+/// kube-apiserver uses the same EncryptionConfiguration and the current key. Then lets them
 /// write the objects again, and looks at each one in etcd. In the end, Vault decrypts each data key. No Secret leaves
 /// the API server, and no change by others is overwritten. You can stop this command at any time and start it again.
 #[derive(Args, Clone, Debug)]
@@ -73,13 +74,10 @@ pub struct Reencrypt {
     /// Rewrite only these resources, named as in kubectl.
     #[arg(long, value_name = "RESOURCE", value_delimiter = ',')]
     pub(super) resource: Vec<String>,
-    /// Whether objects may be stored in plain text, because a person wants that.
-    #[arg(skip)]
-    pub(super) decrypts: bool,
     /// The beginnings of the hashes of other files that store the objects in the same way.
     #[arg(skip)]
     pub(super) equal_files: Vec<String>,
-    /// When the command began of which this is a part.
+    /// When the `rollout` began of which this is a part.
     #[arg(skip)]
     pub(super) start: Option<Instant>,
     // Last, because the heading of the options for etcd also applies to those after them.
@@ -147,7 +145,9 @@ pub fn run(reencrypt: &Reencrypt) -> Result<ExitCode, ExitCode> {
     let next = status.and_then(|status| status.keks.into_iter().next()?.next_version);
     let runtime = runtime().map_err(|error| fail(&error))?;
     let result = runtime.block_on(async {
-        let kubernetes = Kubernetes::connect(reencrypt.cluster.kubeconfig.as_deref()).await?;
+        let mut kubernetes = Kubernetes::try_new(reencrypt.cluster.kubeconfig.as_deref())?;
+        let found = kubernetes.find_apis().await;
+        found.map_err(|why| format!("{} cannot be asked: {why}", kubernetes.default.name))?;
         let mut run = Run {
             command: reencrypt,
             settings: &settings,
@@ -205,8 +205,9 @@ impl Run<'_> {
     /// would be overlooked. Events may be elsewhere, because they expire after an hour.
     async fn check_etcd(&mut self) -> Result<(), String> {
         self.etcd.check_members().await.map_err(text)?;
-        if let Some(name) = self.command.resource.iter().find(|name| !self.kubernetes.serves(name))
-        {
+        // The file of a rollout may name a custom resource that is not installed.
+        let mut unknown = self.command.resource.iter().filter(|it| !self.kubernetes.serves(it));
+        if let Some(name) = unknown.next().filter(|_| self.command.start.is_none()) {
             return Err(format!(
                 "--resource: {name:?} cannot be rewritten; use a name that `kubectl api-resources \
                  -o name` prints"
@@ -396,7 +397,7 @@ impl Run<'_> {
         expected: &Expected,
         useless: &RefCell<BTreeMap<String, String>>,
     ) -> Result<(), String> {
-        if expected.is_plain(resource) && !self.command.decrypts {
+        if expected.is_plain(resource) && !expected.may_decrypt {
             return Err(format!(
                 "{} stores it in plain text; is that right? To encrypt, run `vault-kms-proxy rollout --to kms`, \
                  else `--to identity`",
@@ -497,7 +498,12 @@ impl Run<'_> {
                 self.lost.join(", ")
             ));
         }
-        for (host, age) in self.kubernetes.off().await {
+        // An old Lease may also belong to a node whose clock is late.
+        let leases = self.kubernetes.leases().await.unwrap_or_default();
+        let is_one_off = leases.len() > self.kubernetes.servers.len();
+        for Lease { host, age, .. } in
+            leases.into_iter().filter(|it| is_one_off && it.age >= KEY_LIFE)
+        {
             print(format_args!(
                 "The kube-apiserver of {} was last seen {} ago. Before it starts again, give it the file of the \
                  others. Otherwise, they may not be able to read what it writes.\n",

@@ -9,6 +9,7 @@ use super::resource;
 use super::tally::Category;
 use crate::encryption_config::{hash, items, parse, prefixes, socket};
 use crate::file::is_same;
+use crate::rollout::files::is_to_identity;
 
 /// How each resource should be stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub(crate) struct Expected {
     pub(crate) files: Vec<String>,
     /// The key_id of the daemon.
     pub(crate) key_id: String,
+    /// Whether a person has asked for plain text.
+    pub(crate) may_decrypt: bool,
     entries: Vec<Entry>,
 }
 
@@ -72,7 +75,8 @@ impl Expected {
             }
             entries.push(Entry { resources, has_wildcard, prefix });
         }
-        let expected = Self { files: vec![hash(text)], key_id, entries };
+        let expected =
+            Self { files: vec![hash(text)], key_id, may_decrypt: is_to_identity(text), entries };
         if only.is_empty() && expected.entries_of("secrets").is_empty() {
             return Err("the file does not name `secrets`, so they are in plain text".to_owned());
         }

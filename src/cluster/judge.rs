@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 
 use super::expected::Expected;
-use super::kubernetes::{Kubernetes, Server};
+use super::kubernetes::{KEY_LIFE, Kubernetes, Server};
 use crate::encryption_config::hash;
 
 /// What prevents the kube-apiservers from storing all objects alike.
@@ -20,7 +20,7 @@ pub(crate) async fn find_problems(
     kubernetes: &mut Kubernetes,
     expected: &Expected,
 ) -> Result<Problems, String> {
-    kubernetes.find_servers().await?;
+    kubernetes.find_servers(None).await?;
     let asked = kubernetes.servers.drain(..).map(async |server| {
         let mut problems = Problems::default();
         problems.add(&server, expected).await;
@@ -37,17 +37,18 @@ pub(crate) async fn find_problems(
 
     // A frozen one is in no EndpointSlice after 15 seconds. When it continues, it may write with an old key.
     let listed = kubernetes.servers.len();
-    match kubernetes.running().await {
-        None => all.silent.push("the Leases of the kube-apiservers cannot be read".to_owned()),
-        Some(running) if running.len() > listed => {
-            let seen = running.iter().map(|(host, age)| format!("{host} {} s ago", age.as_secs()));
+    let leases = kubernetes.leases().await;
+    match leases.map(|all| all.into_iter().filter(|it| it.age < KEY_LIFE).collect::<Vec<_>>()) {
+        Err(why) => all.silent.push(why),
+        Ok(running) if running.len() > listed => {
+            let seen = running.iter().map(|it| format!("{} {} s ago", it.host, it.age.as_secs()));
             all.silent.push(format!(
                 "only {listed} of {} kube-apiservers are ready. They were last seen: {}",
                 running.len(),
                 seen.collect::<Vec<_>>().join(", ")
             ));
         }
-        Some(_) => {}
+        Ok(_) => {}
     }
     Ok(all)
 }

@@ -1,6 +1,7 @@
 //! The kube-apiservers of a cluster: where they run, and how one of them writes an object again.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -28,6 +29,10 @@ const ENDPOINT_SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endp
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases\
                       ?labelSelector=apiserver.kubernetes.io/identity%3Dkube-apiserver\
                       &resourceVersion=0";
+
+/// The Nodes of the control plane.
+const NODES: &str =
+    "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";
 
 /// Names the API groups that other API servers serve.
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resourceVersion=0";
@@ -94,10 +99,21 @@ pub(crate) struct Server {
 /// What a kube-apiserver shows of its encryption.
 #[derive(Debug)]
 pub(crate) struct Shown {
+    /// The SHA-256 of the name of its Lease.
+    pub(crate) id: String,
     /// The SHA-256 of the EncryptionConfiguration in use.
     pub(crate) file: String,
     /// The SHA-256 of the last key_id of each KMS v2 provider, by the name of the provider.
     pub(crate) keys: HashMap<String, String>,
+}
+
+/// The Lease of a kube-apiserver. Kubernetes deletes it an hour after the last renewal.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    pub(crate) name: String,
+    pub(crate) host: String,
+    /// How much older it is than the newest one.
+    pub(crate) age: Duration,
 }
 
 /// The API of a resource.
@@ -128,17 +144,15 @@ pub(crate) struct Failure {
 // === impl Kubernetes ===
 
 impl Kubernetes {
-    /// Finds the API of each resource.
-    pub(crate) async fn connect(kubeconfig: Option<&Path>) -> Result<Self, String> {
+    /// Reads the kubeconfig. Asks no server.
+    pub(crate) fn try_new(kubeconfig: Option<&Path>) -> Result<Self, String> {
         let config = Kubeconfig::read(kubeconfig)?;
         let default = Server::try_new(&config, config.server.clone())?;
-        let mut it = Self { config, default, servers: Vec::new(), apis: Vec::new() };
-        let found = it.find_apis().await;
-        found.map_err(|why| format!("{} cannot be asked: {why}", it.default.name))?;
-        Ok(it)
+        Ok(Self { config, default, servers: Vec::new(), apis: Vec::new() })
     }
 
-    async fn find_apis(&mut self) -> Result<(), Failure> {
+    /// Finds the API of each resource.
+    pub(crate) async fn find_apis(&mut self) -> Result<(), Failure> {
         let services = self.default.list(API_SERVICES).await?;
         // kube-apiserver adds this label for custom resources.
         let custom = services.iter().filter(|it| it["metadata"]["labels"][MANAGED] == "true");
@@ -176,19 +190,25 @@ impl Kubernetes {
         apis.find(|api| api.names.iter().any(|known| known == resource))?.path_of(key)
     }
 
-    /// Finds the kube-apiservers that run now. If none can be asked, the known ones stay. Returns false
-    /// if the cluster does not list them: then the one in the kubeconfig stands for all.
-    pub(crate) async fn find_servers(&mut self) -> Result<bool, String> {
-        let Some(slices) = self.list(ENDPOINT_SLICES).await else { return Ok(true) };
+    /// Finds the kube-apiservers that are ready. `own` is the address of one that counts even if it is not.
+    pub(crate) async fn find_servers(&mut self, own: Option<SocketAddr>) -> Result<(), String> {
+        let own = own.map(|address| self.server(&address.to_string())).transpose()?;
+        let with_own = |servers: &mut Vec<Server>| {
+            let is_new = |own: &Server| servers.iter().all(|it| it.name != own.name);
+            servers.extend(own.clone().filter(is_new));
+        };
+        with_own(&mut self.servers);
+        // If none can be asked, the known ones stay.
+        let Ok(slices) = self.list(ENDPOINT_SLICES).await else { return Ok(()) };
         let mut servers = Vec::new();
         for (ip, port) in addresses(&slices) {
             let host = if ip.contains(':') { format!("[{ip}]") } else { ip };
             servers.push(self.server(&format!("{host}:{port}"))?);
         }
+        with_own(&mut servers);
         // A kube-apiserver with `--endpoint-reconciler-type=none` is in no EndpointSlice.
-        let are_listed = !servers.is_empty();
-        self.servers = if are_listed { servers } else { vec![self.default.clone()] };
-        Ok(are_listed)
+        self.servers = if servers.is_empty() { vec![self.default.clone()] } else { servers };
+        Ok(())
     }
 
     /// The kube-apiserver with this host and port.
@@ -200,42 +220,38 @@ impl Kubernetes {
         Server::try_new(&self.config, url)
     }
 
-    /// The kube-apiservers that may still write: the host of each one, and the age of its Lease. `None` if the
-    /// Leases cannot be read.
-    pub(crate) async fn running(&self) -> Option<Vec<(String, Duration)>> {
-        let (newest, leases) = self.leases().await?;
-        let ages = leases.into_iter().map(|(host, renewed)| (host, newest - renewed));
-        Some(ages.filter(|(_, age)| *age < KEY_LIFE).collect())
-    }
-
-    /// The kube-apiservers that have a Lease, but do not renew it. Kubernetes deletes the Lease after
-    /// an hour.
-    pub(crate) async fn off(&self) -> impl Iterator<Item = (String, Duration)> {
-        let (newest, leases) = self.leases().await.unwrap_or_default();
-        let ages = leases.into_iter().map(move |(host, renewed)| (host, newest - renewed));
-        ages.filter(|(_, age)| *age >= KEY_LIFE)
-    }
-
-    /// The host of each kube-apiserver, and when it has renewed its Lease. Also the newest time.
-    async fn leases(&self) -> Option<(Duration, Vec<(String, Duration)>)> {
+    /// The Leases of all kube-apiservers. The clock of this machine may be wrong, so the newest one says what time it
+    /// is.
+    pub(crate) async fn leases(&self) -> Result<Vec<Lease>, String> {
         let leases = self.list(LEASES).await?;
-        let leases = leases.iter().filter_map(|lease| {
-            let host = text(&lease["metadata"]["labels"]["kubernetes.io/hostname"]);
-            let renewed = humantime::parse_rfc3339(lease["spec"]["renewTime"].as_str()?).ok()?;
-            Some((host, renewed.duration_since(UNIX_EPOCH).ok()?))
+        let renewed = |lease: &Value| {
+            let time = humantime::parse_rfc3339(lease["spec"]["renewTime"].as_str()?).ok()?;
+            time.duration_since(UNIX_EPOCH).ok()
+        };
+        let newest = leases.iter().filter_map(renewed).max().unwrap_or_default();
+        let leases = leases.iter().map(|lease| Lease {
+            name: text(&lease["metadata"]["name"]),
+            host: text(&lease["metadata"]["labels"]["kubernetes.io/hostname"]),
+            age: newest - renewed(lease).unwrap_or_default(),
         });
-        let leases: Vec<_> = leases.collect();
-        Some((leases.iter().map(|(_, renewed)| *renewed).max().unwrap_or_default(), leases))
+        Ok(leases.collect())
+    }
+
+    /// The number of control-plane nodes, including those that are off.
+    pub(crate) async fn control_plane_nodes(&self) -> Result<usize, String> {
+        self.list(NODES).await.map(|nodes| nodes.len())
     }
 
     /// Reads a list from the first kube-apiserver that answers.
-    async fn list(&self, path: &str) -> Option<Vec<Value>> {
+    async fn list(&self, path: &str) -> Result<Vec<Value>, String> {
+        let mut failure = String::new();
         for server in [&self.default].into_iter().chain(&self.servers) {
-            if let Ok(items) = server.list(path).await {
-                return Some(items);
+            match server.list(path).await {
+                Ok(items) => return Ok(items),
+                Err(why) => failure = format!("{} cannot be asked: {why}", server.name),
             }
         }
-        None
+        Err(failure)
     }
 }
 
@@ -356,7 +372,8 @@ impl Server {
             Some(hash.split('"').next()?.trim_start_matches("sha256:").to_owned())
         };
         let file = metrics.lines().find_map(|line| line.strip_prefix(CONFIG_INFO));
-        let Some(file) = file.and_then(|labels| hash(labels, ",hash=\"")) else {
+        let hashes = |labels| hash(labels, "apiserver_id_hash=\"").zip(hash(labels, ",hash=\""));
+        let Some((id, file)) = file.and_then(hashes) else {
             return Ok(None);
         };
         let mut keys = HashMap::new();
@@ -370,7 +387,7 @@ impl Server {
             .collect();
         reports.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
         keys.extend(reports.into_iter().map(|(_, provider, key)| (provider, key)));
-        Ok(Some(Shown { file, keys }))
+        Ok(Some(Shown { id, file, keys }))
     }
 
     /// What to do if [`Self::shown`] is `None`.

@@ -1,476 +1,387 @@
 //! Explores every state that two nodes can reach while each of them follows the rules.
 //!
-//! Providers are letters: `I` is `identity`, `A` a key in the file, `V` the daemon, and `B` belongs to
-//! another tool. The files are real ones. A node looks at one kube-apiserver after the other, then at
-//! etcd, and so often decides with an old picture.
+//! Providers are letters: `i` is `identity`, `a` a key in the file, `v` the daemon, and `k` belongs to another plugin.
+//! The files are real ones. A node looks at one kube-apiserver after the other, and so often decides with an old
+//! picture.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::HashMap;
 use std::rc::Rc;
 
-use super::files::{Files, Stage, identity, kms};
-use super::{Server, Step, View};
 use serde_json::{Value, json};
 
+use super::files::{FIRST, Files, Goal, WRITE};
+use super::{Server, Step, View};
+use crate::encryption_config::{hash, items};
+
 /// A file, by its index in [`World::files`].
-type File = usize;
+type File = u8;
+
+/// A set of providers.
+type Letters = u8;
+
+const LETTERS: &str = "ivka";
+
+const GOAL: Goal<'static> =
+    Goal { resource: "secrets", is_kms: true, endpoint: "unix:///run/kms.sock", name: None };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Power {
     On,
     /// Its Lease is still there.
     Off,
-    /// Its Lease was deleted.
-    Forgotten,
-    /// It will join the cluster with a copy of the file of another node.
+    /// Its Lease was deleted after an hour.
+    Gone,
+    /// It will join the cluster with the first file.
     New,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// What a look at both nodes has shown.
+type Seen = [(Power, File); 2];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Plan {
+    None,
+    /// Has seen so many nodes. `base` is the file with which it began.
+    Look {
+        base: File,
+        at: usize,
+        seen: [(Power, File); 2],
+    },
+    Write {
+        base: File,
+        file: File,
+    },
+    Rewrite,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Node {
     power: Power,
     disk: File,
     loaded: File,
+    /// The providers of writes on their way that began with an earlier file.
+    late: Letters,
     plan: Plan,
-    plugin_works: bool,
-    /// The file for which a person gave the goal.
-    given: Option<File>,
-    goal: char,
-    /// The provider of a write that is on its way to etcd.
-    in_flight: Option<char>,
+    /// What the nodes were when all objects had been rewritten.
+    rewritten: Option<Seen>,
+    to_kms: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Plan {
-    None,
-    /// The pictures of the first kube-apiservers.
-    Look(Vec<Picture>),
-    /// Write the second file over the first one.
-    Write(File, File),
-    Rewrite,
-}
-
-/// What a decision depends on: the node, the pictures, the objects, its file, whether a person gave the goal
-/// for it, and the goal.
-type Question = (usize, Vec<Picture>, Vec<char>, File, bool, char);
-
-/// What a kube-apiserver shows: its power, its file, and whether it is healthy and settled.
-type Picture = (Power, File, bool, bool);
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct State {
-    nodes: Vec<Node>,
-    /// The provider of each object.
-    objects: Vec<char>,
+    nodes: [Node; 2],
+    /// The providers of all objects in etcd.
+    objects: Letters,
     /// How many outside acts may still happen.
     acts: u8,
-    /// Whether an outside act may have made objects unreadable. It ends when all is repaired.
+    /// Whether an outside act has made objects unreadable that the rollout could not protect.
     is_excused: bool,
-    /// Whether all kube-apiservers have encrypted with the target.
-    was_reached: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Act {
-    Off,
-    Restore,
-    Unknown,
-    Plugin,
-}
-
-/// A start, a goal, and what may happen.
-#[derive(Clone, Copy, Debug)]
+/// What happens besides the rollout.
+#[derive(Clone, Copy, Debug, Default)]
 struct Case {
     start: &'static str,
-    goal: char,
-    act: Option<Act>,
+    to_kms: bool,
+    clean: bool,
+    acts: u8,
+    goes_off: bool,
+    is_forgotten: bool,
+    is_restored: bool,
+    other_goal: bool,
     joins: bool,
-    has_flights: bool,
-    /// A person may give each node this goal later.
-    later_goal: Option<char>,
-    clean: [bool; 2],
+    /// Nothing is excused.
+    is_strict: bool,
 }
 
-/// A file, and its providers.
 struct World {
     case: Case,
-    files: Vec<(String, String)>,
-    following: HashMap<(File, char), Rc<Files>>,
-    steps: HashMap<Question, Step>,
+    files: Vec<(String, Letters, Letters)>,
+    following: HashMap<(File, bool), Rc<Files>>,
+    steps: HashMap<(usize, File, bool, Seen, bool), Step>,
 }
 
-fn provider(letter: char) -> Value {
-    match letter {
-        'I' => identity(),
-        'V' => kms("vault-v2", "unix:///run/vault-kms-proxy/kms.sock"),
-        other => {
-            json!({ "aescbc": { "keys": [{ "name": other.to_string(), "secret": "c2VjcmV0" }] } })
-        }
+fn letter(provider: &Value) -> usize {
+    let kind = provider.as_object().unwrap().keys().next().unwrap().as_str();
+    match (kind, provider["kms"]["name"].as_str()) {
+        ("identity", _) => 0,
+        (_, Some("vault-v2")) => 1,
+        ("kms", _) => 2,
+        _ => 3,
     }
 }
 
-/// The prefix of a value that a provider has encrypted.
-fn prefix(letter: char) -> String {
-    match letter {
-        'I' => String::new(),
-        'V' => "k8s:enc:kms:v2:vault-v2".to_owned(),
-        other => format!("k8s:enc:aescbc:v1:{other}"),
-    }
+fn kms(name: &str, endpoint: &str) -> Value {
+    json!({ "kms": { "apiVersion": "v2", "name": name, "endpoint": endpoint } })
 }
 
-// === impl World ===
+fn plugin() -> Value {
+    kms("vault-v2", GOAL.endpoint)
+}
+
+/// A file with these providers.
+fn file(letters: &str) -> String {
+    let provider = |letter| match letter {
+        'i' => json!({ "identity": {} }),
+        'v' => plugin(),
+        'k' => kms("other", "unix:///run/other.sock"),
+        _ => json!({ "aescbc": { "keys": [{ "name": "key1", "secret": "AA==" }] } }),
+    };
+    let providers: Vec<_> = letters.chars().map(provider).collect();
+    json!({ "resources": [{ "resources": ["secrets"], "providers": providers }] }).to_string()
+}
+
+fn following(text: &str, to_kms: bool) -> Result<Files, String> {
+    Files::new(text, Goal { is_kms: to_kms, ..GOAL })
+}
 
 impl World {
-    fn new(case: Case) -> Self {
-        Self { case, files: Vec::new(), following: HashMap::new(), steps: HashMap::new() }
-    }
-
-    /// The file of another tool with these providers.
-    fn plain(&mut self, letters: &str) -> File {
-        let providers: Vec<_> = letters.chars().map(provider).collect();
-        let entry = json!({ "resources": ["secrets"], "providers": providers });
-        self.intern(json!({ "kind": "EncryptionConfiguration", "resources": [entry] }).to_string())
-    }
-
-    fn intern(&mut self, text: String) -> File {
-        if let Some(at) = self.files.iter().position(|(known, _)| *known == text) {
-            return at;
+    fn intern(&mut self, text: &str) -> File {
+        if let Some(at) = self.files.iter().position(|(known, ..)| known == text) {
+            return at as File;
         }
-        let document: Value = serde_saphyr::from_str(&text).unwrap();
-        let providers = document["resources"][0]["providers"].as_array().unwrap();
-        let letter = |it: &Value| "IVAB".chars().find(|letter| provider(*letter) == *it).unwrap();
-        let letters = providers.iter().map(letter).collect();
-        self.files.push((text, letters));
-        self.files.len() - 1
+        let document: Value = serde_saphyr::from_str(text).unwrap();
+        let letters = items(&document["resources"][0]["providers"]).map(|it| 1 << letter(it));
+        let letters: Vec<Letters> = letters.collect();
+        self.files.push((text.to_owned(), letters.iter().sum(), letters[0]));
+        (self.files.len() - 1) as File
     }
 
-    fn following(&mut self, file: File, goal: char) -> Rc<Files> {
-        let (text, target) = (&self.files[file].0, provider(goal));
-        let new = || Rc::new(Files::new(text, "secrets", &target, &provider('V')).unwrap());
-        Rc::clone(self.following.entry((file, goal)).or_insert_with(new))
+    fn reads(&self, file: File) -> Letters {
+        self.files[file as usize].1
     }
 
-    fn reads(&self, file: File, objects: &[char]) -> bool {
-        objects.iter().all(|object| self.files[file].1.contains(*object))
+    fn writes(&self, file: File) -> Letters {
+        self.files[file as usize].2
     }
 
-    fn writer(&self, file: File) -> char {
-        self.files[file].1.chars().next().unwrap()
-    }
-
-    fn picture(&self, node: &Node) -> Picture {
-        if !matches!(node.power, Power::On | Power::Off) {
-            return (Power::Forgotten, 0, true, true);
-        }
-        let uses_plugin = [node.loaded, node.disk].iter().any(|it| self.files[*it].1.contains('V'));
-        let is_healthy = node.power == Power::Off || node.plugin_works || !uses_plugin;
-        let is_settled = node.in_flight.is_none_or(|writer| writer == self.writer(node.loaded));
-        (node.power, node.loaded, is_healthy, is_settled)
+    fn following(&mut self, file: File, to_kms: bool) -> Rc<Files> {
+        let text = &self.files[file as usize].0;
+        let new = || Rc::new(following(text, to_kms).unwrap());
+        Rc::clone(self.following.entry((file, to_kms)).or_insert_with(new))
     }
 
     /// What node number `own` decides.
-    fn step(&mut self, own: usize, pictures: &[Picture], objects: &[char], node: &Node) -> Step {
-        let is_given = node.given == Some(node.disk);
-        let id = (own, pictures.to_vec(), objects.to_vec(), node.disk, is_given, node.goal);
+    fn step(&mut self, own: usize, base: File, node: &Node, seen: Seen) -> Step {
+        let is_rewritten = node.rewritten == Some(seen);
+        let id = (own, base, node.to_kms, seen, is_rewritten);
         if let Some(step) = self.steps.get(&id) {
             return step.clone();
         }
-        let files = self.following(node.disk, node.goal);
-        let (mut servers, mut off, mut index) = (Vec::new(), Vec::new(), 0);
-        for (n, (power, loaded, is_healthy, is_settled)) in pictures.iter().enumerate() {
-            match power {
-                Power::On => {
-                    if n == own {
-                        index = servers.len();
-                    }
-                    servers.push(Server {
-                        name: n.to_string(),
-                        loaded: self.following(*loaded, node.goal).hash.clone(),
-                        problem: (!is_healthy).then(|| "the plugin does not work".to_owned()),
-                        is_settled: *is_settled,
-                    });
-                }
-                Power::Off => off.push(n.to_string()),
-                _ => {}
-            }
-        }
-        let stored: Vec<_> = objects.iter().map(|letter| prefix(*letter)).collect();
+        let files = self.following(base, node.to_kms);
+        let server = |n: usize| Server {
+            name: n.to_string(),
+            loaded: hash(&self.files[seen[n].1 as usize].0),
+        };
+        let other = seen[1 - own].0;
         let view = View {
             files: &files,
-            is_given,
-            servers: &servers,
-            own: index,
-            off: &off,
-            stored: &stored,
-            clean: self.case.clean[own],
+            own: &server(own),
+            others: &Vec::from_iter((other == Power::On).then(|| server(1 - own))),
+            problem: (other == Power::Off).then_some("off"),
+            is_node_missing: other == Power::Gone,
+            is_rewritten,
+            clean: self.case.clean,
+            is_unattended: false,
         };
         let step = view.next();
         self.steps.insert(id, step.clone());
         step
     }
 
-    /// The states after `state`. `true` if the rollout itself goes on.
+    /// The states after `state`, and whether the rollout itself leads there.
     fn successors(&mut self, state: &State) -> Vec<(String, bool, State)> {
-        let mut all = Vec::new();
-        let mut add = |what: String,
-                       is_progress: bool,
-                       n: usize,
-                       change: &dyn Fn(&mut Node),
-                       edit: &dyn Fn(&mut State)| {
-            let mut next = state.clone();
-            change(&mut next.nodes[n]);
-            edit(&mut next);
-            next.objects.sort_unstable();
-            all.push((format!("node {n}: {what}"), is_progress, next));
-        };
-        let keep = |_: &mut State| {};
-        let pictures: Vec<_> = state.nodes.iter().map(|node| self.picture(node)).collect();
-        let case = self.case;
-        for (n, node) in state.nodes.iter().enumerate() {
-            let (disk, loaded) = (node.disk, node.loaded);
-            match node.power {
-                Power::Off => {
-                    add("is forgotten".into(), false, n, &|it| it.power = Power::Forgotten, &keep);
-                }
-                Power::New => {
-                    let files: BTreeSet<_> = state
-                        .nodes
-                        .iter()
-                        .filter(|it| it.power == Power::On)
-                        .map(|it| it.disk)
-                        .collect();
-                    for file in files {
-                        let join = |it: &mut Node| {
-                            (it.power, it.disk, it.loaded) = (Power::On, file, file)
-                        };
-                        add(format!("joins with {file}"), true, n, &join, &|it| {
-                            it.is_excused = true
-                        });
-                    }
-                    continue;
-                }
-                _ => {}
-            }
-            if node.power != Power::On {
-                let start = |it: &mut Node| (it.power, it.loaded) = (Power::On, disk);
-                // It is too late if its Lease was deleted: nobody could know that it would return.
-                let is_surprise = node.power == Power::Forgotten;
-                let edit = |it: &mut State| {
-                    (it.is_excused, it.was_reached) = (it.is_excused || is_surprise, false);
+        let (case, mut all) = (self.case, Vec::new());
+        let start = self.intern(&file(case.start));
+        for n in 0..2 {
+            let node = state.nodes[n];
+            let Node { power, disk, loaded, late, plan, to_kms, .. } = node;
+            let mut add =
+                |what: String, is_progress: bool, change: &dyn Fn(&mut Node, &mut State)| {
+                    let (mut next, mut changed) = (*state, node);
+                    change(&mut changed, &mut next);
+                    next.nodes[n] = changed;
+                    all.push((format!("{n}: {what}"), is_progress, next));
                 };
-                add(format!("returns with {disk}"), false, n, &start, &edit);
+            let lost = match self.writes(loaded) {
+                writer if power == Power::On && writer != self.writes(disk) => writer,
+                _ => 0,
+            };
+            if power != Power::On {
+                add("comes up".into(), true, &|it, state| {
+                    (it.power, it.loaded) = (Power::On, disk);
+                    state.is_excused |= power != Power::Off;
+                });
+                if power == Power::Off && case.is_forgotten {
+                    add("is forgotten".into(), false, &|it, _| it.power = Power::Gone);
+                }
                 continue;
             }
 
             // The rollout of this node.
-            match &node.plan {
-                Plan::None => {
-                    add(
-                        "looks".into(),
-                        true,
-                        n,
-                        &|it| it.plan = Plan::Look(vec![pictures[0]]),
-                        &keep,
-                    );
-                }
-                Plan::Look(seen) if seen.len() < pictures.len() => {
-                    let seen = [&seen[..], &[pictures[seen.len()]]].concat();
-                    add("looks".into(), true, n, &|it| it.plan = Plan::Look(seen.clone()), &keep);
-                }
-                Plan::Look(seen) => {
-                    let step = self.step(n, seen, &state.objects, node);
-                    let plan = match &step {
-                        Step::Write(stage) => Plan::Write(disk, self.file_of(node, *stage)),
-                        Step::Rewrite => Plan::Rewrite,
-                        _ => Plan::None,
-                    };
-                    add(format!("decides {step:?}"), true, n, &|it| it.plan = plan.clone(), &keep);
-                }
-                Plan::Write(over, file) => {
-                    // It looks again before it writes.
-                    let again = self.step(n, &pictures, &state.objects, node);
-                    let is_same =
-                        matches!(again, Step::Write(stage) if self.file_of(node, stage) == *file);
-                    let file = if is_same && disk == *over { *file } else { disk };
-                    if file != disk {
-                        assert!(
-                            !self.files[disk].1.contains('B'),
-                            "an unknown file is overwritten"
-                        );
-                        let files = self.following(disk, node.goal);
-                        let new = self.following(file, node.goal);
-                        assert!(files.present() < new.present(), "a rollout goes back");
+            let target = 1 << u8::from(to_kms);
+            let nothing = (Power::New, 0);
+            let (base, at, seen) = match plan {
+                Plan::None => (disk, 0, [nothing; 2]),
+                Plan::Look { base, at, seen } => (base, at, seen),
+                _ => (disk, 3, [nothing; 2]),
+            };
+            if at < 2 {
+                let mut seen = seen;
+                seen[at] = (state.nodes[at].power, state.nodes[at].loaded);
+                let look = Plan::Look { base, at: at + 1, seen };
+                add("looks".into(), true, &|it, _| it.plan = look);
+            } else if at == 2 {
+                let step = self.step(n, base, &node, seen);
+                let plan = match step {
+                    Step::Write(number) => {
+                        let text = self.following(base, to_kms).text(number).unwrap().to_owned();
+                        Plan::Write { base, file: self.intern(&text) }
                     }
-                    let write = |it: &mut Node| (it.disk, it.plan) = (file, Plan::None);
-                    add(format!("WRITES {file} over {disk}"), true, n, &write, &keep);
+                    Step::Rewrite => Plan::Rewrite,
+                    _ => Plan::None,
+                };
+                // An old file that another program has restored since the count is not noticed at once.
+                let is_claim = step == Step::Done && base == disk && state.acts == 0;
+                if is_claim && !state.is_excused && !case.is_restored {
+                    let on = || state.nodes.iter().filter(|it| it.power == Power::On);
+                    let is_early = state.objects != target
+                        || on().any(|it| it.late | self.writes(it.loaded) != target)
+                        || !to_kms && (self.reads(disk) | self.reads(loaded)) & 2 != 0;
+                    assert!(!is_early, "{case:?}: done too early: {state:?}");
+                }
+                add(format!("decides {step:?}"), true, &|it, _| it.plan = plan);
+            }
+            match plan {
+                Plan::Write { base, file } if base == disk => {
+                    let what = format!("WRITES {file}");
+                    add(what, true, &|it, _| {
+                        (it.disk, it.plan, it.rewritten) = (file, Plan::None, None)
+                    });
                 }
                 Plan::Rewrite => {
-                    let running = state.nodes.iter().filter(|it| it.power == Power::On);
-                    for (file, at) in running
-                        .flat_map(|it| (0..state.objects.len()).map(move |at| (it.loaded, at)))
-                    {
-                        let object = state.objects[at];
-                        if object != node.goal && self.files[file].1.contains(object) {
-                            let edit = |it: &mut State| it.objects[at] = self.writer(file);
-                            add("rewrites".into(), true, n, &|it| it.plan = Plan::None, &edit);
+                    for other in state.nodes.iter().filter(|it| it.power == Power::On) {
+                        let (reads, writer) = (self.reads(other.loaded), self.writes(other.loaded));
+                        for old in (0..4).map(|bit| 1 << bit) {
+                            if old & state.objects & reads != 0 && old != writer {
+                                let objects = state.objects & !old | writer;
+                                add("rewrites".into(), true, &|_, state| state.objects = objects);
+                            }
                         }
                     }
-                    add("ends the rewrite".into(), true, n, &|it| it.plan = Plan::None, &keep);
-                }
-            }
-            if node.plan != Plan::None {
-                add("crashes".into(), false, n, &|it| it.plan = Plan::None, &keep);
-            }
-
-            // Its kube-apiserver.
-            if disk != loaded && (node.plugin_works || !self.files[disk].1.contains('V')) {
-                add(format!("loads {disk}"), true, n, &|it| it.loaded = disk, &keep);
-            }
-            let writer = self.writer(loaded);
-            if let (true, None) = (case.has_flights, node.in_flight) {
-                add("begins a write".into(), true, n, &|it| it.in_flight = Some(writer), &keep);
-            } else {
-                let writer = node.in_flight.unwrap_or(writer);
-                for at in 0..state.objects.len() {
-                    let edit = |it: &mut State| it.objects[at] = writer;
-                    add("writes".into(), case.has_flights, n, &|it| it.in_flight = None, &edit);
-                }
-            }
-            if !node.plugin_works {
-                add("its plugin works again".into(), true, n, &|it| it.plugin_works = true, &keep);
-            }
-
-            // Outside acts.
-            if let Some(goal) =
-                case.later_goal.filter(|it| *it != node.goal && node.plan == Plan::None)
-            {
-                let give = |it: &mut Node| (it.goal, it.given) = (goal, Some(disk));
-                add(format!("a person gives the goal {goal}"), false, n, &give, &keep);
-            }
-            let Some(act) = case.act.filter(|_| state.acts > 0) else { continue };
-            let running = state.nodes.iter().filter(|it| it.power == Power::On).count();
-            let old = self.plain(case.start);
-            let unknown = self.plain("BI");
-            let act_now = |it: &mut State| it.acts -= 1;
-            let restore = |it: &mut State| (it.acts, it.is_excused) = (it.acts - 1, true);
-            match act {
-                Act::Off if running > 1 => {
-                    let stop = |it: &mut Node| {
-                        (it.power, it.loaded) = (Power::Off, it.disk);
-                        (it.plan, it.in_flight) = (Plan::None, None);
+                    let files = self.following(disk, to_kms);
+                    let is_settled = |it: &Node| {
+                        let number = files.number(&hash(&self.files[it.loaded as usize].0));
+                        it.late == 0
+                            && self.writes(it.loaded) == target
+                            && (number >= Some(WRITE) || number == Some(files.present))
                     };
-                    add("goes off".into(), false, n, &stop, &act_now);
-                }
-                Act::Restore => {
-                    add("gets its old file".into(), false, n, &|it| it.disk = old, &restore)
-                }
-                Act::Unknown => {
-                    add("gets an unknown file".into(), false, n, &|it| it.disk = unknown, &restore)
-                }
-                Act::Plugin if node.plugin_works => {
-                    add(
-                        "its plugin fails".into(),
-                        false,
-                        n,
-                        &|it| it.plugin_works = false,
-                        &act_now,
-                    );
+                    let mut on = state.nodes.iter().filter(|it| it.power == Power::On);
+                    if state.objects == target && on.all(is_settled) {
+                        let now = state.nodes.map(|it| (it.power, it.loaded));
+                        let end = |it: &mut Node| (it.plan, it.rewritten) = (Plan::None, Some(now));
+                        add("has rewritten all".into(), true, &|it, _| end(it));
+                    }
                 }
                 _ => {}
             }
-        }
-        for (what, _, next) in &mut all {
-            let running = || next.nodes.iter().filter(|it| it.power == Power::On);
-            let goal = next.nodes[0].goal;
-            let is_reached = running().all(|it| self.writer(it.loaded) == goal && it.goal == goal);
-            next.was_reached |= is_reached;
-            let is_outside =
-                what.contains("joins") || what.contains("returns") || what.contains("gets");
-            let is_quiet = running().all(|it| it.disk == it.loaded && it.plan == Plan::None);
-            let is_readable = next.nodes.iter().all(|it| {
-                it.power == Power::New
-                    || self.reads(it.loaded, &next.objects) && self.reads(it.disk, &next.objects)
-            });
-            let is_flying = running().any(|it| it.in_flight.is_some_and(|writer| writer != goal));
-            if !is_outside && is_reached && is_quiet && is_readable && !is_flying {
-                next.is_excused = false;
+            if plan != Plan::None {
+                add("crashes".into(), true, &|it, _| (it.plan, it.rewritten) = (Plan::None, None));
             }
+
+            // Its kube-apiserver.
+            if disk != loaded {
+                let is_back = disk == start;
+                add(format!("loads {disk}"), true, &|it, state| {
+                    (it.loaded, it.late) = (disk, late | lost);
+                    state.is_excused |= is_back;
+                    // Before a file can be loaded and replaced again, the result of a rewrite has expired.
+                    state.nodes[1 - n].rewritten = None;
+                });
+            }
+            let written = state.objects | self.writes(loaded) | late;
+            if written != state.objects {
+                add("stores objects".into(), true, &|_, state| state.objects = written);
+            }
+            if late != 0 {
+                add("60 s pass".into(), true, &|it, _| it.late = 0);
+            }
+
+            // Outside acts.
+            if state.acts == 0 {
+                continue;
+            }
+            if case.goes_off && state.nodes[1 - n].power == Power::On {
+                add("goes OFF".into(), false, &|it, state| {
+                    (it.power, it.plan, it.late, it.rewritten) = (Power::Off, Plan::None, 0, None);
+                    state.acts -= 1;
+                });
+            }
+            if case.is_restored && disk != start {
+                add("gets its OLD FILE".into(), false, &|it, state| {
+                    (it.disk, state.acts) = (start, state.acts - 1);
+                });
+            }
+            if case.other_goal {
+                add("gets the OTHER GOAL".into(), false, &|it, state| {
+                    (it.to_kms, it.plan, it.rewritten) = (!to_kms, Plan::None, None);
+                    state.acts -= 1;
+                });
+            }
+        }
+        for (_, _, next) in &mut all {
+            // Until all can read what any of them may write, and no command works with an old look.
+            let (mut reads, mut writes) = (15, next.objects);
+            for it in next.nodes.iter().filter(|it| !matches!(it.power, Power::Gone | Power::New)) {
+                reads &= self.reads(it.disk) & self.reads(it.loaded);
+                writes |= self.writes(it.disk) | self.writes(it.loaded) | it.late;
+                writes |= if it.plan == Plan::None { 0 } else { 16 };
+            }
+            next.is_excused &= !case.is_strict && writes & !reads != 0;
         }
         all
     }
 
-    fn file_of(&mut self, node: &Node, stage: Stage) -> File {
-        let text = self.following(node.disk, node.goal).text(stage).unwrap().to_owned();
-        self.intern(text)
-    }
-
-    /// Whether the rollout may end in this state: all are done, or something is named that a person has
-    /// to solve.
+    /// Whether all nodes have reached the goal.
     fn is_end(&mut self, state: &State) -> bool {
-        let pictures: Vec<_> = state.nodes.iter().map(|node| self.picture(node)).collect();
-        let running: Vec<_> =
-            (0..state.nodes.len()).filter(|n| state.nodes[*n].power == Power::On).collect();
-        let steps =
-            running.iter().map(|n| self.step(*n, &pictures, &state.objects, &state.nodes[*n]));
-        let steps: Vec<_> = steps.collect();
-        if steps.iter().any(|step| matches!(step, Step::Stop(_))) {
-            return steps
-                .iter()
-                .all(|step| matches!(step, Step::Stop(why) if why.contains("nobody")))
-                || pictures
-                    .iter()
-                    .any(|(power, _, is_healthy, _)| *power == Power::Off || !is_healthy)
-                || state.nodes.iter().any(|node| {
-                    self.files[node.disk].1.contains('B') || node.goal != state.nodes[0].goal
-                });
-        }
-        steps.iter().all(|step| *step == Step::Done)
-            && running.iter().all(|n| self.reads(state.nodes[*n].loaded, &state.objects))
-    }
-
-    /// Why this state must not exist.
-    fn fault(&mut self, state: &State) -> Option<String> {
-        let running = state.nodes.iter().enumerate().filter(|(_, node)| node.power == Power::On);
-        for (n, node) in running.filter(|_| !state.is_excused) {
-            if !self.reads(node.loaded, &state.objects) {
-                return Some(format!("node {n} cannot read all objects"));
-            }
-            if state.was_reached
-                && self.case.later_goal.is_none()
-                && self.writer(node.loaded) != node.goal
-            {
-                return Some(format!("node {n} no longer encrypts with the target"));
-            }
-        }
-        None
+        let (case, to_kms) = (self.case, state.nodes[0].to_kms);
+        let mut nodes =
+            state.nodes.iter().filter(|it| !matches!(it.power, Power::Gone | Power::New));
+        state.objects == 1 << u8::from(to_kms)
+            && nodes.all(|it| {
+                let files = self.following(it.disk, to_kms);
+                it.power == Power::On
+                    && it.to_kms == to_kms
+                    && it.disk == it.loaded
+                    && files.encrypts_with_target
+                    && files.next_removal(case.clean).is_none()
+            })
     }
 }
 
-/// Explores all states.
-fn explore(case: Case) {
-    let mut world = World::new(case);
-    let start = world.plain(case.start);
-    let node = |n: usize| Node {
-        power: if case.joins && n == 1 { Power::New } else { Power::On },
+/// Explores all states. Returns what is wrong, with the way there.
+fn explore(case: Case) -> Result<usize, String> {
+    let mut world = World { case, files: vec![], following: HashMap::new(), steps: HashMap::new() };
+    let start = world.intern(&file(case.start));
+    let node = |power| Node {
+        power,
         disk: start,
         loaded: start,
+        late: 0,
         plan: Plan::None,
-        plugin_works: true,
-        given: (n == 0).then_some(start),
-        in_flight: None,
-        goal: case.goal,
+        rewritten: None,
+        to_kms: case.to_kms,
     };
+    let other = if case.joins { Power::New } else { Power::On };
     let first = State {
-        nodes: vec![node(0), node(1)],
-        objects: vec![case.start.chars().next().unwrap(); 2],
-        acts: u8::from(case.act.is_some()),
+        nodes: [node(Power::On), node(other)],
+        objects: world.writes(start),
+        acts: case.acts,
         is_excused: false,
-        was_reached: false,
     };
-    let mut numbers = HashMap::from([(first.clone(), 0)]);
-    let mut states = vec![first];
+    let (mut numbers, mut states) = (HashMap::from([(first, 0)]), vec![first]);
     // How each state was reached, and from which states the rollout leads to it.
     let (mut ways, mut before) = (vec![(0, String::new())], vec![Vec::new()]);
-    let mut at = 0;
     let way = |ways: &[(usize, String)], mut at: usize| {
         let mut steps = Vec::new();
         while at > 0 {
@@ -478,15 +389,17 @@ fn explore(case: Case) {
             at = ways[at].0;
         }
         steps.reverse();
-        steps.join("\n")
+        steps.join(" | ")
     };
+    let mut at = 0;
     while at < states.len() {
-        let state = states[at].clone();
-        if let Some(fault) = world.fault(&state) {
-            panic!("{case:?}: {fault}\n{}\n{state:?}\n{:#?}", way(&ways, at), world.files);
+        let state = states[at];
+        let mut on = state.nodes.iter().filter(|it| it.power == Power::On);
+        if !state.is_excused && on.any(|it| state.objects & !world.reads(it.loaded) != 0) {
+            return Err(format!("{case:?}: BLIND: {}", way(&ways, at)));
         }
         for (what, is_progress, next) in world.successors(&state) {
-            let number = *numbers.entry(next.clone()).or_insert_with(|| {
+            let number = *numbers.entry(next).or_insert_with(|| {
                 states.push(next);
                 ways.push((at, what));
                 before.push(Vec::new());
@@ -498,73 +411,154 @@ fn explore(case: Case) {
         }
         at += 1;
     }
-    // An end must be reachable from every state without outside acts.
-    let ends = (0..states.len()).filter(|n| world.is_end(&states[*n]));
-    let mut queue: VecDeque<_> = ends.collect();
-    let mut ends_well = vec![false; states.len()];
-    queue.iter().for_each(|n| ends_well[*n] = true);
-    while let Some(n) = queue.pop_front() {
-        for previous in &before[n] {
-            if !std::mem::replace(&mut ends_well[*previous], true) {
-                queue.push_back(*previous);
-            }
+    if case.other_goal {
+        return Ok(states.len()); // a person has to solve this
+    }
+    // The rollout alone must be able to reach its end from every state.
+    let mut queue: Vec<_> = (0..states.len()).filter(|n| world.is_end(&states[*n])).collect();
+    let mut ends = vec![false; states.len()];
+    while let Some(n) = queue.pop() {
+        if !std::mem::replace(&mut ends[n], true) {
+            queue.extend(&before[n]);
         }
     }
-    if let Some(stuck) = ends_well.iter().position(|ends| !ends) {
-        panic!("{case:?}: never ends\n{}\n{:?}", way(&ways, stuck), states[stuck]);
+    match ends.iter().position(|ends| !ends) {
+        Some(stuck) => Err(format!("{case:?}: STUCK: {}\n{:?}", way(&ways, stuck), states[stuck])),
+        None => Ok(states.len()),
     }
 }
 
 #[test]
 fn every_rollout_is_safe_and_ends() {
-    for (start, goal) in [("AI", 'V'), ("I", 'V'), ("VI", 'I')] {
-        let case = Case {
-            start,
-            goal,
-            act: None,
-            joins: false,
-            has_flights: false,
-            later_goal: None,
-            clean: [true; 2],
-        };
-        explore(case);
-        explore(Case { joins: true, ..case });
-        explore(Case { has_flights: true, ..case });
-        explore(Case { clean: [true, false], ..case });
-        explore(Case { clean: [false, true], ..case });
-        let later_goal = Some(if goal == 'V' { 'I' } else { 'V' });
-        explore(Case { later_goal, clean: [false; 2], ..case });
-        for act in [Act::Off, Act::Restore, Act::Unknown, Act::Plugin] {
-            explore(Case { act: Some(act), ..case });
+    for (start, to_kms, clean) in
+        [("i", true, false), ("ki", true, true), ("vi", false, false), ("vki", false, true)]
+    {
+        let case = Case { start, to_kms, clean, ..Case::default() };
+        for case in [
+            case,
+            Case { acts: 1, goes_off: true, is_forgotten: true, is_restored: true, ..case },
+            Case { acts: 2, goes_off: true, is_strict: true, ..case },
+            Case { acts: 1, other_goal: true, is_strict: true, ..case },
+            Case { joins: true, ..case },
+        ] {
+            let states = explore(case).unwrap_or_else(|why| panic!("{why}"));
+            println!("{states} states: {case:?}");
         }
     }
 }
 
-/// Somebody has written the file of the goal by hand, but no object yet.
+/// The providers of each file, as letters.
+fn chain(text: &str, to_kms: bool) -> Vec<String> {
+    let mut all = Vec::new();
+    let mut present = text.to_owned();
+    loop {
+        let document: Value = serde_saphyr::from_str(&present).unwrap();
+        let providers = items(&document["resources"][0]["providers"]);
+        all.push(providers.map(|it| LETTERS.as_bytes()[letter(it)] as char).collect());
+        let files = following(&present, to_kms).unwrap();
+        let Some(next) = files.text(files.present + 1) else { return all };
+        present = next.to_owned();
+    }
+}
+
 #[test]
-fn objects_that_need_the_old_provider_are_rewritten() {
-    let case = Case {
-        start: "IV",
-        goal: 'I',
-        act: None,
-        joins: false,
-        has_flights: false,
-        later_goal: None,
-        clean: [false; 2],
+fn the_order_of_providers_stays_and_local_keys_stay_for_ever() {
+    for (start, to_kms, expected) in [
+        ("i", true, "i iv vi"),
+        ("ai", true, "ai aiv vai"),
+        ("kai", true, "kai kaiv vkai vai"),
+        ("vai", false, "vai vai iva ia"),
+        ("vki", false, "vki vki ivk ik i"),
+    ] {
+        assert_eq!(chain(&file(start), to_kms).join(" "), expected);
+    }
+}
+
+#[test]
+fn each_file_names_those_before_it() {
+    let first = file("ki");
+    let files = following(&first, true).unwrap();
+    let last = following(files.text(WRITE).unwrap(), true).unwrap();
+    assert_eq!((files.present, last.present), (0, WRITE));
+    assert_eq!(last.hashes, files.hashes);
+    assert_eq!(last.number(&hash(&first)), Some(0));
+}
+
+#[test]
+fn another_goal_or_a_change_by_hand_is_a_new_beginning() {
+    let files = following(&file("vi"), false).unwrap();
+    let text = files.text(WRITE).unwrap();
+    let goal = Goal { is_kms: false, ..GOAL };
+    assert_eq!(Files::new(text, goal).unwrap().present, WRITE);
+    for (text, goal) in [
+        (text, GOAL),
+        (text, Goal { resource: "configmaps", ..goal }),
+        (&format!("{text}# a comment\n"), goal),
+        (&text.replace("\"secrets\"", "\"secrets\", \"configmaps\""), goal),
+    ] {
+        assert_eq!(Files::new(text, goal).unwrap().present, FIRST, "{text}");
+    }
+}
+
+#[test]
+fn a_new_resource_gets_an_entry_of_its_own() {
+    let files = Files::new(&file("vi"), Goal { resource: "configmaps", ..GOAL }).unwrap();
+    let last: Value = serde_saphyr::from_str(files.text(WRITE).unwrap()).unwrap();
+    let providers = json!([kms("vault-v2-configmaps", GOAL.endpoint), { "identity": {} }]);
+    assert_eq!(
+        last["resources"][1],
+        json!({ "resources": ["configmaps"], "providers": providers })
+    );
+    // The timer rewrites them, too.
+    let timer = following(files.text(WRITE).unwrap(), true).unwrap();
+    assert_eq!(timer.resources, ["secrets", "configmaps"]);
+}
+
+#[test]
+fn a_provider_keeps_its_name() {
+    let files = following(&file("iv").replace("vault-v2", "corp"), true).unwrap();
+    assert_eq!(files.provider, "corp");
+    assert!(!files.text(WRITE).unwrap().contains("vault-v2"));
+}
+
+#[test]
+fn ambiguous_files_are_refused() {
+    let entry = |name: &str| json!({ "resources": [name], "providers": [plugin()] });
+    let entries = |names: [&str; 2]| json!({ "resources": names.map(entry) }).to_string();
+    for (text, expected) in [
+        (file("aai"), "have the prefix \"k8s:enc:aescbc:v1:key1\""),
+        (file("ki").replace("\"other\"", "\"vault-v2\""), "have the prefix"),
+        (entries(["secrets", "configmaps"]), "would have the name \"vault-v2\""),
+        (entries(["configmaps", "*.*"]), "the objects of `*.*`"),
+    ] {
+        let why = following(&text, true).unwrap_err();
+        assert!(why.contains(expected) && !why.contains("AA=="), "{why}");
+    }
+}
+
+/// What the timer does if this node has the file `own`, and the other one `other`.
+fn timer(own: &str, other: &str) -> Step {
+    let server = |text| Server { name: String::new(), loaded: hash(text) };
+    let view = View {
+        files: &following(own, true).unwrap(),
+        own: &server(own),
+        others: &[server(other)],
+        problem: None,
+        is_node_missing: false,
+        is_rewritten: true,
+        clean: true,
+        is_unattended: true,
     };
-    let mut world = World::new(case);
-    let disk = world.plain("IV");
-    let node = Node {
-        power: Power::On,
-        disk,
-        loaded: disk,
-        plan: Plan::None,
-        plugin_works: true,
-        given: Some(disk),
-        goal: 'I',
-        in_flight: None,
-    };
-    let pictures = vec![world.picture(&node); 2];
-    assert_eq!(world.step(0, &pictures, &['V', 'I'], &node), Step::Rewrite);
-    assert_eq!(world.step(0, &pictures, &['I', 'I'], &node), Step::Done);
+    view.next()
+}
+
+#[test]
+fn the_timer_never_begins_and_never_removes_a_provider() {
+    let first = file("ki");
+    let files = following(&first, true).unwrap();
+    let last = files.text(WRITE).unwrap();
+    assert!(matches!(timer(&first, &first), Step::Stop(_)));
+    assert_eq!(timer(&first, last), Step::Write(WRITE));
+    assert_eq!(timer(last, last), Step::Done);
+    assert_eq!(timer(&file("vki"), &file("vki")), Step::Done, "the file of an earlier release");
 }

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lab::{Context, ENCRYPTED, OtherPlugin, Testbed};
-use serde_json::Value;
+use lab::{Context, ENCRYPTED, Etcd, OtherPlugin, Testbed, encryption_config};
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
@@ -23,7 +23,7 @@ const TO_KMS: &str = "--to kms --apply";
 /// The command for the node of a kube-apiserver.
 fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
     let mut command = bed.command("rollout");
-    command.args(arguments.split(' ')).arg("--server").arg(bed.kubernetes.address(n));
+    command.args(arguments.split(' '));
     command.arg("--file").arg(bed.kubernetes.encryption_file(n)).arg("--request-timeout=1s");
     command
 }
@@ -44,7 +44,8 @@ async fn roll_out(bed: &Testbed, arguments: &str) -> lab::Result {
     let (results, changes) = bed.change_during(OBJECTS, Box::pin(all)).await;
     println!("{changes:?}");
     for result in results {
-        assert_eq!(result?.0, 0);
+        let (code, text) = result?;
+        assert!(code == 0 && !text.contains("needs you"), "{text}");
     }
     assert!(changes.made > 0 && changes.errors.is_empty(), "{changes:?}");
     Ok(())
@@ -73,25 +74,22 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         assert!(code == 1 && text.contains("nobody has given this goal"), "{text}");
         assert_eq!(std::fs::read(bed.kubernetes.encryption_file(0))?, before);
 
-        roll_out(&bed, "--to kms --apply").await?;
+        roll_out(&bed, "--to kms --apply --clean").await?;
         assert_eq!(bed.outdated().await?, Vec::<String>::new());
-        assert!(file(&bed)?.contains("aescbc"), "its key may still be needed");
+        assert!(file(&bed)?.contains("aescbc"), "an older backup needs its key");
 
-        roll_out(&bed, "--to identity --apply --clean").await?;
+        roll_out(&bed, "--to identity --apply").await?;
         let stored = bed.stored().await?;
         assert!(stored.values().all(|value| !value.starts_with(b"k8s:enc:")));
         let text = file(&bed)?;
-        assert!(
-            text.contains("identity") && !text.contains("aescbc") && !text.contains("kms.sock")
-        );
+        assert!(text.contains("identity") && text.contains("aescbc") && !text.contains("kms.sock"));
         Ok(())
     })
     .await
 }
 
 #[tokio::test]
-async fn three_nodes_leave_kms_v1_and_a_provider_name_although_a_rollout_is_killed() -> lab::Result
-{
+async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 3, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
         bed.create(OBJECTS).await?;
@@ -127,30 +125,123 @@ async fn three_nodes_leave_kms_v1_and_a_provider_name_although_a_rollout_is_kill
         roll_out(&bed, "--to kms --apply --name vault-2027").await?;
         let stored = bed.stored().await?;
         assert!(stored.values().all(|value| value.starts_with(b"k8s:enc:kms:v2:vault-2027:")));
+
+        roll_out(&bed, "--to identity --apply").await?;
+        assert!(!file(&bed)?.contains("kms.sock"));
         Ok(())
     })
     .await
 }
 
-/// It was off for so long that its Lease is gone, so the others have not waited for it. The timer repairs it.
-#[tokio::test]
-async fn a_node_that_returns_with_its_old_file_is_repaired() -> lab::Result {
-    lab::with_kubernetes(async || {
-        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: PLAIN")).await?;
-        bed.create(8).await?;
-        bed.kubernetes.stop(1);
-        let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-        let selector = format!("{leases}?labelSelector=kubernetes.io/hostname%3Dnode-1");
-        for lease in bed.kubernetes.get(0, &selector).await?["items"].as_array().context("none")? {
-            let path = format!("{leases}/{}", lease["metadata"]["name"].as_str().context("none")?);
-            bed.kubernetes.call(0, "DELETE", &path, &Value::Null).await?;
-        }
-        bed.kubernetes.wait_listed(1).await?;
-        assert_eq!(run(&bed, 0, TO_KMS).await?.0, 0);
+/// Runs the command on one node, where it must end with `code`, say `words`, and leave the file alone.
+async fn refuses(bed: &Testbed, arguments: &str, code: i32, words: &str) -> lab::Result<String> {
+    let read = || std::fs::read(bed.kubernetes.encryption_file(0));
+    let before = read()?;
+    let (ended, text) = run(bed, 0, &format!("{arguments} --wait 2s")).await?;
+    assert!(ended == code && text.contains(words) && read()? == before, "{text}");
+    Ok(text)
+}
 
+/// The URL path of the Lease of a kube-apiserver.
+async fn lease(bed: &Testbed, n: usize) -> lab::Result<String> {
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+    let selector = format!("{leases}?labelSelector=kubernetes.io/hostname%3Dnode-{n}");
+    let list = bed.kubernetes.get(0, &selector).await?;
+    Ok(format!("{leases}/{}", list["items"][0]["metadata"]["name"].as_str().context("no Lease")?))
+}
+
+#[tokio::test]
+async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
+        bed.create(8).await?;
+        for name in ["node-0", "node-1"] {
+            let labels = json!({ "node-role.kubernetes.io/control-plane": "" });
+            let node = json!({ "metadata": { "name": name, "labels": labels } });
+            bed.kubernetes.call(0, "POST", "/api/v1/nodes", &node).await?;
+        }
+        bed.kubernetes.stop(1);
+        bed.kubernetes.wait_listed(1).await?;
+        refuses(&bed, TO_KMS, 2, "the kube-apiserver of node-1 is off or not ready").await?;
+
+        // After an hour, its Lease is gone. The other node goes on, but keeps the provider with which it will write.
+        bed.kubernetes.call(0, "DELETE", &lease(&bed, 1).await?, &Value::Null).await?;
+        assert_eq!(run(&bed, 0, TO_KMS).await?.0, 0);
+        refuses(&bed, "--to kms --apply --clean", 1, "delete its Node").await?;
+
+        // It runs, but cannot read the Secrets.
         bed.kubernetes.spawn(1, &[])?;
+        lab::eventually("it has a Lease", LIMIT, || async { lease(&bed, 1).await.map(Some) })
+            .await?;
+        refuses(&bed, TO_KMS, 2, "or see its log. Only if that node is gone for ever").await?;
         assert_eq!(run(&bed, 1, "--to kms --apply --unattended").await?.0, 0);
         bed.kubernetes.wait_listed(2).await
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
+        let lease = lease(&bed, 1).await?;
+        let late_clock = async {
+            let change = json!({ "spec": { "renewTime": "2020-01-01T00:00:00.000000Z" } });
+            loop {
+                // This fails while that kube-apiserver restarts.
+                let _ = bed.kubernetes.call(1, "PATCH", &lease, &change).await;
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        bed.kubernetes.stop(0);
+        let all = async {
+            tokio::join!(run(&bed, 0, TO_KMS), run(&bed, 1, TO_KMS), bed.kubernetes.restart(0, &[]))
+        };
+        let (first, second, restarted) = tokio::select! {
+            results = Box::pin(all) => results,
+            never = late_clock => never,
+        };
+        restarted?;
+        assert_eq!((first?.0, second?.0), (0, 0));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn different_or_ambiguous_files_are_refused() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, "secrets: AES, AES, PLAIN").await?;
+        refuses(&bed, TO_KMS, 1, "cannot tell their objects apart").await?;
+
+        bed.configure("secrets: V2, PLAIN").await?;
+        bed.create(1).await?;
+        let other = encryption_config("secrets: PLAIN, V2", bed.daemon.socket());
+        bed.kubernetes.configure(1, &other).await?;
+        refuses(&bed, TO_KMS, 1, "write a new comment into it").await?;
+
+        // An installer writes its own file on all nodes.
+        bed.configure("secrets: PLAIN").await?;
+        refuses(&bed, "--to kms --apply --unattended", 1, "CANNOT READ 1 secrets").await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, "secrets, events: PLAIN").await?;
+        let second = Etcd::start().await?;
+        let elsewhere = [format!("--etcd-servers-overrides=/events#{}", second.endpoint())];
+        let restart = |n| bed.kubernetes.restart(n, &elsewhere);
+        tokio::try_join!(restart(0), restart(1))?;
+        bed.create(OBJECTS).await?;
+
+        roll_out(&bed, TO_KMS).await?;
+        roll_out(&bed, "--to kms --apply --resource configmaps").await?;
+        let outdated = bed.outdated().await?;
+        assert!(outdated.iter().all(|key| key.contains("example.com")), "{outdated:?}");
+        Ok(())
     })
     .await
 }
@@ -159,21 +250,23 @@ async fn a_node_that_returns_with_its_old_file_is_repaired() -> lab::Result {
 #[tokio::test]
 async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
     lab::with_kubernetes(async || {
-        let bed = Testbed::start(DAEMON, 1, "secrets: PLAIN").await?;
+        let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
         let socket = bed.etcd.folder().join("other.sock");
         let other = OtherPlugin::start(bed.bao.admin(), "kube", &socket)?;
         let kms =
             format!("{{apiVersion: v2, name: other, endpoint: 'unix://{}'}}", socket.display());
         bed.configure(&format!("secrets: {{kms: {kms}}}, PLAIN")).await?;
-        bed.create(8).await?;
+        bed.create(OBJECTS).await?;
         let path = bed.kubernetes.encryption_file(0);
         let inode = || std::fs::metadata(&path).map(|file| file.ino());
         let before = inode()?;
         let mounted = Command::new("mount").arg("--bind").args([&path, &path]).status().await?;
         assert!(mounted.success());
 
-        let (code, text) = run(&bed, 0, TO_KMS).await?;
-        assert_eq!((code, inode()?), (0, before), "{text}");
+        roll_out(&bed, TO_KMS).await?;
+        assert!(file(&bed)?.contains("other.sock") && inode()? == before);
+        roll_out(&bed, "--to kms --apply --clean").await?;
+        assert!(!file(&bed)?.contains("other.sock"));
         other.stop().await;
         let stored = bed.stored().await?;
         let secrets = stored.iter().filter(|(key, _)| key.starts_with("/registry/secrets/"));

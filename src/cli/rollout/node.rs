@@ -7,8 +7,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::cli::check::DAEMON_USER;
+use crate::encryption_config::hash;
 use crate::file::{self, User};
-use crate::rollout::files::Files;
 
 /// Whether this machine has the address in `server`. Linux reaches an own address from this same address.
 pub(super) fn is_local(server: &str) -> bool {
@@ -49,28 +49,45 @@ fn apiservers(socket: &Path) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// The address of the kube-apiserver on this machine, from its flags. `None` if there is not exactly one
-/// that shows it.
-pub(super) fn own_address(socket: &Path) -> Option<SocketAddr> {
-    let mut found =
-        apiservers(socket).filter_map(|it| address(&fs::read_to_string(it.join("cmdline")).ok()?));
-    found.next().filter(|_| found.next().is_none())
+/// The address of the kube-apiserver on this machine that uses `file`. `None` if its flags do not show it.
+pub(super) fn own_address(file: &Path, socket: &Path) -> Option<SocketAddr> {
+    let same = |file: &Path| fs::metadata(file).map(|it| (it.dev(), it.ino())).ok();
+    let mut found = apiservers(socket).filter_map(|process| {
+        let line = fs::read_to_string(process.join("cmdline")).ok()?;
+        let (used, own) = (flag(&line, "--encryption-provider-config=")?, same(file)?);
+        let used = match used.strip_prefix('/') {
+            Some(used) => process.join("root").join(used),
+            None => process.join("cwd").join(used),
+        };
+        address(&line).filter(|_| same(&used) == Some(own))
+    });
+    found.next()
 }
 
-/// The address in a command line of kube-apiserver, whose words end with a zero byte.
+/// The value of a flag in a command line, whose words end with a zero byte.
+fn flag<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    line.split('\0').find_map(|word| word.strip_prefix(name))
+}
+
+/// The address in a command line of kube-apiserver.
 fn address(line: &str) -> Option<SocketAddr> {
-    let flag = |name| line.split('\0').find_map(|word| word.strip_prefix(name));
-    let port = flag("--secure-port=").unwrap_or("6443").parse().ok()?;
-    Some(SocketAddr::new(flag("--advertise-address=")?.parse().ok()?, port))
+    let port = flag(line, "--secure-port=").unwrap_or("6443").parse().ok()?;
+    Some(SocketAddr::new(flag(line, "--advertise-address=")?.parse().ok()?, port))
 }
 
-/// Whether every kube-apiserver on this machine sees the socket, which needs a volume in a pod. With a
+/// Checks that every kube-apiserver on this machine sees the socket, which needs a volume in a pod. With a
 /// provider whose socket is missing, it could not start.
-pub(in crate::cli) fn is_visible(socket: &Path) -> bool {
+pub(super) fn check_visible(socket: &Path) -> Result<(), String> {
     let below = socket.strip_prefix("/").unwrap_or(socket);
     // A process that has just ended has no root.
     let mut roots = apiservers(socket).map(|process| process.join("root"));
-    roots.all(|root| root.join(below).exists() || !root.exists())
+    match roots.all(|root| root.join(below).exists() || !root.exists()) {
+        true => Ok(()),
+        false => Err(format!(
+            "the pod of kube-apiserver does not see {}; mount its folder",
+            socket.display()
+        )),
+    }
 }
 
 /// Whether a pod mounts the file itself, and not its folder, as RKE2 does. It would not see a new file in
@@ -87,9 +104,9 @@ fn is_mounted(path: &Path, socket: &Path) -> bool {
     })
 }
 
-/// Replaces the file of kube-apiserver at `path` by `text`. Keeps a copy of one that was not written by a
-/// rollout. Both may contain keys.
-pub(super) fn replace(path: &Path, text: &str, files: &Files, socket: &Path) -> io::Result<()> {
+/// Replaces the file of kube-apiserver at `path` by `text`. Keeps a copy if it `is_first`, because a person may have
+/// written comments. Both may contain keys.
+pub(super) fn replace(path: &Path, text: &str, is_first: bool, socket: &Path) -> io::Result<()> {
     if User::find(DAEMON_USER).is_some_and(|user| user.can_change(path)) {
         return Err(io::Error::other(format!(
             "the user {DAEMON_USER} can change it, so an attacker who controls the daemon could turn encryption \
@@ -97,10 +114,10 @@ pub(super) fn replace(path: &Path, text: &str, files: &Files, socket: &Path) -> 
         )));
     }
     let (old, is_mounted) = (fs::metadata(path)?, is_mounted(path, socket));
-    if files.present().is_none() || is_mounted {
-        let mut copy = path.as_os_str().to_owned();
-        copy.push(format!(".before-{}", &files.hash[..8]));
-        file::replace(Path::new(&copy), &fs::read(path)?, Some(&old))?;
+    if is_first || is_mounted {
+        let (mut copy, present) = (path.as_os_str().to_owned(), fs::read_to_string(path)?);
+        copy.push(format!(".before-{}", &hash(&present)[..8]));
+        file::replace(Path::new(&copy), present.as_bytes(), Some(&old))?;
     }
     if is_mounted {
         let mut file = OpenOptions::new().write(true).open(path)?;
@@ -138,7 +155,7 @@ mod tests {
         assert_eq!(lock(&path).unwrap_err(), "this command already runs on this node");
     }
 
-    /// Whether [`is_visible`] is misled by a process with the name of kube-apiserver that does not see `socket`.
+    /// Whether [`check_visible`] is misled by a process with the name of kube-apiserver that does not see `socket`.
     /// `unshare` and `run` are the commands that start it.
     fn counts(socket: &Path, unshare: &str, run: &str) -> bool {
         let name = "printf kube-apiserver >/proc/$$/comm && echo && read -r _";
@@ -147,7 +164,7 @@ mod tests {
         command.args(unshare.split(' ')).args(["sh", "-c", &script]).arg(socket.parent().unwrap());
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        let is_visible = is_visible(socket);
+        let is_visible = check_visible(socket).is_ok();
         process.wait().unwrap(); // this closes its input, so it ends
         !is_visible
     }
