@@ -6,18 +6,20 @@
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::config::load::{FileForm, Flags, Sources};
+use crate::rollout::manifest::Manifest;
 
 pub mod census;
 pub mod check;
 pub mod etcd;
 pub mod oracle;
+pub mod package;
 pub mod probe;
 pub mod reencrypt;
 pub mod rollout;
@@ -36,6 +38,12 @@ const DEFAULT_CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
 
 /// The EncryptionConfiguration of kube-apiserver, if no other file is named.
 const ENCRYPTION_CONFIG: &str = "/etc/kubernetes/encryption/config.yaml";
+
+/// The manifest of kube-apiserver on a node of kubeadm.
+const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
+
+/// Removed options, each with a value, that the unit of a timer may still have. There they are ignored.
+const IGNORED_IN_UNITS: [&str; 2] = ["--label", "--server"];
 
 /// Commands and options of release 0.3, and what to use instead.
 const REMOVED: [(&str, &str); 7] = [
@@ -74,6 +82,8 @@ enum Command {
     Census(census::Census),
     Reencrypt(reencrypt::Reencrypt),
     Rollout(rollout::Rollout),
+    #[command(subcommand, hide = true)]
+    Package(package::Package),
     /// Print the completion script for a shell.
     Completion {
         /// The shell.
@@ -89,7 +99,11 @@ enum Command {
 
 /// Runs the subcommand in `arguments`, which begin with the name of the program.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
+    // systemd sets this variable.
+    if std::env::var_os("INVOCATION_ID").is_some() {
+        IGNORED_IN_UNITS.iter().for_each(|name| ignore_option(&mut arguments, name));
+    }
     // `Err` means that the command has printed an error.
     let result = match oracle::parse(&arguments) {
         Ok(Some(sources)) => serve::run(sources),
@@ -117,6 +131,19 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
+/// Removes an option and its value.
+fn ignore_option(arguments: &mut Vec<OsString>, name: &str) {
+    let is_it = |word: &OsString| word.to_string_lossy().split('=').next() == Some(name);
+    while let Some(at) = arguments.iter().position(is_it) {
+        if arguments.remove(at) == name && at < arguments.len() {
+            arguments.remove(at);
+        }
+        print_error(format_args!(
+            "warning: `{name}` has no effect any more; remove it from this unit"
+        ));
+    }
+}
+
 fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
     match command {
         Command::Serve(serve) => serve::run(serve.into_sources()),
@@ -125,7 +152,8 @@ fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
         Command::Probe(probe) => probe::run(&probe),
         Command::Census(census) => census::run(&census),
         Command::Reencrypt(reencrypt) => reencrypt::run(&reencrypt),
-        Command::Rollout(rollout) => rollout::run(rollout),
+        Command::Rollout(rollout) => rollout::run(&rollout),
+        Command::Package(package) => package::run(package),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             let mut command = Arguments::command();
@@ -204,6 +232,21 @@ fn sources(file: Option<PathBuf>, is_oracle: bool) -> Sources {
         flags: Flags::default(),
         form: if is_oracle { FileForm::Oracle } else { FileForm::Ours },
     }
+}
+
+/// Reads a manifest of kube-apiserver. `None` if there is no such file.
+fn read_manifest(path: &Path) -> Result<Option<Manifest>, String> {
+    let manifest = match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => text.map_err(|error| error.to_string()).and_then(Manifest::parse),
+    };
+    manifest.map(Some).map_err(|why| format!("{}: {why}", path.display()))
+}
+
+/// The EncryptionConfiguration of this node: the `named` one, or that in the manifest of kubeadm, or the usual one.
+fn encryption_config(named: Option<&Path>) -> PathBuf {
+    let in_manifest = || read_manifest(Path::new(MANIFEST)).ok()??.file().ok()?;
+    named.map(Path::to_owned).or_else(in_manifest).unwrap_or_else(|| ENCRYPTION_CONFIG.into())
 }
 
 /// The environment variables. Invalid UTF-8 is replaced, so that a damaged setting is reported and

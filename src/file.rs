@@ -155,6 +155,11 @@ impl User {
         Some(Self { name: String::new(), uid: ids("Uid:").next()?, gids })
     }
 
+    /// The primary group.
+    pub(crate) fn gid(&self) -> Option<u32> {
+        self.gids.first().copied()
+    }
+
     /// Whether this user can connect to `socket`.
     pub(crate) fn can_connect(&self, socket: &Path) -> bool {
         self.uid == 0 || socket.exists() && self.has_bit(socket, 2)

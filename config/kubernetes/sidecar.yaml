@@ -46,7 +46,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       initContainers:
         - name: vault-kms-proxy
-          image: registry.example/vault-kms-proxy:0.3.0 # pin the digest
+          image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
           restartPolicy: Always # makes it a sidecar, which starts before kube-apiserver and stops after it
           args: [serve]
           # kube-apiserver starts when this probe succeeds. Neither probe needs Vault.

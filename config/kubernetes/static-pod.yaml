@@ -22,7 +22,7 @@ spec:
   terminationGracePeriodSeconds: 30
   containers:
     - name: vault-kms-proxy
-      image: registry.example/vault-kms-proxy:0.3.0 # pin the digest
+      image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
       imagePullPolicy: IfNotPresent # a node must start without its registry
       command:
         - /usr/bin/vault-kms-proxy

@@ -145,7 +145,7 @@ groups:
             After a rotation, all nodes normally switch at the same time.
           runbook_url: docs/runbook.md#vaultkmsproxykeysdiffer
 
-      # `rollout` and `reencrypt` count all objects. Their timers run once a day.
+      # `rollout` and `reencrypt` count all objects. Their timers run at least once a day.
       - alert: VaultKmsProxyRecountMissing
         expr: time() - max by (job) (vault_kms_proxy_recount_timestamp_seconds) > 2 * 86400
         for: 1h

@@ -50,9 +50,8 @@ const NOT_COUNTED: &str = "Not counted: backups of etcd, and other etcd clusters
     vault-kms-proxy census --require-none-on kube-2025 && echo may be retired\n  \
     vault-kms-proxy census --require-none-on kube:v1-v3 && bao write \\\n      \
       transit/keys/kube/config min_decryption_version=4\n\n\
-    On a kubeadm control-plane node, run it as root: it uses kube-apiserver's certificates. On\n\
-    K3s and RKE2 they are server-ca.crt, client.crt and client.key in\n\
-    /var/lib/rancher/<k3s or rke2>/server/tls/etcd. etcd user names are not supported.\n\
+    On a node of kubeadm, k3s or RKE2, run it as root: it uses the certificates of kube-apiserver.\n\
+    etcd user names are not supported.\n\
     Exit codes: 0 counted, and no object needs what --require-none-on names; 1 etcd or Vault does\n\
     not answer; 2 an object needs it, or may need it, is not stored as it should be, or cannot be\n\
     decrypted; 64 wrong command line or configuration.")]
@@ -74,9 +73,10 @@ pub struct Census {
     /// another resource that has an encrypted one.
     #[arg(long, value_name = "OLD")]
     require_none_on: Vec<Target>,
-    /// The EncryptionConfiguration of the kube-apiserver on this node.
-    #[arg(long, value_name = "FILE", default_value = super::ENCRYPTION_CONFIG)]
-    file: PathBuf,
+    /// The EncryptionConfiguration of the kube-apiserver on this node [default: that in the manifest of kubeadm, or
+    /// /etc/kubernetes/encryption/config.yaml].
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
     /// The configuration of the daemon [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
     /// exists].
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
@@ -171,13 +171,14 @@ impl Census {
 
     /// Whether no object is stored in another way than it should be, as far as this can be tested. Also returns a text.
     async fn compare(&self, tally: &Tally, settings: &Settings) -> (bool, String) {
-        let expected = match expected(&self.file, settings, &[]).await {
+        let file = super::encryption_config(self.file.as_deref());
+        let expected = match expected(&file, settings, &[]).await {
             Ok(expected) => expected,
             Err(why) => {
                 return (true, format!("Not tested whether all have the current key: {why}\n"));
             }
         };
-        let (old, file) = (tally.count(|it| expected.is_old(it)), self.file.display());
+        let (old, file) = (tally.count(|it| expected.is_old(it)), file.display());
         let text = match old.objects {
             0 => format!("Every object is stored as {file} and the current key say.\n"),
             objects => format!(

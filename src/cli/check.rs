@@ -128,6 +128,12 @@ fn summary(file: Option<&Path>, loaded: &Loaded) -> String {
 // === impl Check ===
 
 impl Check {
+    /// The options of `check --online`.
+    pub(super) fn online() -> Self {
+        let timeout = Duration::from_secs(5);
+        Self { config: None, oracle: false, file_only: false, online: true, running: None, timeout }
+    }
+
     /// Runs the checks. An invalid configuration is an error with exit code 64.
     fn run(&self, report: &mut Report) -> Result<(), ExitCode> {
         let mut sources = sources(self.config.clone(), self.oracle);

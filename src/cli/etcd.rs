@@ -1,6 +1,6 @@
-//! The options for connecting to etcd, shared by `census`, `check` and `reencrypt`.
+//! The options for connecting to etcd, shared by `census`, `reencrypt` and `rollout`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -9,10 +9,16 @@ use http::Uri;
 use crate::config::settings::{ClientIdentity, TlsSettings};
 use crate::etcd::EtcdSettings;
 
-// The certificates that kubeadm creates for the connection from kube-apiserver to etcd.
-const KUBEADM_CA: &str = "/etc/kubernetes/pki/etcd/ca.crt";
-const KUBEADM_CERT: &str = "/etc/kubernetes/pki/apiserver-etcd-client.crt";
-const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";
+/// The folder in which kubeadm, RKE2 and k3s have the CA, the certificate and the key with which kube-apiserver connects
+/// to etcd, and their names.
+const FILES: [(&str, [&str; 3]); 3] = [
+    (
+        "/etc/kubernetes/pki",
+        ["etcd/ca.crt", "apiserver-etcd-client.crt", "apiserver-etcd-client.key"],
+    ),
+    ("/var/lib/rancher/rke2/server/tls/etcd", ["server-ca.crt", "client.crt", "client.key"]),
+    ("/var/lib/rancher/k3s/server/tls/etcd", ["server-ca.crt", "client.crt", "client.key"]),
+];
 
 /// The timeout for each request to an etcd member.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,14 +36,13 @@ pub struct EtcdArgs {
         default_value = "https://127.0.0.1:2379"
     )]
     endpoints: Vec<String>,
-    /// The CA certificate of etcd. Without --cacert and --cert, the files of kubeadm are used
-    /// [default: /etc/kubernetes/pki/etcd/ca.crt].
+    /// The CA certificate of etcd. Without --cacert and --cert, the files of kubeadm, RKE2 or k3s are used.
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT")]
     cacert: Option<PathBuf>,
-    /// The client certificate [default: /etc/kubernetes/pki/apiserver-etcd-client.crt].
+    /// The client certificate.
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CERT", requires = "key")]
     cert: Option<PathBuf>,
-    /// The key of the client certificate [default: /etc/kubernetes/pki/apiserver-etcd-client.key].
+    /// The key of the client certificate.
     #[arg(long, value_name = "FILE", env = "ETCDCTL_KEY", requires = "cert")]
     key: Option<PathBuf>,
 }
@@ -53,7 +58,10 @@ impl EtcdArgs {
         let endpoints = self.endpoints.iter().map(|text| endpoint(text.trim()));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         let (ca_file, cert, key) = if self.cacert.is_none() && self.cert.is_none() {
-            (Some(KUBEADM_CA.into()), Some(KUBEADM_CERT.into()), Some(KUBEADM_KEY.into()))
+            let all = FILES.map(|(folder, names)| names.map(|name| Path::new(folder).join(name)));
+            let [ca, cert, key] =
+                all.iter().find(|[.., key]| key.exists()).unwrap_or(&all[0]).clone();
+            (Some(ca), Some(cert), Some(key))
         } else {
             (self.cacert.clone(), self.cert.clone(), self.key.clone())
         };
@@ -98,8 +106,8 @@ mod tests {
     #[test]
     fn the_files_of_kubeadm_are_the_default() {
         let tls = settings(&[]).unwrap().tls;
-        assert_eq!(tls.ca_file, Some(KUBEADM_CA.into()));
-        assert_eq!(tls.client.unwrap().key_file, PathBuf::from(KUBEADM_KEY));
+        assert_eq!(tls.ca_file, Some("/etc/kubernetes/pki/etcd/ca.crt".into()));
+        assert!(tls.client.unwrap().key_file.ends_with("apiserver-etcd-client.key"));
         let tls = settings(&["--cacert", "ca.pem"]).unwrap().tls;
         assert_eq!((tls.ca_file, tls.client), (Some("ca.pem".into()), None));
         assert!(settings(&["--cert", "a.pem"]).is_err(), "a certificate without its key");

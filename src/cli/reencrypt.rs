@@ -88,9 +88,10 @@ pub struct Reencrypt {
 /// The options of each command that rewrites objects.
 #[derive(Args, Clone, Debug)]
 pub(super) struct ClusterArgs {
-    /// The EncryptionConfiguration of the kube-apiserver on this node.
-    #[arg(long, value_name = "FILE", default_value = super::ENCRYPTION_CONFIG)]
-    pub(super) file: PathBuf,
+    /// The EncryptionConfiguration of the kube-apiserver on this node [default: that in the manifest of kubeadm, or
+    /// /etc/kubernetes/encryption/config.yaml].
+    #[arg(long, value_name = "FILE")]
+    pub(super) file: Option<PathBuf>,
     /// The kubeconfig of an administrator, with a client certificate [default: that of kubeadm, k3s
     /// or RKE2].
     #[arg(long, value_name = "FILE", env = "KUBECONFIG")]
@@ -101,7 +102,7 @@ pub(super) struct ClusterArgs {
     pub(super) config: Option<PathBuf>,
     /// Rewrite at most this many objects per second; 0 sets no limit.
     #[arg(long, value_name = "N", default_value_t = 200)]
-    rate: u32,
+    pub(super) rate: u32,
     /// How long to wait for the kube-apiservers and the other nodes.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
     pub(super) wait: Duration,
@@ -196,6 +197,15 @@ pub(super) async fn expected(
     let only: Vec<_> = only.iter().flat_map(|name| resource::names(name)).collect();
     let key_id = current_key_id(settings).await?;
     Expected::new(&file, key_id, &settings.socket.path, &only).map_err(|error| why(&error))
+}
+
+// === impl ClusterArgs ===
+
+impl ClusterArgs {
+    /// The path of the EncryptionConfiguration.
+    pub(super) fn file(&self) -> PathBuf {
+        super::encryption_config(self.file.as_deref())
+    }
 }
 
 // === impl Run ===
@@ -313,7 +323,7 @@ impl Run<'_> {
     /// How the objects should be stored now.
     async fn expected(&self) -> Result<Expected, String> {
         let Reencrypt { resource, equal_files, cluster, .. } = self.command;
-        let mut expected = expected(&cluster.file, self.settings, resource).await?;
+        let mut expected = expected(&cluster.file(), self.settings, resource).await?;
         expected.files.extend(equal_files.iter().cloned());
         Ok(expected)
     }
@@ -401,7 +411,7 @@ impl Run<'_> {
             return Err(format!(
                 "{} stores it in plain text; is that right? To encrypt, run `vault-kms-proxy rollout --to kms`, \
                  else `--to identity`",
-                self.command.cluster.file.display()
+                self.command.cluster.file().display()
             ));
         }
         let path = self.kubernetes.path(resource, &object.name()).ok_or(

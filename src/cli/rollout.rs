@@ -1,7 +1,7 @@
 //! `rollout`: leads this node to another provider, one safe step after the other.
 //!
-//! The rules are in [`crate::rollout`]. This module looks at the cluster, writes the file of this node,
-//! and lets `reencrypt` rewrite the objects.
+//! The rules are in [`crate::rollout`]. This module has the options, and what happens before the first step and after
+//! the last one. The steps are in `run`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,29 +9,27 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use indicatif::HumanCount;
-use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use super::census::DEFAULT_SOCKET;
-use super::reencrypt::{self, ClusterArgs, Reencrypt, Timeline, current_key_id, expected};
+use super::check::{self, Check};
+use super::reencrypt::{ClusterArgs, Timeline, current_key_id};
+use super::{DEFAULT_CONFIG, ENCRYPTION_CONFIG, MANIFEST};
 use super::{fail, install_crypto_provider, invalid, print, print_error, runtime, sources};
-use crate::cluster::kubernetes::Kubernetes;
-use crate::cluster::resource;
-use crate::cluster::scan::scan;
-use crate::cluster::servers::Servers;
-use crate::cluster::tally::Tally;
+use crate::cluster::kubeconfig::Kubeconfig;
 use crate::config::load;
 use crate::config::settings::Settings;
-use crate::encryption_config::{hash, parse, prefixes, providers};
 use crate::etcd::Etcd;
-use crate::rollout::files::{FIRST, Files, Goal, READ, WRITE};
-use crate::rollout::{Server, Step, View};
+use crate::rollout::files::{FIRST, Files, Goal, PLAIN_TEXT, READ, WRITE};
+use crate::rollout::manifest::{FILE_FLAG, PATH_TYPE, RELOAD_FLAG};
 
-mod node;
+mod flags;
+pub(super) mod node;
+mod plan;
+mod run;
 
-/// How often all objects are rewritten before the command gives up.
-const MAX_REWRITES: u32 = 3;
+use node::systemctl;
+use run::Run;
 
 /// The exit code when another node has to do something first.
 const EXIT_WAITING: u8 = 2;
@@ -39,46 +37,46 @@ const EXIT_WAITING: u8 = 2;
 /// The exit code when the next step was only shown.
 const EXIT_NEXT: u8 = 3;
 
-/// How long all objects count as rewritten. A kube-apiserver cannot load another file and the old one again in this
-/// time.
-const EXPIRY: Duration = Duration::from_secs(30);
-
-/// How long a fault must last before the command ends. A person may just have solved it, and kube-apiserver needs a
-/// minute to load a file.
-const PATIENCE: Duration = Duration::from_secs(90);
-
 /// The pause between two looks at the cluster.
 const POLL: Duration = Duration::from_secs(2);
 
+/// How long a daemon that has just started may need for its first key.
+const DAEMON_START: Duration = Duration::from_secs(30);
+
+const DAEMON: &str = "vault-kms-proxy.socket vault-kms-proxy.service";
+const TIMER: &str = "vault-kms-proxy-rollout.timer";
+
 /// Turn encryption on or off without a failed request.
 ///
-/// Shows which EncryptionConfiguration each kube-apiserver uses, and the next step of this node. With --apply, also
-/// does it, and goes on until the cluster has reached the goal. Run it on every control-plane node at the same time.
-/// All begin with the same file, byte for byte.
+/// Shows what would change. With --apply, starts the daemon, gives the kube-apiserver of kubeadm its flags, changes
+/// its EncryptionConfiguration, rewrites all Secrets, and turns on a timer that keeps it so. Run it on every
+/// control-plane node at the same time. On a node that has no kube-apiserver yet, it prepares the join.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy rollout --to kms\n  \
     vault-kms-proxy rollout --to kms --apply\n  \
     vault-kms-proxy rollout --to kms --print --file config.yaml >next.yaml\n\n\
-    Run it as root on a control-plane node where the daemon runs. Needs Kubernetes 1.34 or later.\n\
-    Exit codes: 0 the goal is reached, or without --apply no step is left; 1 an error, or a person\n\
-    has to do something; 2 still waiting for another node; 3 the next step was only shown; 64 wrong\n\
-    command line or configuration.")]
+    Run it as root. You can stop it at any time and start it again. Needs Kubernetes 1.34 or later.\n\
+    Exit codes: 0 the goal is reached; 1 an error, or a person has to do something; 2 still waiting\n\
+    for another node; 3 the changes were only shown; 64 wrong command line or configuration.")]
 pub struct Rollout {
     /// What shall encrypt the Secrets: the daemon, or nothing.
     #[arg(long, value_name = "GOAL")]
     to: To,
-    /// Do the next steps, and not only show the first one.
+    /// Make the changes, without a question.
     #[arg(long)]
     apply: bool,
     /// At the end, also remove other KMS plugins from the file. After that, they can be stopped.
     #[arg(long)]
     clean: bool,
-    /// For a timer: never begin, and never remove a provider.
+    /// Change neither the manifest of kube-apiserver nor the configuration of kubeadm.
+    #[arg(long)]
+    no_flags: bool,
+    /// For a timer: never begin, never restart kube-apiserver, and never remove a provider.
     #[arg(long, requires = "apply")]
     unattended: bool,
-    /// Only print the file that follows from --file, which may contain keys. Asks no server. Every
-    /// kube-apiserver must use one file before the first one gets the next.
+    /// Only print the file that follows from --file, which may contain keys, and the lines for the manifest. Asks no
+    /// server. Every kube-apiserver must use one file before the first one gets the next.
     #[arg(long, conflicts_with = "apply")]
     print: bool,
     /// The resource whose entry in the file is changed, with all other resources in it. If there is no such entry,
@@ -102,20 +100,6 @@ enum To {
     Identity,
 }
 
-/// A run of the command.
-struct Run<'a> {
-    command: &'a Rollout,
-    settings: &'a Settings,
-    timeline: Timeline,
-    kubernetes: Kubernetes,
-    etcd: Etcd,
-    /// The text that this command has last read from the file, or written to it.
-    text: String,
-    files: Files,
-    /// The kube-apiservers when all objects had been rewritten, and when that was.
-    rewritten: Option<(Vec<Server>, Instant)>,
-}
-
 /// kube-apiserver rejects other names for KMS v2.
 fn provider_name(name: &str) -> Result<String, &'static str> {
     match name {
@@ -126,53 +110,93 @@ fn provider_name(name: &str) -> Result<String, &'static str> {
 }
 
 /// Runs the command.
-pub fn run(mut command: Rollout) -> Result<ExitCode, ExitCode> {
-    if let Ok(file) = command.cluster.file.canonicalize() {
-        command.cluster.file = file;
-    }
+pub fn run(command: &Rollout) -> Result<ExitCode, ExitCode> {
+    let failed = |error: String| fail(&error);
     let sources = sources(command.cluster.config.clone(), false);
     if command.print {
-        let settings = if sources.are_empty() { None } else { Some(load::load(&sources)) };
+        let settings =
+            if sources.are_empty() { None } else { Some(load::load_without_login(&sources)) };
         let settings = settings.transpose().map_err(invalid)?.map(|loaded| loaded.settings);
         let socket = settings.map_or(PathBuf::from(DEFAULT_SOCKET), |it| it.socket.path);
-        return command.print_next(&socket).map_err(|error| fail(&error));
+        return command.print_next(&socket).map_err(failed);
     }
+    let timeline = Timeline(Instant::now());
+    let is_packaged =
+        node::has_units() && sources.file.as_deref() == Some(Path::new(DEFAULT_CONFIG));
+    let has_joined =
+        Path::new(MANIFEST).exists() || Kubeconfig::exists(command.cluster.kubeconfig.as_deref());
+    if is_packaged && !has_joined && command.to == To::Kms {
+        // The certificate for the login does not exist yet.
+        let settings = load::load_without_files(&sources).map_err(invalid)?.settings;
+        return command.prepare_join(&settings, &timeline).map_err(failed);
+    }
+
     let etcd = command.cluster.etcd.settings();
     let etcd = etcd.map_err(|error| invalid(format_args!("error: {error}")))?;
     let settings = load::load(&sources).map_err(invalid)?.settings;
     install_crypto_provider();
     let etcd = Etcd::try_new(&etcd).map_err(|error| fail(&error))?;
     let runtime = runtime().map_err(|error| fail(&error))?;
-    let run = || {
-        let _lock = node::lock(&command.cluster.file)?;
+    let mut run = Run::try_new(command, &settings, etcd, &timeline).map_err(failed)?;
+
+    // The timer is for the Secrets, so it stays on if only another resource is decrypted.
+    let uses_units = is_packaged
+        && !command.unattended
+        && (command.to == To::Kms || command.resource == "secrets");
+    if uses_units && command.to == To::Kms {
+        // A node that already encrypts may need a repair while one address of Vault is down.
+        if check::run(Check::online())? != ExitCode::SUCCESS && !run.has_switched() {
+            return Err(fail(&"nothing was changed; first solve what has failed above"));
+        }
+        print("\n");
+    }
+    if !command.apply {
+        return runtime.block_on(run.show(uses_units)).map_err(failed);
+    }
+
+    let mut apply = || {
+        if uses_units {
+            systemctl(&match command.to {
+                To::Kms => format!("enable --now {DAEMON}"),
+                To::Identity => format!("disable --now {TIMER} vault-kms-proxy-reencrypt.timer"),
+            })?;
+            systemctl("stop vault-kms-proxy-rollout.service")?;
+        }
         if command.to == To::Kms {
             // kube-apiserver could not start with a provider whose plugin does not work.
-            runtime.block_on(current_key_id(&settings))?;
-            node::check_visible(&settings.socket.path)?;
+            runtime.block_on(wait_for_daemon(&settings))?;
         }
-        let text = command.read()?;
-        let mut run = Run {
-            command: &command,
-            settings: &settings,
-            timeline: Timeline(Instant::now()),
-            kubernetes: Kubernetes::try_new(command.cluster.kubeconfig.as_deref())?,
-            etcd,
-            files: command.files(&text, &settings.socket.path)?,
-            text,
-            rewritten: None,
-        };
-        run.go(&runtime)
+        let code = run.apply(&runtime)?;
+        if uses_units && command.to == To::Kms && code == ExitCode::SUCCESS {
+            systemctl(&format!("enable --now {TIMER}"))?;
+        }
+        Ok(code)
     };
-    run().map_err(|error| fail(&error))
+    apply().map_err(failed)
+}
+
+/// Waits until the daemon on this node can encrypt.
+async fn wait_for_daemon(settings: &Settings) -> Result<(), String> {
+    let start = Instant::now();
+    loop {
+        match current_key_id(settings).await {
+            Err(_) if start.elapsed() < DAEMON_START => sleep(POLL).await,
+            result => return result.map(drop),
+        }
+    }
 }
 
 // === impl Rollout ===
 
 impl Rollout {
     fn read(&self) -> Result<String, String> {
-        let path = self.cluster.file.display();
-        fs::read_to_string(&self.cluster.file).map_err(|error| {
-            format!("{path}: {error}; name the file in kube-apiserver's flag --encryption-provider-config")
+        let path = self.cluster.file();
+        fs::read_to_string(&path).map_err(|error| {
+            format!(
+                "{}: {error}; with --file, name the one in kube-apiserver's flag --{FILE_FLAG}, or copy it from \
+                 another node",
+                path.display()
+            )
         })
     }
 
@@ -185,12 +209,65 @@ impl Rollout {
             name: self.name.as_deref(),
         };
         Files::new(present, goal)
-            .map_err(|error| format!("{}: {error}", self.cluster.file.display()))
+            .map_err(|error| format!("{}: {error}", self.cluster.file().display()))
+    }
+
+    /// The file for a kube-apiserver that has none yet. It writes plain text, and reads what the daemon encrypts.
+    fn new_file(&self, socket: &Path) -> Result<String, String> {
+        let files = self.files(PLAIN_TEXT, socket)?;
+        Ok(files.text(READ).ok_or("there is no next file")?.to_owned())
+    }
+
+    /// On a node without kube-apiserver: it will need the daemon and a file to read the token of `kubeadm join`.
+    fn prepare_join(&self, settings: &Settings, timeline: &Timeline) -> Result<ExitCode, String> {
+        let (path, socket) = (self.cluster.file(), &settings.socket.path);
+        if self.unattended || !self.apply {
+            timeline.say(format_args!(
+                "This node has no kube-apiserver yet. With --apply, it gets the daemon, the timer and {}.",
+                path.display()
+            ));
+            return Ok(if self.unattended { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NEXT) });
+        }
+        if path.exists() {
+            self.files(&self.read()?, socket)?;
+            timeline.say(format_args!(
+                "{} stays; it must be the file of the other nodes",
+                path.display()
+            ));
+        } else {
+            let text = self.new_file(socket)?;
+            node::create(&path, &text).map_err(|error| format!("{}: {error}", path.display()))?;
+            node::record(&path.to_string_lossy(), "", &text, timeline);
+            timeline.say("if the other nodes have more than the result of one `rollout --to kms`, copy their file over this one");
+        }
+        systemctl(&format!("enable --now --no-block {DAEMON} {TIMER}"))?;
+        // After `kubeadm reset`, a running daemon could not read the next key.
+        systemctl("restart --no-block vault-kms-proxy.service")?;
+        timeline.say(
+            "this node is ready to join; Vault was not tested, because that needs its certificate",
+        );
+        Ok(ExitCode::SUCCESS)
     }
 
     /// Prints the file that follows from `--file`, whatever the kube-apiservers use.
     fn print_next(&self, socket: &Path) -> Result<ExitCode, String> {
-        let files = self.files(&self.read()?, socket)?;
+        let path = self.cluster.file();
+        let text = if self.cluster.file.is_none() && !path.exists() {
+            PLAIN_TEXT
+        } else {
+            &self.read()?
+        };
+        let files = self.files(text, socket)?;
+        if files.present == FIRST {
+            let folders = [Path::new(ENCRYPTION_CONFIG), socket]
+                .map(|it| it.parent().unwrap_or(it).display());
+            print_error(format_args!(
+                "kube-apiserver needs these lines, if the nodes have the file at this place:\n  \
+                 --{FILE_FLAG}={ENCRYPTION_CONFIG}\n  --{RELOAD_FLAG}=true\n\
+                 Its pod needs these read-only `hostPath` volumes, with `type: {PATH_TYPE}`:\n  {}\n  {}",
+                folders[0], folders[1]
+            ));
+        }
         let removal = files.next_removal(true).filter(|_| self.clean);
         let next = match files.present {
             FIRST if files.encrypts_with_target && removal.is_none() => None,
@@ -211,210 +288,5 @@ impl Rollout {
             false => "Use this file when every kube-apiserver has loaded the one before it.",
         });
         Ok(ExitCode::from(EXIT_NEXT))
-    }
-}
-
-// === impl Run ===
-
-impl Run<'_> {
-    /// Does one step after the other.
-    fn go(&mut self, runtime: &Runtime) -> Result<ExitCode, String> {
-        let Rollout { apply, unattended, ref cluster, .. } = *self.command;
-        let (mut said, mut progress, mut rewrites) = (Default::default(), Instant::now(), 0);
-        loop {
-            // The kube-apiserver of this node may be restarting.
-            let look = runtime.block_on(self.look());
-            let (servers, step) = look.unwrap_or_else(|why| (Vec::new(), Step::Wait(why)));
-            if self.command.read()? != self.text {
-                return Err(format!(
-                    "another program has changed {}; let it write what this command has written",
-                    cluster.file.display()
-                ));
-            }
-            let now = self.describe(&servers, &step);
-            if now != said {
-                let new =
-                    now.iter().zip(&said).filter(|(line, said)| line != said && !line.is_empty());
-                new.for_each(|(line, _)| self.timeline.say(line));
-                (said, progress) = (now, Instant::now());
-            }
-
-            match step {
-                Step::Done => return self.finish(),
-                Step::Wait(_) | Step::Stop(_) => {
-                    let (limit, code) = match step {
-                        Step::Wait(_) => (cluster.wait, ExitCode::from(EXIT_WAITING)),
-                        _ if unattended => (Duration::ZERO, ExitCode::FAILURE),
-                        _ => (cluster.wait.min(PATIENCE), ExitCode::FAILURE),
-                    };
-                    if !apply || progress.elapsed() >= limit {
-                        runtime.block_on(self.report_unreadable());
-                        return Ok(code);
-                    }
-                    runtime.block_on(async { sleep(POLL).await });
-                }
-                Step::Rewrite if !apply => return runtime.block_on(self.report_old()),
-                _ if !apply => {
-                    runtime.block_on(self.report_unreadable());
-                    return Ok(ExitCode::from(EXIT_NEXT));
-                }
-                Step::Rewrite => match self.rewrite() {
-                    code if code == ExitCode::SUCCESS => {
-                        self.rewritten = Some((servers, Instant::now()));
-                    }
-                    _ if rewrites == MAX_REWRITES => return Ok(ExitCode::FAILURE), // it has said why
-                    _ => rewrites += 1,
-                },
-                Step::Write(number) => {
-                    let next = self.files.text(number).ok_or("there is no next file")?.to_owned();
-                    let socket = &self.settings.socket.path;
-                    node::replace(&cluster.file, &next, self.files.present == FIRST, socket)
-                        .map_err(|error| format!("{}: {error}", cluster.file.display()))?;
-                    self.files = self.command.files(&next, socket)?;
-                    (self.text, self.rewritten) = (next, None);
-                }
-            }
-        }
-    }
-
-    /// Looks at all kube-apiservers, and decides.
-    async fn look(&mut self) -> Result<(Vec<Server>, Step), String> {
-        let file = &self.command.cluster.file;
-        let address = node::own_address(file, &self.settings.socket.path);
-        let seen = Servers::ask(&mut self.kubernetes, address).await?;
-        let mut servers = Vec::new();
-        for (server, shown) in &seen.answers {
-            let shown = shown.as_ref().ok_or_else(|| server.explain_hidden_file())?;
-            servers.push(Server { name: server.name.clone(), loaded: shown.file.clone() });
-        }
-        let mut others = servers.clone();
-        let own = others.iter().position(|it| match address {
-            Some(address) => it.name == address.to_string(),
-            None => node::is_local(&it.name),
-        });
-        let own = others.remove(own.ok_or_else(|| {
-            format!("no kube-apiserver on this node answers that uses {}", file.display())
-        })?);
-
-        let is_recent =
-            |(before, time): &(_, Instant)| *before == servers && time.elapsed() < EXPIRY;
-        let view = View {
-            files: &self.files,
-            own: &own,
-            others: &others,
-            problem: seen.problem.as_deref(),
-            is_node_missing: seen.nodes > servers.len(),
-            is_rewritten: self.rewritten.as_ref().is_some_and(is_recent),
-            clean: self.command.clean,
-            is_unattended: self.command.unattended,
-        };
-        let step = view.next();
-
-        // A kube-apiserver whose daemon has another key could not read what this node would write.
-        let is_first = others.iter().all(|it| self.files.number(&it.loaded) == Some(READ));
-        if step == Step::Write(WRITE) && is_first && self.command.to == To::Kms {
-            let key_id = current_key_id(self.settings).await?;
-            for (server, shown) in seen.answers.iter().filter(|(it, _)| it.name != own.name) {
-                let key = shown.as_ref().and_then(|it| it.keys.get(&self.files.provider));
-                if key != Some(&hash(&key_id)) {
-                    return Err(format!(
-                        "the daemon of {} does not report {key_id}; if this lasts for minutes, compare the `key_id` \
-                         that `vault-kms-proxy status` prints on each node",
-                        server.name
-                    ));
-                }
-            }
-        }
-        Ok((servers, step))
-    }
-
-    /// A line about the kube-apiservers, and one about the next step.
-    fn describe(&self, servers: &[Server], step: &Step) -> [String; 2] {
-        let states = servers.iter().map(|server| {
-            let state = match self.files.number(&server.loaded) {
-                None => "uses another file",
-                Some(FIRST) if self.files.encrypts_with_target => "uses this file",
-                Some(FIRST) => "has not begun",
-                Some(READ) => "reads the new provider",
-                Some(WRITE) => "writes with it",
-                Some(_) => "no longer needs an old plugin",
-            };
-            format!("{} {state}", server.name)
-        });
-        let next = match step {
-            Step::Write(READ) => "next: this node learns to read the new provider",
-            Step::Write(WRITE) => "next: this node writes with the new provider",
-            Step::Write(_) => "next: this node no longer needs an old KMS plugin",
-            Step::Rewrite => "checking: how each object is stored",
-            Step::Wait(why) => &format!("waiting: {why}"),
-            Step::Stop(why) => &format!("needs you: {why}"),
-            Step::Done => "",
-        };
-        [states.collect::<Vec<_>>().join(", "), next.to_owned()]
-    }
-
-    /// Lets kube-apiserver write the objects again that need another provider or key, and Vault decrypt them.
-    fn rewrite(&self) -> ExitCode {
-        // Other nodes may already be one file further.
-        let further = self.files.hashes.iter().skip(WRITE.max(self.files.present));
-        let reencrypt = Reencrypt {
-            resource: self.files.resources.clone(),
-            equal_files: further.cloned().collect(),
-            start: Some(self.timeline.0),
-            cluster: self.command.cluster.clone(),
-        };
-        reencrypt::run(&reencrypt).unwrap_or_else(|code| code)
-    }
-
-    fn finish(&self) -> Result<ExitCode, String> {
-        let has_plugin = providers(&parse(&self.text)?).any(|it| it["kms"].is_object());
-        self.timeline.say(match self.command.to {
-            To::Kms => "finished",
-            To::Identity if !has_plugin => {
-                "finished; this kube-apiserver no longer needs the daemon"
-            }
-            To::Identity => "finished; keep the KMS plugins running that the file still names",
-        });
-        Ok(ExitCode::SUCCESS)
-    }
-
-    /// Counts the objects of the resources that this command rewrites.
-    async fn count(&mut self) -> Result<Tally, String> {
-        let counted = scan(&mut self.etcd, &Tally::default()).await;
-        let (tally, _) = counted.map_err(|error| error.to_string())?;
-        let names: Vec<_> =
-            self.files.resources.iter().flat_map(|it| resource::names(it)).collect();
-        Ok(tally.only(|it| names.contains(&it.resource)))
-    }
-
-    /// Says how many objects would be rewritten.
-    async fn report_old(&mut self) -> Result<ExitCode, String> {
-        let file = &self.command.cluster.file;
-        let expected = expected(file, self.settings, &self.files.resources).await?;
-        let old = self.count().await?.count(|it| expected.is_old(it)).objects;
-        self.timeline
-            .say(format_args!("objects that need another key or provider: {}", HumanCount(old)));
-        let is_done = old == 0 && self.files.next_removal(self.command.clean).is_none();
-        Ok(if is_done { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NEXT) })
-    }
-
-    /// Says if objects cannot be read with the file of this node, for example because an installer has replaced it.
-    async fn report_unreadable(&mut self) {
-        let (Ok(document), Ok(tally)) = (parse(&self.text), self.count().await) else { return };
-        let known: Vec<_> = providers(&document).flat_map(prefixes).collect();
-        for (category, count) in tally.sorted() {
-            // The name of a local key may contain a colon, where the prefix of a category ends.
-            let is_it =
-                |it: &String| format!("{it}:").starts_with(&format!("{}:", category.prefix));
-            if !category.is_plain() && !known.iter().any(is_it) {
-                self.timeline.say(format_args!(
-                    "kube-apiserver CANNOT READ {} {} with the file on this node, which lacks their provider {}; put \
-                     back the file from before",
-                    HumanCount(count.objects),
-                    category.resource,
-                    category.prefix
-                ));
-            }
-        }
     }
 }

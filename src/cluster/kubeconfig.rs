@@ -29,6 +29,11 @@ pub(crate) struct Kubeconfig {
 // === impl Kubeconfig ===
 
 impl Kubeconfig {
+    /// Whether this node has the file at `path`, or that of a Kubernetes distribution.
+    pub(crate) fn exists(path: Option<&Path>) -> bool {
+        DEFAULTS.iter().map(Path::new).chain(path).any(Path::exists)
+    }
+
     /// Reads the file at `path`, or else that of the Kubernetes distribution.
     pub(crate) fn read(path: Option<&Path>) -> Result<Self, String> {
         let existing = || DEFAULTS.iter().map(Path::new).find(|file| file.exists());

@@ -393,10 +393,17 @@ impl Server {
     /// What to do if [`Self::shown`] is `None`.
     pub(crate) fn explain_hidden_file(&self) -> String {
         format!(
-            "{} does not show which EncryptionConfiguration it uses. From Kubernetes 1.34 on, add the flags in \
-             docs/enable.md",
+            "{} does not show which EncryptionConfiguration it uses. This needs Kubernetes 1.34, and the flags \
+             that `rollout --print` shows",
             self.name
         )
+    }
+
+    /// When its process has started, since 1970. `None` if it does not answer.
+    pub(crate) async fn started(&self) -> Option<Duration> {
+        let metrics = self.metrics().await.ok()?;
+        let seconds = metrics.lines().find_map(|it| it.strip_prefix("process_start_time_seconds "));
+        Duration::try_from_secs_f64(seconds?.parse().ok()?).ok()
     }
 
     async fn metrics(&self) -> Result<String, Failure> {
@@ -412,8 +419,8 @@ impl Server {
         match self.http.get(url).timeout(CHECK_TIMEOUT).send().await {
             Ok(answer) if answer.status().is_success() => None,
             Ok(answer) if answer.status() == StatusCode::NOT_FOUND => Some(
-                "it does not reload its EncryptionConfiguration; add the flag \
-                 --encryption-provider-config-automatic-reload=true"
+                "it does not have the flag --encryption-provider-config-automatic-reload yet; with kubeadm, \
+                 `rollout` adds it on that node"
                     .to_owned(),
             ),
             Ok(answer) => Some(format!(
@@ -447,6 +454,25 @@ impl Server {
         let revision = list["metadata"]["resourceVersion"].as_str().and_then(|it| it.parse().ok());
         let why = || Failure::no_answer(format!("the answer to {path} has no resourceVersion"));
         revision.map(Revision).ok_or_else(why)
+    }
+
+    /// Reads an object that contains no secret. `None` if it does not exist.
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, String> {
+        match self.send(Method::GET, path, JSON, None).await {
+            Ok(object) => Ok(Some(object)),
+            Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => Ok(None),
+            Err(why) => Err(format!("{} cannot be asked: {why}", self.name)),
+        }
+    }
+
+    /// Creates, patches or deletes an object that contains no secret.
+    pub(crate) async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<(), Failure> {
+        self.send(method, path, JSON, Some(body)).await.map(drop)
     }
 
     /// Sends a merge patch.

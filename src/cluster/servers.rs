@@ -12,6 +12,8 @@ use crate::encryption_config::hash;
 pub(crate) struct Servers {
     /// Those that answer, sorted by name. `None` if one shows no EncryptionConfiguration.
     pub(crate) answers: Vec<(Server, Option<Shown>)>,
+    /// Which one does not answer.
+    pub(crate) off: Option<String>,
     /// Why one of them would not load another file now.
     pub(crate) problem: Option<String>,
     /// The number of control-plane nodes, including those that are off.
@@ -31,9 +33,9 @@ impl Servers {
         let asked = kubernetes.servers.iter().map(async |server| {
             (server.clone(), server.shown().await, server.reload_problem().await)
         });
-        let (mut answers, mut problem) = (Vec::new(), None);
+        let (mut answers, mut off, mut problem) = (Vec::new(), None, None);
         for (server, shown, why) in join_all(asked).await {
-            let why = shown.as_ref().err().map(ToString::to_string).or(why);
+            off = off.or(shown.as_ref().err().map(|why| format!("{}: {why}", server.name)));
             problem = problem.or(why.map(|why| format!("{}: {why}", server.name)));
             answers.extend(shown.ok().map(|shown| (server, shown)));
         }
@@ -46,12 +48,12 @@ impl Servers {
             leases.retain(|lease| !ids.contains(&&hash(&lease.name)));
             let mut hosts: Vec<_> = leases.into_iter().map(|lease| lease.host).collect();
             hosts.sort();
-            problem = Some(format!(
+            off = Some(format!(
                 "the kube-apiserver of {} is off or not ready; start it, or see its log. Only if that node is gone \
                  for ever, delete its Node, and its Lease `apiserver-…` in kube-system",
                 hosts.join(" or ")
             ));
         }
-        Ok(Self { answers, problem, nodes: kubernetes.control_plane_nodes().await? })
+        Ok(Self { answers, off, problem, nodes: kubernetes.control_plane_nodes().await? })
     }
 }

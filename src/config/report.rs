@@ -160,7 +160,9 @@ impl Report<'_> {
         let (what, advice) = match look(&path) {
             FileFacts::Readable { mode } => {
                 self.exposure(&field.path, &path, mode, kind);
-                self.readability(&field.path, &path);
+                if kind != FileKind::Key {
+                    self.readability(&field.path, &path); // for a key, this depends on the login
+                }
                 return path;
             }
             FileFacts::Missing if kind == FileKind::LoginSecret => {

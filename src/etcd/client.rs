@@ -14,8 +14,9 @@ use tonic::body::Body;
 
 use super::error::explain;
 use super::{Entry, EtcdError, EtcdSettings, Page, Range, Revision, range_end};
+use crate::proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::proto::etcd::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
 use crate::tls::LoadedTls;
 
 /// The largest answer. By default, etcd limits a value to 1.5 MiB. A caller that reads many keys
@@ -34,6 +35,7 @@ pub struct Etcd {
     members: Vec<Member>,
     /// The index of the member that answered last.
     current: usize,
+    http: Http,
     /// For the metrics. Without TLS, etcd serves only gRPC with HTTP/2.
     http1: Http,
     /// The ID of the etcd cluster, and the member that reported it.
@@ -62,13 +64,8 @@ impl Etcd {
         };
         let http = client(&tls, settings.timeout, true);
         let http1 = client(&tls, settings.timeout, false);
-        let member = |uri: &Uri| Member {
-            url: uri.to_string().trim_end_matches('/').to_owned(),
-            kv: KvClient::with_origin(http.clone(), uri.clone())
-                .max_decoding_message_size(MAX_RESPONSE),
-        };
-        let members = settings.endpoints.iter().map(member).collect();
-        Ok(Self { members, current: 0, http1, cluster: None, timeout: settings.timeout })
+        let members = settings.endpoints.iter().map(|uri| Member::new(&http, uri)).collect();
+        Ok(Self { members, current: 0, http, http1, cluster: None, timeout: settings.timeout })
     }
 
     /// The URLs of the members, for messages.
@@ -140,6 +137,42 @@ impl Etcd {
         Ok(())
     }
 
+    /// Checks that every member answers a read, which needs its leader. If only one is known, it names the others.
+    ///
+    /// # Errors
+    /// The text names the first one that does not.
+    pub async fn check_health(&self) -> Result<(), String> {
+        let mut members = self.members.clone();
+        if let [Member { url, .. }] = &self.members[..] {
+            let uri = url.parse().map_err(|_| format!("{url} is no URL"))?;
+            let mut cluster = ClusterClient::with_origin(self.http.clone(), uri);
+            let list =
+                tokio::time::timeout(self.timeout, cluster.member_list(MemberListRequest {}));
+            let list = list.await.map_err(|_| format!("the etcd member {url} does not answer"))?;
+            let list =
+                list.map_err(|status| format!("the etcd member {url}: {}", explain(url, &status)))?;
+            // A single member may announce an address that only other machines can reach.
+            for member in list.get_ref().members.iter().filter(|_| list.get_ref().members.len() > 1)
+            {
+                let uri = member.client_ur_ls.first().and_then(|url| url.parse().ok());
+                let peer = member.peer_ur_ls.join(", ");
+                let uri = uri.ok_or_else(|| format!("the etcd member {peer} has never started"))?;
+                members.push(Member::new(&self.http, &uri));
+            }
+        }
+        for member in &mut members {
+            let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
+            member.send(request, self.timeout).await.map_err(|why| {
+                format!(
+                    "the etcd member {} is not healthy ({why}); if this node reaches it at another address, name all \
+                     members with --endpoints",
+                    member.url
+                )
+            })?;
+        }
+        Ok(())
+    }
+
     /// Checks that the member at `index` has the same cluster ID as the members that answered
     /// before. An answer without a cluster ID is accepted, because servers that only imitate etcd
     /// may have none.
@@ -207,6 +240,12 @@ fn client(tls: &LoadedTls, timeout: Duration, is_http2: bool) -> Http {
 // === impl Member ===
 
 impl Member {
+    fn new(http: &Http, uri: &Uri) -> Self {
+        let kv = KvClient::with_origin(http.clone(), uri.clone());
+        let url = uri.to_string().trim_end_matches('/').to_owned();
+        Self { url, kv: kv.max_decoding_message_size(MAX_RESPONSE) }
+    }
+
     async fn send(
         &mut self,
         request: RangeRequest,

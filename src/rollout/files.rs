@@ -24,6 +24,16 @@ pub const READ: usize = 1;
 /// The number of the file in which it encrypts, and all others decrypt. In the next ones, a KMS provider is missing.
 pub const WRITE: usize = 2;
 
+/// The first file of a cluster that has none. Never change a byte: a node that joins recognizes the files of the others
+/// because they follow from this one.
+pub const PLAIN_TEXT: &str = "\
+apiVersion: apiserver.config.k8s.io/v1
+kind: EncryptionConfiguration
+resources:
+  - resources: [secrets]
+    providers: [identity: {}]
+";
+
 /// Where a rollout leads.
 #[derive(Clone, Copy, Debug)]
 pub struct Goal<'a> {
@@ -50,6 +60,8 @@ pub struct Files {
     clean: Option<usize>,
     /// Whether the file on this node encrypts with the provider of the goal.
     pub encrypts_with_target: bool,
+    /// Whether the file on this node stores all resources in plain text.
+    pub is_plain: bool,
     /// The name of the daemon's provider.
     pub provider: String,
     /// The resources of the entry that changes, and of the others that the daemon encrypts.
@@ -93,6 +105,7 @@ impl Files {
             false => (&identity, "identity".to_owned()),
         };
         let encrypts_with_target = list.first() == Some(target);
+        let is_plain = items(&document["resources"]).all(|it| it["providers"][0] == identity);
         let encrypted = items(&document["resources"]).filter(|it| {
             *it != own && is_ours_v2(&&it["providers"][0]) && !names(it).any(is_wildcard)
         });
@@ -146,6 +159,7 @@ impl Files {
             texts,
             clean,
             encrypts_with_target,
+            is_plain,
             provider,
             resources,
         })
@@ -159,6 +173,13 @@ impl Files {
     /// The text of a file after the present one.
     pub fn text(&self, number: usize) -> Option<&str> {
         self.texts.get(number.checked_sub(self.present + 1)?).map(String::as_str)
+    }
+
+    /// The number of the file at which the rollout ends. With `clean`, it has no other plugin.
+    pub fn last(&self, clean: bool) -> usize {
+        let last = self.hashes.len() - 1 - usize::from(self.clean.is_some() && !clean);
+        let is_there = self.present == FIRST && self.encrypts_with_target && last == WRITE;
+        if is_there { FIRST } else { last }
     }
 
     /// The number of the next file without a KMS provider. With `clean`, also if it belongs to another plugin.

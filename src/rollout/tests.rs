@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 
-use super::files::{FIRST, Files, Goal, WRITE};
+use super::files::{FIRST, Files, Goal, PLAIN_TEXT, READ, WRITE};
 use super::{Server, Step, View};
 use crate::encryption_config::{hash, items};
 
@@ -18,6 +18,9 @@ type File = u8;
 
 /// A set of providers.
 type Letters = u8;
+
+/// How a kube-apiserver without flags behaves.
+const NO_FILE: File = 0;
 
 const LETTERS: &str = "ivka";
 
@@ -52,11 +55,13 @@ enum Plan {
         file: File,
     },
     Rewrite,
+    Restart,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Node {
     power: Power,
+    has_flags: bool,
     disk: File,
     loaded: File,
     /// The providers of writes on their way that began with an earlier file.
@@ -90,6 +95,8 @@ struct Case {
     is_restored: bool,
     other_goal: bool,
     joins: bool,
+    /// Which kube-apiservers begin without their flags.
+    lack_flags: [bool; 2],
     /// Nothing is excused.
     is_strict: bool,
 }
@@ -98,7 +105,7 @@ struct World {
     case: Case,
     files: Vec<(String, Letters, Letters)>,
     following: HashMap<(File, bool), Rc<Files>>,
-    steps: HashMap<(usize, File, bool, Seen, bool), Step>,
+    steps: HashMap<(usize, File, [bool; 3], Seen), Step>,
 }
 
 fn letter(provider: &Value) -> usize {
@@ -164,21 +171,23 @@ impl World {
     /// What node number `own` decides.
     fn step(&mut self, own: usize, base: File, node: &Node, seen: Seen) -> Step {
         let is_rewritten = node.rewritten == Some(seen);
-        let id = (own, base, node.to_kms, seen, is_rewritten);
+        let id = (own, base, [node.to_kms, node.has_flags, is_rewritten], seen);
         if let Some(step) = self.steps.get(&id) {
             return step.clone();
         }
         let files = self.following(base, node.to_kms);
         let server = |n: usize| Server {
             name: n.to_string(),
-            loaded: hash(&self.files[seen[n].1 as usize].0),
+            loaded: (seen[n].1 != NO_FILE).then(|| hash(&self.files[seen[n].1 as usize].0)),
         };
         let other = seen[1 - own].0;
         let view = View {
             files: &files,
             own: &server(own),
             others: &Vec::from_iter((other == Power::On).then(|| server(1 - own))),
-            problem: (other == Power::Off).then_some("off"),
+            lacks_flags: !node.has_flags,
+            off: (other == Power::Off).then_some("off"),
+            problem: None,
             is_node_missing: other == Power::Gone,
             is_rewritten,
             clean: self.case.clean,
@@ -203,13 +212,14 @@ impl World {
                     next.nodes[n] = changed;
                     all.push((format!("{n}: {what}"), is_progress, next));
                 };
+            let next = if node.has_flags { disk } else { NO_FILE };
             let lost = match self.writes(loaded) {
                 writer if power == Power::On && writer != self.writes(disk) => writer,
                 _ => 0,
             };
             if power != Power::On {
                 add("comes up".into(), true, &|it, state| {
-                    (it.power, it.loaded) = (Power::On, disk);
+                    (it.power, it.loaded) = (Power::On, next);
                     state.is_excused |= power != Power::Off;
                 });
                 if power == Power::Off && case.is_forgotten {
@@ -239,6 +249,7 @@ impl World {
                         Plan::Write { base, file: self.intern(&text) }
                     }
                     Step::Rewrite => Plan::Rewrite,
+                    Step::Restart => Plan::Restart,
                     _ => Plan::None,
                 };
                 // An old file that another program has restored since the count is not noticed at once.
@@ -259,6 +270,9 @@ impl World {
                         (it.disk, it.plan, it.rewritten) = (file, Plan::None, None)
                     });
                 }
+                Plan::Restart => add("RESTARTS".into(), true, &|it, _| {
+                    (it.power, it.has_flags, it.plan) = (Power::Off, true, Plan::None);
+                }),
                 Plan::Rewrite => {
                     for other in state.nodes.iter().filter(|it| it.power == Power::On) {
                         let (reads, writer) = (self.reads(other.loaded), self.writes(other.loaded));
@@ -290,7 +304,7 @@ impl World {
             }
 
             // Its kube-apiserver.
-            if disk != loaded {
+            if next != loaded {
                 let is_back = disk == start;
                 add(format!("loads {disk}"), true, &|it, state| {
                     (it.loaded, it.late) = (disk, late | lost);
@@ -362,11 +376,13 @@ impl World {
 /// Explores all states. Returns what is wrong, with the way there.
 fn explore(case: Case) -> Result<usize, String> {
     let mut world = World { case, files: vec![], following: HashMap::new(), steps: HashMap::new() };
+    assert_eq!(world.intern(&format!("# no flags\n{}", file("i"))), NO_FILE);
     let start = world.intern(&file(case.start));
-    let node = |power| Node {
+    let node = |n: usize, power| Node {
         power,
+        has_flags: !case.lack_flags[n],
         disk: start,
-        loaded: start,
+        loaded: if case.lack_flags[n] { NO_FILE } else { start },
         late: 0,
         plan: Plan::None,
         rewritten: None,
@@ -374,7 +390,7 @@ fn explore(case: Case) -> Result<usize, String> {
     };
     let other = if case.joins { Power::New } else { Power::On };
     let first = State {
-        nodes: [node(Power::On), node(other)],
+        nodes: [node(0, Power::On), node(1, other)],
         objects: world.writes(start),
         acts: case.acts,
         is_excused: false,
@@ -444,6 +460,19 @@ fn every_rollout_is_safe_and_ends() {
             let states = explore(case).unwrap_or_else(|why| panic!("{why}"));
             println!("{states} states: {case:?}");
         }
+    }
+}
+
+#[test]
+fn every_rollout_without_flags_is_safe_and_ends() {
+    let case = Case { start: "i", to_kms: true, lack_flags: [true; 2], ..Case::default() };
+    for case in [
+        Case { acts: 1, goes_off: true, is_strict: true, ..case },
+        Case { acts: 1, goes_off: true, is_forgotten: true, is_restored: true, ..case },
+        Case { joins: true, lack_flags: [false, true], ..case },
+    ] {
+        let states = explore(case).unwrap_or_else(|why| panic!("{why}"));
+        println!("{states} states: {case:?}");
     }
 }
 
@@ -538,11 +567,13 @@ fn ambiguous_files_are_refused() {
 
 /// What the timer does if this node has the file `own`, and the other one `other`.
 fn timer(own: &str, other: &str) -> Step {
-    let server = |text| Server { name: String::new(), loaded: hash(text) };
+    let server = |text| Server { name: String::new(), loaded: Some(hash(text)) };
     let view = View {
         files: &following(own, true).unwrap(),
         own: &server(own),
         others: &[server(other)],
+        lacks_flags: false,
+        off: None,
         problem: None,
         is_node_missing: false,
         is_rewritten: true,
@@ -561,4 +592,37 @@ fn the_timer_never_begins_and_never_removes_a_provider() {
     assert_eq!(timer(&first, last), Step::Write(WRITE));
     assert_eq!(timer(last, last), Step::Done);
     assert_eq!(timer(&file("vki"), &file("vki")), Step::Done, "the file of an earlier release");
+}
+
+#[test]
+fn no_restart_begins_to_use_a_file_that_others_cannot_read() {
+    let plain = Server { name: String::new(), loaded: None };
+    let other_file = Server { loaded: Some(hash("other")), ..plain.clone() };
+    for (letters, own, is_safe) in
+        [("iv", &plain, true), ("vi", &plain, false), ("iv", &other_file, false)]
+    {
+        let view = View {
+            files: &following(&file(letters), true).unwrap(),
+            own,
+            others: std::slice::from_ref(&plain),
+            lacks_flags: true,
+            off: None,
+            problem: None,
+            is_node_missing: false,
+            is_rewritten: false,
+            clean: false,
+            is_unattended: false,
+        };
+        assert_eq!(view.next() == Step::Restart, is_safe, "{letters}");
+    }
+}
+
+/// Nodes with different releases, and nodes that join years later, must compute the same bytes.
+#[test]
+fn the_files_are_frozen() {
+    let files = following(PLAIN_TEXT, true).unwrap();
+    assert_eq!(
+        [&files.hashes[READ], &files.hashes[WRITE]],
+        ["3c8ba32c0ee4dd29", "8ea952c3c136fe4c"]
+    );
 }

@@ -60,6 +60,15 @@ fn removed_commands_and_options_name_what_to_use() -> std::io::Result<()> {
 }
 
 #[test]
+fn the_unit_of_a_timer_may_have_removed_options() -> std::io::Result<()> {
+    let rollout = ["rollout", "--server", "10.0.0.1:6443", "--label=a=b", "--to", "kms", "--print"];
+    let output = command(&rollout).env("INVOCATION_ID", "1").output()?;
+    assert!(text(&output).contains("`--server` has no effect"), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(3), "{}", text(&output));
+    Ok(())
+}
+
+#[test]
 fn a_missing_configuration_is_reported() -> std::io::Result<()> {
     for name in ["serve", "check"] {
         let output = command(&[name]).output()?;

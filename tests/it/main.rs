@@ -56,6 +56,7 @@ mod useless_address;
 mod vault_answers;
 mod vault_down;
 mod vault_side;
+mod with_kubelet;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -23,7 +23,7 @@ const TO_KMS: &str = "--to kms --apply";
 /// The command for the node of a kube-apiserver.
 fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
     let mut command = bed.command("rollout");
-    command.args(arguments.split(' '));
+    command.args(arguments.split(' ')).arg("--no-flags");
     command.arg("--file").arg(bed.kubernetes.encryption_file(n)).arg("--request-timeout=1s");
     command
 }

@@ -1,14 +1,19 @@
 //! What `rollout` finds and changes on this node.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, UdpSocket};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::cli::check::DAEMON_USER;
+use crate::cli::reencrypt::Timeline;
 use crate::encryption_config::hash;
 use crate::file::{self, User};
+use crate::rollout::manifest::{FILE_FLAG, address, flag};
+use crate::text::one_line;
 
 /// Whether this machine has the address in `server`. Linux reaches an own address from this same address.
 pub(super) fn is_local(server: &str) -> bool {
@@ -49,30 +54,79 @@ fn apiservers(socket: &Path) -> impl Iterator<Item = PathBuf> {
     })
 }
 
+/// The command line of each kube-apiserver on this machine that has an EncryptionConfiguration, and the path at which
+/// this process can read that file.
+fn users_of_files(socket: &Path) -> impl Iterator<Item = (String, PathBuf)> {
+    apiservers(socket).filter_map(|process| {
+        let line = fs::read_to_string(process.join("cmdline")).ok()?;
+        let file = flag(line.split('\0'), FILE_FLAG)?;
+        let file = match file.strip_prefix('/') {
+            Some(file) => process.join("root").join(file),
+            None => process.join("cwd").join(file),
+        };
+        Some((line, file))
+    })
+}
+
+/// The EncryptionConfigurations of the kube-apiservers that run on this machine.
+pub(in crate::cli) fn files_in_use(socket: &Path) -> impl Iterator<Item = PathBuf> {
+    users_of_files(socket).map(|(_, file)| file)
+}
+
 /// The address of the kube-apiserver on this machine that uses `file`. `None` if its flags do not show it.
 pub(super) fn own_address(file: &Path, socket: &Path) -> Option<SocketAddr> {
-    let same = |file: &Path| fs::metadata(file).map(|it| (it.dev(), it.ino())).ok();
-    let mut found = apiservers(socket).filter_map(|process| {
-        let line = fs::read_to_string(process.join("cmdline")).ok()?;
-        let (used, own) = (flag(&line, "--encryption-provider-config=")?, same(file)?);
-        let used = match used.strip_prefix('/') {
-            Some(used) => process.join("root").join(used),
-            None => process.join("cwd").join(used),
-        };
-        address(&line).filter(|_| same(&used) == Some(own))
-    });
-    found.next()
+    let id = |file: &Path| fs::metadata(file).map(|it| (it.dev(), it.ino())).ok();
+    let own = Some(id(file)?);
+    let (line, _) = users_of_files(socket).find(|(_, used)| id(used) == own)?;
+    address(|name| flag(line.split('\0'), name))
 }
 
-/// The value of a flag in a command line, whose words end with a zero byte.
-fn flag<'a>(line: &'a str, name: &str) -> Option<&'a str> {
-    line.split('\0').find_map(|word| word.strip_prefix(name))
+/// The end of the newest log of kube-apiserver's pod.
+pub(super) fn last_log_lines() -> String {
+    let logs = fs::read_dir("/var/log/containers").into_iter().flatten().flatten();
+    let logs = logs.filter(|it| it.file_name().to_string_lossy().starts_with("kube-apiserver-"));
+    let newest = logs.map(|it| it.path()).max_by_key(|it| it.metadata().map(|it| it.mtime()).ok());
+    let log = newest.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let mut lines: Vec<_> = log.lines().rev().take(5).collect();
+    lines.reverse();
+    if lines.is_empty() { "none; see `journalctl -u kubelet`".to_owned() } else { lines.join("\n") }
 }
 
-/// The address in a command line of kube-apiserver.
-fn address(line: &str) -> Option<SocketAddr> {
-    let port = flag(line, "--secure-port=").unwrap_or("6443").parse().ok()?;
-    Some(SocketAddr::new(flag(line, "--advertise-address=")?.parse().ok()?, port))
+/// Whether systemd runs the daemon, with the units of the package.
+pub(super) fn has_units() -> bool {
+    let paths = ["/run/systemd/system", "/usr/lib/systemd/system/vault-kms-proxy.service"];
+    paths.iter().all(|path| Path::new(path).exists())
+}
+
+/// Runs `systemctl` with arguments that are separated by spaces.
+pub(super) fn systemctl(arguments: &str) -> Result<(), String> {
+    match Command::new("systemctl").arg("--quiet").args(arguments.split(' ')).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => {
+            Err(format!("`systemctl {arguments}` has failed; see `journalctl -u vault-kms-proxy`"))
+        }
+        Err(error) => Err(format!("systemctl: {error}")),
+    }
+}
+
+/// Says that `what` was changed, with the hashes of its old and new text. The journal gets this line, too.
+pub(super) fn record(what: &str, old: &str, new: &str, timeline: &Timeline) {
+    let old = if old.is_empty() { "nothing".to_owned() } else { hash(old)[..16].to_owned() };
+    let line = format!("changed {what}: SHA-256 {old} -> {}", &hash(new)[..16]);
+    timeline.say(&line);
+    // The output of a unit is already there. A machine without systemd has no journal.
+    if std::env::var_os("JOURNAL_STREAM").is_none() && has_units() {
+        let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy\nMESSAGE={}\n", one_line(&line));
+        let journal = "/run/systemd/journal/socket";
+        let _ = UnixDatagram::unbound().and_then(|it| it.send_to(entry.as_bytes(), journal));
+    }
+}
+
+/// Creates the file of kube-apiserver, and its folder, for root only.
+pub(super) fn create(path: &Path, text: &str) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+    file::replace(path, text.as_bytes(), None)
 }
 
 /// Checks that every kube-apiserver on this machine sees the socket, which needs a volume in a pod. With a
@@ -133,16 +187,9 @@ mod tests {
     use std::fs::Permissions;
     use std::io::Read as _;
     use std::os::unix::fs::{PermissionsExt as _, chown};
-    use std::process::{Command, Stdio};
+    use std::process::Stdio;
 
     use super::*;
-
-    #[test]
-    fn the_flags_of_kube_apiserver_contain_its_address() {
-        let flags = "kube-apiserver\0--advertise-address=fd00::1\0--allow-privileged=true\0";
-        assert_eq!(address(flags), "[fd00::1]:6443".parse().ok());
-        assert_eq!(address("kube-apiserver\0--secure-port=443\0"), None);
-    }
 
     #[test]
     fn other_users_cannot_block_a_rollout() {

@@ -1,6 +1,6 @@
 //! Vault clusters: addresses, proxies, TLS and namespaces. [`auth`] reads how to log in.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http::Uri;
@@ -66,6 +66,19 @@ pub(super) struct Cluster {
 /// The mount that both Vault's documentation and the Oracle plugin use.
 const DEFAULT_MOUNT: &str = "transit";
 
+/// Only root can read this file until the systemd unit starts the daemon for the first time.
+const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";
+
+// === impl ClusterSettings ===
+
+impl ClusterSettings {
+    /// The key of the client certificate, if that is the login.
+    pub fn login_key(&self) -> Option<&Path> {
+        let is_login = matches!(&self.auth, AuthSettings::Login(login) if login.method == "cert");
+        self.tls.client.as_ref().filter(|_| is_login).map(|client| client.key_file.as_path())
+    }
+}
+
 /// Reads all clusters, in the file's order. A file without `clusters` describes one cluster,
 /// called `default`.
 pub(super) fn clusters(report: &mut Report<'_>, root: &Field<'_>) -> Vec<Cluster> {
@@ -123,6 +136,11 @@ fn cluster(
         auth: auth::login(report, keys),
         allow_plaintext: allow_plaintext || report.form == FileForm::Oracle,
     };
+    if let (Some(client), Some(field)) = (&settings.tls.client, keys.get("clientKey"))
+        && settings.login_key() != Some(Path::new(KUBEADM_KEY))
+    {
+        report.readability(&field.path, &client.key_file);
+    }
     Cluster {
         settings: Arc::new(settings),
         mount: mount.unwrap_or_else(|| DEFAULT_MOUNT.to_owned()),

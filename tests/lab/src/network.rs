@@ -28,9 +28,6 @@ const LIMIT: Duration = Duration::from_secs(3_600);
 /// How many tests with kube-apiservers run at the same time, however many processors there are.
 static PLACES: Semaphore = Semaphore::const_new(6);
 
-/// One control plane of kubeadm at a time: the others would take the processors from tests with deadlines.
-static CONTROL_PLANE: Semaphore = Semaphore::const_new(1);
-
 /// Runs a test that needs real kube-apiservers: starts only this test again, in a network of its own.
 ///
 /// Without a kube-apiserver, the test is not run, and a line on stderr says so.
@@ -59,8 +56,7 @@ async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: &'static str) -> Res
         return Ok(());
     }
 
-    let places = if needs == "kubeadm" { &CONTROL_PLANE } else { &PLACES };
-    let _place = places.acquire().await?;
+    let _place = PLACES.acquire().await?;
     let folder = temporary_folder("lab-test-")?;
     let command = command_in_namespace(needs, ["--exact", name, "--nocapture"])?;
     let process = Process::spawn(name, command, &folder.path().join("log"))?;
