@@ -97,7 +97,7 @@ fn share(key: &Path) -> Result<(), Box<dyn std::error::Error>> {
         );
     }
     let metadata = key.metadata()?;
-    if metadata.gid() != 0 && metadata.mode() & 0o040 != 0 {
+    if ![Some(0), user.gid()].contains(&Some(metadata.gid())) && metadata.mode() & 0o040 != 0 {
         return Err("another group reads it, so it is not changed".into());
     }
     chown(key, None, user.gid())?;

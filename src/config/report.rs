@@ -170,6 +170,9 @@ impl Report<'_> {
                 self.warn(&field.path, format!("file {name} does not exist yet"), advice);
                 return path;
             }
+            FileFacts::Missing if path.starts_with("/etc/kubernetes/pki") => {
+                (format!("file {name} does not exist"), "kubeadm creates it when this node joins")
+            }
             FileFacts::Missing => (format!("file {name} does not exist"), "correct the path"),
             FileFacts::Folder { .. } => {
                 (format!("{name} is a folder, not a file"), "write the path of the file in it")

@@ -1,9 +1,11 @@
 //! What `rollout` finds and changes on this node.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, UdpSocket};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -125,7 +127,13 @@ pub(super) fn record(what: &str, old: &str, new: &str, timeline: &Timeline) {
 
 /// Creates the file of kube-apiserver, and its folder, for root only.
 pub(super) fn create(path: &Path, text: &str) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+    let folder = path.parent().unwrap_or(path);
+    // On a new node, this is /etc/kubernetes, in which the daemon will read its certificate.
+    if let Some(above) = folder.parent().filter(|above| !above.exists()) {
+        fs::create_dir_all(above)?;
+        fs::set_permissions(above, Permissions::from_mode(0o755))?;
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     file::replace(path, text.as_bytes(), None)
 }
 
@@ -184,9 +192,8 @@ pub(super) fn replace(path: &Path, text: &str, is_first: bool, socket: &Path) ->
 
 #[cfg(test)]
 mod tests {
-    use std::fs::Permissions;
     use std::io::Read as _;
-    use std::os::unix::fs::{PermissionsExt as _, chown};
+    use std::os::unix::fs::chown;
     use std::process::Stdio;
 
     use super::*;
