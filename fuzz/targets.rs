@@ -102,7 +102,7 @@ pub fn config(input: &[u8]) {
 }
 
 pub fn etcd_value(input: &[u8]) {
-    if let Value::Kms(kms) = Value::parse(input) {
+    if let Value::Kms(kms) = Value::parse(input, &[]) {
         let _ = kms.origin();
     }
 }

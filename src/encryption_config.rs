@@ -34,6 +34,17 @@ pub fn providers(config: &Value) -> impl Iterator<Item = &Value> {
     items(&config["resources"]).flat_map(|entry| items(&entry["providers"]))
 }
 
+/// The prefixes of all providers in the text of a file. There are none if it is invalid.
+pub fn known_prefixes(text: &str) -> Vec<String> {
+    providers(&parse(text).unwrap_or_default()).flat_map(prefixes).collect()
+}
+
+/// Whether an entry names the Secrets, or has a wildcard. kube-apiserver also accepts names of no resource.
+pub fn names_secrets(config: &Value) -> bool {
+    let mut names = items(&config["resources"]).flat_map(|entry| items(&entry["resources"]));
+    names.any(|name| matches!(name.as_str(), Some("secrets" | "secrets." | "*." | "*.*")))
+}
+
 /// The prefixes of the values in etcd that an item of `providers` decrypts. That of plain text is empty.
 pub fn prefixes(provider: &Value) -> Vec<String> {
     let Some((kind, fields)) = provider.as_object().and_then(|it| it.iter().next()) else {

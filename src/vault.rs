@@ -61,6 +61,8 @@ const WHILE_NEW: Duration = Duration::from_millis(50);
 /// Sends calls to the endpoints of a cluster.
 pub type Dispatch = BoxCloneSyncService<Call, Answer, CallError>;
 
+const REVOKE_SELF: &str = "/v1/auth/token/revoke-self";
+
 /// How long the revocation of a token may take.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -161,9 +163,14 @@ impl Cluster {
         let (mut tries, mut is_repeated) = (0, false);
         loop {
             let token = self.tokens.get(false, deadline).await?;
-            let call = Call { token: Some(Arc::clone(&token.value)), ..call.clone() };
-            let error = match self.dispatch.clone().oneshot(call).await {
+            let request = Call { token: Some(Arc::clone(&token.value)), ..call.clone() };
+            let error = match self.dispatch.clone().oneshot(request).await {
                 Err(error) if error.kind == CallErrorKind::TokenRejected => error,
+                Err(error) if error.is_denial() && call.verb.is_served_by_any_node() => {
+                    let body = call.body.map(|_| "{}".into());
+                    self.tokens.denied.send_replace(Some(Call { body, ..call }));
+                    return Err(error);
+                }
                 result => return result,
             };
             if token.is_new() && tries < 5 {
@@ -230,7 +237,7 @@ impl Drop for Cluster {
             namespace: self.settings.auth_namespace.clone(),
             body: Some("{}".into()),
             token: Some(token.value),
-            ..Call::new(Verb::Read, "/v1/auth/token/revoke-self", deadline)
+            ..Call::new(Verb::Read, REVOKE_SELF, deadline)
         }));
     }
 }

@@ -1,6 +1,6 @@
 //! `census`: counts the objects in etcd by the key that they need.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -15,6 +15,7 @@ use crate::cluster::scan::scan;
 use crate::cluster::tally::{Category, Kek, Tally};
 use crate::config::load;
 use crate::config::settings::{Settings, socket_path};
+use crate::encryption_config::{known_prefixes, names_secrets, parse};
 use crate::etcd::snapshot::Snapshot;
 use crate::etcd::{Etcd, Revision};
 
@@ -91,7 +92,10 @@ pub fn run(census: &Census) -> Result<ExitCode, ExitCode> {
     install_crypto_provider();
     let configured = census.configured()?;
     let runtime = runtime().map_err(|error| fail(&error))?;
-    let (tally, revision) = runtime.block_on(census.count())?;
+    let file = super::encryption_config(census.file.as_deref());
+    let text = std::fs::read_to_string(&file).unwrap_or_default();
+    let (tally, revision) =
+        runtime.block_on(census.count(Tally::new(census.verify, known_prefixes(&text))))?;
     let settings = configured.as_ref().map(|it| &it.settings);
     let (mut code, verified) = match census.verify {
         true => runtime.block_on(census.verify(&tally, settings))?,
@@ -110,8 +114,15 @@ pub fn run(census: &Census) -> Result<ExitCode, ExitCode> {
     if is_all {
         out += &format!("\n{NOT_COUNTED}\n");
     }
-    if let Some(settings) = settings.filter(|_| is_all && census.require_none_on.is_empty()) {
-        let (is_current, text) = runtime.block_on(census.compare(&tally, settings));
+    let compares = is_all && census.require_none_on.is_empty();
+    if compares && parse(&text).is_ok_and(|config| !names_secrets(&config)) {
+        out += &format!(
+            "Secrets are stored in PLAIN TEXT, because {} does not name `secrets`.\n",
+            file.display()
+        );
+        code = EXIT_NEEDED;
+    } else if let Some(settings) = settings.filter(|_| compares) {
+        let (is_current, text) = runtime.block_on(Census::compare(&tally, &file, settings));
         out += &text;
         code = if is_current { code } else { EXIT_NEEDED };
     }
@@ -137,8 +148,7 @@ pub fn run(census: &Census) -> Result<ExitCode, ExitCode> {
 
 impl Census {
     /// Counts the objects in etcd or in the snapshot.
-    async fn count(&self) -> Result<(Tally, Revision), ExitCode> {
-        let mut tally = Tally::new(self.verify);
+    async fn count(&self, mut tally: Tally) -> Result<(Tally, Revision), ExitCode> {
         if let Some(path) = &self.snapshot {
             let error = |error| fail(&format_args!("{}: {error}", path.display()));
             let snapshot = Snapshot::open(path).map_err(error)?;
@@ -170,9 +180,8 @@ impl Census {
     }
 
     /// Whether no object is stored in another way than it should be, as far as this can be tested. Also returns a text.
-    async fn compare(&self, tally: &Tally, settings: &Settings) -> (bool, String) {
-        let file = super::encryption_config(self.file.as_deref());
-        let expected = match expected(&file, settings, &[]).await {
+    async fn compare(tally: &Tally, file: &Path, settings: &Settings) -> (bool, String) {
+        let expected = match expected(file, settings, &[]).await {
             Ok(expected) => expected,
             Err(why) => {
                 return (true, format!("Not tested whether all have the current key: {why}\n"));

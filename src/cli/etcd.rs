@@ -75,7 +75,7 @@ impl EtcdArgs {
 fn endpoint(text: &str) -> Result<Uri, String> {
     // The error does not repeat the text, which may contain a password.
     let problem = || {
-        "--endpoints: write only scheme, host and port, such as https://127.0.0.1:2379".to_owned()
+        "--endpoints: write only scheme, host and port, such as https://127.0.0.1:2379 or https://[::1]:2379".to_owned()
     };
     // etcdctl needs no scheme either.
     let text = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };

@@ -285,7 +285,8 @@ impl Run<'_> {
 
             // A write with an earlier file or key may still have been on its way.
             let left = self.command.cluster.request_timeout.saturating_sub(agreed.elapsed());
-            let tally = scan(&mut self.etcd, &Tally::new(left.is_zero())).await.map_err(text)?.0;
+            let empty = Tally::new(left.is_zero(), expected.known.clone());
+            let tally = scan(&mut self.etcd, &empty).await.map_err(text)?.0;
             let tally = tally.only(|it| self.is_selected(&it.resource));
             let old = tally.only(|it| expected.is_old(it));
             let count = old.count(|_| true);
@@ -365,7 +366,7 @@ impl Run<'_> {
             let (before, mut reported) = (rewritten, Instant::now());
             let mut pages = Pages::new(&folder);
             while let Some(page) = pages.next(&mut self.etcd, None).await.map_err(text)? {
-                let old = page.entries.iter().filter(|it| expected.is_old(&category(it)));
+                let old = page.entries.iter().filter(|it| is_old(it, expected));
                 let objects: Vec<_> = old.collect();
                 let mut rest = &objects[..];
                 while !rest.is_empty() {
@@ -428,7 +429,7 @@ impl Run<'_> {
             }
             let written = server.rewrite(&path, revision).await;
             let entry = self.etcd.clone().get(&object.key).await.map_err(text)?;
-            let Some(entry) = entry.filter(|entry| expected.is_old(&category(entry))) else {
+            let Some(entry) = entry.filter(|entry| is_old(entry, expected)) else {
                 return Ok(()); // or somebody else has written or deleted it
             };
             revision = entry.changed;
@@ -552,8 +553,8 @@ async fn revision(etcd: &mut Etcd) -> Result<Revision, String> {
     etcd.range(range).await.map(|page| page.revision).map_err(text)
 }
 
-fn category(entry: &Entry) -> Category {
-    Category::of(resource::of_key(&entry.name()), &entry.value)
+fn is_old(entry: &Entry, expected: &Expected) -> bool {
+    expected.is_old(&Category::of(resource::of_key(&entry.name()), &entry.value, &expected.known))
 }
 
 fn text(error: impl fmt::Display) -> String {

@@ -7,7 +7,9 @@ use serde_json::Value;
 
 use super::resource;
 use super::tally::Category;
-use crate::encryption_config::{hash, items, parse, prefixes, socket};
+use crate::encryption_config::{
+    hash, items, known_prefixes, names_secrets, parse, prefixes, socket,
+};
 use crate::file::is_same;
 use crate::rollout::files::is_to_identity;
 
@@ -20,6 +22,8 @@ pub(crate) struct Expected {
     pub(crate) key_id: String,
     /// Whether a person has asked for plain text.
     pub(crate) may_decrypt: bool,
+    /// The prefixes of all providers.
+    pub(crate) known: Vec<String>,
     entries: Vec<Entry>,
 }
 
@@ -47,8 +51,11 @@ impl Expected {
         daemon: &Path,
         only: &[String],
     ) -> Result<Self, String> {
-        let mut entries = Vec::new();
-        for entry in items(&parse(text)?["resources"]) {
+        let (config, mut entries) = (parse(text)?, Vec::new());
+        if only.is_empty() && !names_secrets(&config) {
+            return Err("the file does not name `secrets`, so they are in plain text".to_owned());
+        }
+        for entry in items(&config["resources"]) {
             let names: Vec<_> = items(&entry["resources"]).filter_map(Value::as_str).collect();
             let has_wildcard = names.iter().any(|name| name.starts_with('*'));
             let resources: Vec<_> = names.iter().flat_map(|name| resource::names(name)).collect();
@@ -75,12 +82,8 @@ impl Expected {
             }
             entries.push(Entry { resources, has_wildcard, prefix });
         }
-        let expected =
-            Self { files: vec![hash(text)], key_id, may_decrypt: is_to_identity(text), entries };
-        if only.is_empty() && expected.entries_of("secrets").is_empty() {
-            return Err("the file does not name `secrets`, so they are in plain text".to_owned());
-        }
-        Ok(expected)
+        let (may_decrypt, known) = (is_to_identity(text), known_prefixes(text));
+        Ok(Self { files: vec![hash(text)], key_id, may_decrypt, known, entries })
     }
 
     /// The entry that names a resource, or else all with a wildcard: a built-in resource has no group in etcd, so

@@ -66,28 +66,30 @@ pub(crate) struct Tally {
     /// The number of all objects.
     pub(crate) total: u64,
     keeps_data_keys: bool,
+    /// The prefixes in the EncryptionConfiguration.
+    known: Vec<String>,
 }
 
 // === impl Tally ===
 
 impl Tally {
-    pub(crate) fn new(keeps_data_keys: bool) -> Self {
-        Self { keeps_data_keys, ..Self::default() }
+    pub(crate) fn new(keeps_data_keys: bool, known: Vec<String>) -> Self {
+        Self { keeps_data_keys, known, ..Self::default() }
     }
 
     /// Counts the value `stored` under `key`.
     pub(crate) fn add(&mut self, key: &[u8], stored: &[u8]) {
         // A name with a line break could forge a line of the output.
         let key = one_line(&String::from_utf8_lossy(key)).into_owned();
-        let mut category = Category::of(resource::of_key(&key), stored);
+        let mut category = Category::of(resource::of_key(&key), stored, &self.known);
         self.total += 1;
         if self.categories.len() >= MAX_CATEGORIES && !self.categories.contains_key(&category) {
-            category = Category::of("(others)".to_owned(), b"k8s:enc:");
+            category = Category::of("(others)".to_owned(), b"k8s:enc:", &[]);
         }
         let count = self.categories.entry(category).or_default();
         count.objects += 1;
         if self.keeps_data_keys
-            && let Value::Kms(Kms { body: Some(body), .. }) = Value::parse(stored)
+            && let Value::Kms(Kms { body: Some(body), .. }) = Value::parse(stored, &self.known)
         {
             let object = || (key.clone(), body.clone());
             count.data_keys.entry(body.ciphertext.clone()).or_insert_with(object);
@@ -136,9 +138,9 @@ impl Tally {
 
 impl Category {
     /// The category of the value `stored`, which belongs to an object of `resource`.
-    pub(crate) fn of(resource: String, stored: &[u8]) -> Self {
+    pub(crate) fn of(resource: String, stored: &[u8], known: &[String]) -> Self {
         let mut category = Self { resource, ..Self::default() };
-        match Value::parse(stored) {
+        match Value::parse(stored, known) {
             Value::Plain => {
                 category.provider = "identity".to_owned();
                 category.kek = Kek::None;

@@ -94,7 +94,16 @@ impl Report<'_> {
             let what = "an address must not contain a user name, a password or a query";
             (what.to_owned(), format!("write {example}"))
         } else if let Some(uri) = text.trim_end_matches('/').parse().ok().filter(is_valid) {
-            return Some(uri);
+            let path = uri.path().to_ascii_lowercase().replace("%2e", ".");
+            if path == "/" || !path.split('/').skip(1).any(|part| matches!(part, "" | "." | "..")) {
+                return Some(uri);
+            }
+            (format!("`{named}` has `//`, `.` or `..` in its path"), format!("write {example}"))
+        } else if !text.contains(['[', ','])
+            && text.rsplit("://").next().is_some_and(|it| it.matches(':').count() > 1)
+        {
+            let advice = "write an IPv6 address in brackets: https://[2001:db8::1]:8200";
+            (format!("`{named}` has several colons"), advice.to_owned())
         } else if text.contains(',') {
             let advice = "write a list: [https://a:8200, https://b:8200]";
             (format!("`{named}` contains several addresses"), advice.to_owned())

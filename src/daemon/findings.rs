@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::current::Current;
 use super::state::StateFile;
+use crate::file;
 use crate::server::layers::observe;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
+use crate::telemetry::recount;
 
 /// The time between two looks at the findings, which send no requests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +25,14 @@ pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         current.reported().state_dir = state.finding();
+        let folder = current.state_dir.clone();
+        if let Ok(Some((time, 0))) = file::on_thread(move || recount::read(&folder)).await {
+            let generation = current.generation();
+            generation
+                .iter()
+                .flat_map(|it| &it.keyring.keks)
+                .for_each(|kek| kek.note_recount(time));
+        }
         let mut findings = current.findings();
         findings.retain(|it| it.subject != CONFIGURATION); // each reload logs its own result
         log.update(&findings);

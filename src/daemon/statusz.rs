@@ -139,7 +139,7 @@ pub struct EndpointStatus {
     pub role: String,
     /// The state of the circuit breaker: `closed` or `open`.
     pub circuit: String,
-    /// The time since the first failure. `None` if the circuit is closed.
+    /// The time since the first failure. `None` if the endpoint works.
     pub open_seconds: Option<u64>,
     /// How long the next request is expected to take. `None` while the endpoint fails, or before
     /// its first answer.

@@ -23,6 +23,9 @@ mod tests;
 /// The prefix of all encrypted values.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
+/// How many bytes of a value are searched for the end of its prefix.
+const MAX_PREFIX: usize = 512;
+
 /// A value in etcd, split into its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
@@ -89,16 +92,26 @@ pub struct Origin<'a> {
 // === impl Value ===
 
 impl<'a> Value<'a> {
-    /// Splits `stored` into its parts.
-    pub fn parse(stored: &'a [u8]) -> Self {
-        let Some(rest) = stored.strip_prefix(ENCRYPTED) else { return Self::Plain };
-        // The format is `<provider>:<version>:<name>:<content>`. A name contains no colon.
-        let mut parts = rest.splitn(4, |b| *b == b':');
-        let mut word = || parts.next().and_then(|part| std::str::from_utf8(part).ok());
-        let (Some(kind), Some(version), Some(name)) = (word(), word(), word()) else {
+    /// Splits `stored` into its parts. `known` are the prefixes in the EncryptionConfiguration, if there is one.
+    pub fn parse(stored: &'a [u8], known: &[String]) -> Self {
+        if !stored.starts_with(ENCRYPTED) {
+            return Self::Plain;
+        }
+        // The format is `k8s:enc:<provider>:<version>:<name>:<content>`, but the name may contain colons.
+        let colons = (0..stored.len().min(MAX_PREFIX)).filter(|at| stored[*at] == b':').skip(4);
+        let mut ends = colons
+            .map_while(|at| Some((str::from_utf8(&stored[..at]).ok()?, &stored[at + 1..])))
+            .peekable();
+        let Some(&shortest) = ends.peek() else { return Self::Unknown };
+        let is_whole = |(prefix, body): &(&str, &[u8])| match prefix.starts_with("k8s:enc:kms:v1:")
+        {
+            true => body.first() < Some(&b' '), // the length of the data key follows
+            false => known.iter().any(|it| it == prefix) || ends_with_time(prefix),
+        };
+        let (prefix, body) = ends.find(is_whole).unwrap_or(shortest);
+        let [_, _, kind, version, name] = prefix.splitn(5, ':').collect::<Vec<_>>()[..] else {
             return Self::Unknown;
         };
-        let Some(body) = parts.next() else { return Self::Unknown };
         let kms = |api| Self::Kms(Kms { provider: name, api, body: Body::parse(body, api) });
         match (kind, version) {
             ("kms", "v1") => kms(Api::V1),
@@ -107,6 +120,12 @@ impl<'a> Value<'a> {
             _ => Self::Unknown,
         }
     }
+}
+
+/// Whether it ends as the keys of k3s and RKE2 do: `aescbckey-2026-01-02T03:04:05+01:00`.
+fn ends_with_time(prefix: &str) -> bool {
+    let shape = prefix.replace(|c: char| c.is_ascii_digit(), "0").replace('+', "-");
+    shape.ends_with("T00:00:00Z") || shape.ends_with("T00:00:00-00:00")
 }
 
 // === impl Kms ===

@@ -19,7 +19,7 @@ use super::rotation::{
     KeyVersion, detects_wrong_key, only_decrypts, usable_versions, why_unusable,
 };
 use super::{EncryptFor, Encrypter, KeyId, KeyringError, StatusReport, key_id};
-use crate::clock::{Deadline, Jitter, node_time};
+use crate::clock::{Deadline, Jitter, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
@@ -235,6 +235,11 @@ impl Kek {
         if needs_vault && state.local_keys.outage.is_some() {
             state.history.known.vault_needed = Some(node_time());
         }
+    }
+
+    /// At `time`, every object had the current key. So earlier requests no longer show that one needs Vault.
+    pub fn note_recount(&self, time: UnixSeconds) {
+        self.state().history.known.vault_needed.take_if(|needed| *needed < time);
     }
 
     /// How long ago a request last needed this KEK to decrypt.

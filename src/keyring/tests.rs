@@ -1026,16 +1026,17 @@ async fn objects_from_before_the_outage_protection_need_vault() {
     let plain = Bench::ready(&["kube"]).await;
     let made = plain.encrypt_v2().await.unwrap();
     let mut settings = plain.settings.clone();
-    settings.outage = protected().await.settings.outage.clone();
+    let (sealed, _seal_key) = protected_with_seal_key().await;
+    settings.outage = sealed.settings.outage.clone();
     let bench = plain.reload(settings);
     bench.wait(5).await;
-    assert!(protection(&bench).ends_with("survive a reboot"), "{}", protection(&bench));
+    bench.save();
+    assert!(protection(&bench).ends_with("; survives a reboot"), "{}", protection(&bench));
     bench.decrypt(&made.ciphertext).await.unwrap();
     let text = protection(&bench);
-    assert!(
-        text.contains("kube-apiserver last needed Vault") && text.contains("reencrypt`"),
-        "{text}"
-    );
+    assert!(text.contains("not survive a reboot until") && !text.contains("survives"), "{text}");
+    bench.keyring.keks[0].note_recount(crate::clock::node_time().plus(Duration::from_secs(1)));
+    assert!(protection(&bench).ends_with("; survives a reboot"), "{}", protection(&bench));
 }
 
 #[tokio::test(start_paused = true)]

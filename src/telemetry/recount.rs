@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt};
 use std::path::Path;
 
 use super::metrics::{Metric, set};
+use crate::clock::UnixSeconds;
 use crate::file;
 
 const FILE: &str = "recount";
@@ -17,11 +18,15 @@ pub(crate) fn leave(state_dir: &Path, old: u64) -> io::Result<()> {
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o644))
 }
 
+/// The time of the last result, and its number.
+pub(crate) fn read(state_dir: &Path) -> Option<(UnixSeconds, u64)> {
+    let (text, facts) = file::read(&state_dir.join(FILE), 20).ok()?;
+    Some((UnixSeconds(facts.mtime()), str::from_utf8(&text).ok()?.parse().ok()?))
+}
+
 /// Sets the metrics, if there was a result.
 pub(crate) fn measure(state_dir: &Path) {
-    let Ok((text, facts)) = file::read(&state_dir.join(FILE), 20) else { return };
-    if let Some(old) = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok()) {
-        set(Metric::RecountTime, facts.mtime() as f64, &[]);
-        set(Metric::OldObjects, old, &[]);
-    }
+    let Some((time, old)) = read(state_dir) else { return };
+    set(Metric::RecountTime, time.0 as f64, &[]);
+    set(Metric::OldObjects, old as f64, &[]);
 }

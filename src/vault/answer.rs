@@ -53,6 +53,10 @@ const ABOUT_A_KEY: [(&str, Refusal); 9] = [
     ("less than the minimum encryption key version", Refusal::BelowMinimumEncryption),
 ];
 
+/// Parts of texts that come with status 500, although every node would refuse the request. A smaller one may work.
+const ABOUT_THE_REQUEST: [&str; 4] =
+    ["failed to parse batch", "associated_data", "exceeds allowed", "too large"];
+
 const TOKEN_REJECTED: [&str; 4] =
     ["invalid token", "bad token", "token is expired", "token has expired"];
 const NO_ENGINE: [&str; 3] = ["no handler for route", "namespace", "unsupported"];
@@ -168,11 +172,10 @@ impl Answer {
                 declined("has no active node", ELECTION)
             }
             400..=599 if is_of_a_key && has("external key") => Some(Fault::Hsm(said())),
-            // The items must be sent one by one.
-            500..=599 if has("failed to parse batch input") || has("associated_data") => {
-                refused(Refusal::BadRequest(said()))
-            }
-            500..=599 if has("role") && has("does not exist") => {
+            500..=599
+                if ABOUT_THE_REQUEST.into_iter().any(&has)
+                    || has("role") && has("does not exist") =>
+            {
                 refused(Refusal::BadRequest(said()))
             }
             // The client certificate is not accepted, or is another one than at the login.

@@ -59,8 +59,8 @@ const REFUSED: [(&[&str], &str); 7] = [
     ),
     (
         &["http 403"],
-        "check that the auth method is mounted at MOUNT in the namespace of the login \
-         (`auth.namespace: root` for the root namespace)",
+        "Vault gives no reason. See whether the entity is disabled, and check that the auth method is \
+         mounted at MOUNT in the namespace of the login (`auth.namespace: root` for the root namespace)",
     ),
 ];
 
@@ -201,7 +201,7 @@ impl AuthError {
             _ => "put another into the configuration and reload",
         };
         Self::DeadToken(format!(
-            "Vault does not accept the token: it has expired, was revoked, is used up, or must not be \
+            "Vault does not accept the token: it has expired, was revoked, is used up, its entity is disabled, or it must not be \
              used from this machine (token_bound_cidrs); {remedy}"
         ))
     }

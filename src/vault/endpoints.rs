@@ -205,7 +205,13 @@ impl Endpoints {
             let (text, advice) = if let Some((outage, error)) = state.outage() {
                 let place = if endpoint.ip.is_some() { "DNS" } else { "`addr`" };
                 let text = format!("has failed for {} s: {error}", outage.as_secs());
-                (text, format!("If the node is gone for good, remove its address from {place}"))
+                match state.is_open() {
+                    true => (
+                        text,
+                        format!("If the node is gone for good, remove its address from {place}"),
+                    ),
+                    false => (text, "See `vault list sys/quotas/rate-limit`".to_owned()),
+                }
             } else if state.cluster_id.is_some() && state.cluster_id != cluster_id {
                 let text = "belongs to another Vault cluster, so it gets no calls while an address \
                             before it works";

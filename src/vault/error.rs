@@ -92,8 +92,8 @@ pub enum Fault {
     #[error("the HSM, or Vault's connection to it, refused the request: {0}")]
     Hsm(String),
     #[error(
-        "the token was rejected (HTTP 403); it has expired, was revoked, or must not be used from \
-         this machine (token_bound_cidrs)"
+        "the token was rejected (HTTP 403); it has expired, was revoked, its entity is disabled, or it \
+         must not be used from this machine (token_bound_cidrs)"
     )]
     TokenRejected,
 }
@@ -116,6 +116,12 @@ impl CallError {
             CallErrorKind::Deadline
         };
         Self { cluster, kind, attempts }
+    }
+
+    /// Whether a policy has denied the call, even if the active node has not confirmed it.
+    pub(super) fn is_denial(&self) -> bool {
+        matches!(self.kind, CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. })
+            || self.attempts.iter().any(|it| it.fault == Fault::Stale(Refusal::PolicyDenied))
     }
 }
 

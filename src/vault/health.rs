@@ -36,6 +36,9 @@ const FAILURE_COST: Duration = Duration::from_millis(250);
 /// down, its health checks fail at shorter intervals.
 const DOWN: Duration = Duration::from_secs(15);
 
+/// A rate limit that rejects every request for longer is an outage.
+const BLOCKED: Duration = Duration::from_secs(3);
+
 /// How long [`Health::was_standby`] stays true after a health check found a standby.
 const RECENTLY: Duration = Duration::from_secs(300);
 
@@ -67,6 +70,8 @@ pub struct State {
     /// Why the last request or health check failed. `None` after a success.
     pub last_error: Option<Fault>,
     trouble: Trouble,
+    /// Since when a rate limit rejects every request, the end of its last pause, and what it said.
+    limit: Option<(Instant, Instant, Fault)>,
     /// The latency of the next request, as far as it can be expected. `None` before the first answer.
     pub latency: Option<Duration>,
     in_flight: u32,
@@ -114,7 +119,10 @@ impl Health {
     }
 
     pub fn state(&self) -> State {
-        self.lock().clone()
+        let mut state = self.lock().clone();
+        // Health checks and lookups are exempt from a rate limit, so their success does not end it.
+        state.last_error = state.last_error.take().or_else(|| Some(state.limit()?.2.clone()));
+        state
     }
 
     /// Whether a health check has recently found a standby. An endpoint that is active and was a
@@ -146,6 +154,7 @@ impl Health {
         let mut state = self.lock();
         // A slow answer counts at once, and fades with the next ones.
         state.latency = Some(state.latency.map_or(took, |known| took.max((known * 7 + took) / 8)));
+        state.limit = None;
         self.recover(&mut state);
     }
 
@@ -167,6 +176,10 @@ impl Health {
     /// `pause`, because of a rate limit or an election.
     pub fn declined(&self, fault: Fault, pause: Option<Duration>) {
         let mut state = self.lock();
+        if let Fault::Declined { status: 429, pause: Some(pause), .. } = fault {
+            let since = state.limit().map_or_else(Instant::now, |(since, ..)| *since);
+            state.limit = Some((since, Instant::now() + pause, fault.clone()));
+        }
         state.last_error = Some(fault);
         if let Some(pause) = pause {
             state.latency = state.latency.max(Some(FAILURE_COST));
@@ -275,9 +288,16 @@ impl State {
         self.is_open() && self.trouble.last.is_some_and(|at| at.elapsed() < DOWN)
     }
 
-    /// Why the endpoint does not work, and for how long. `None` if its circuit is closed.
+    /// The rate limit, unless no request has met it for some time.
+    fn limit(&self) -> Option<&(Instant, Instant, Fault)> {
+        self.limit.as_ref().filter(|(_, until, _)| until.elapsed() < DOWN)
+    }
+
+    /// Why the endpoint does not work, and for how long. `None` unless its circuit is open, or a rate limit blocks it.
     pub fn outage(&self) -> Option<(Duration, &Fault)> {
-        let since = self.trouble.since.filter(|_| self.is_open())?;
+        let blocked =
+            self.limit().filter(|(since, until, _)| *until > *since + BLOCKED).map(|it| it.0);
+        let since = self.trouble.since.filter(|_| self.is_open()).or(blocked)?;
         Some((since.elapsed(), self.last_error.as_ref()?))
     }
 

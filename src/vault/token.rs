@@ -17,6 +17,7 @@ use tracing::{Instrument as _, info_span};
 
 use super::endpoints::Endpoints;
 use super::error::{CallError, CallErrorKind, Fault};
+use super::request::Call;
 use crate::clock::Deadline;
 use crate::telemetry::findings::{Finding, Level};
 
@@ -83,6 +84,8 @@ pub(super) struct Tokens {
     endpoints: Arc<Endpoints>,
     pub(super) published: watch::Receiver<TokenState>,
     rejected: watch::Sender<u64>,
+    /// The last request that a policy has denied, without its data.
+    pub(super) denied: watch::Sender<Option<Call>>,
 }
 
 // === impl TokenState ===

@@ -157,7 +157,8 @@ async fn a_token_that_expired_in_an_outage_causes_one_login() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_policy_error_causes_no_login() -> lab::Result {
+async fn a_policy_error_is_explained_and_ends_by_itself() -> lab::Result {
+    let start = Instant::now();
     let bao = Bao::start("1h", "24h").await?;
     let admin = bao.node.admin();
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
@@ -183,13 +184,81 @@ async fn a_policy_error_causes_no_login() -> lab::Result {
     kms.v2().encrypt(&DEK, "uid").await.unwrap_err();
     let status = kms.v2().status().await?;
     assert!(status.healthz.contains("policy does not allow it"), "{}", status.healthz);
-    assert_eq!((bao.logins(), bao.node.count_requests(LOOKUP)), (1, 0));
 
     admin.write_policy("kms", &whole).await?;
     daemon.wait_ready(PATIENCE).await?;
     assert_eq!(kms.v1().decrypt(&cipher).await?, DEK);
-    assert_eq!((bao.logins(), bao.node.count_requests(LOOKUP)), (1, 0));
+    // The first other login is tried after ten seconds, however many calls are denied.
+    assert!(bao.logins() as u64 <= 1 + start.elapsed().as_secs() / 10, "{}", bao.logins());
     Ok(())
+}
+
+/// A token keeps the policies that its role had at the login.
+#[tokio::test]
+async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
+    let bao = Bao::start("1h", "24h").await?;
+    let role = "auth/approle/role/kms";
+    bao.node.admin().write(role, json!({ "token_policies": ["default"] })).await?;
+    let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
+    daemon.wait_readyz("policy", PATIENCE).await?;
+    bao.node.admin().write(role, json!({ "token_policies": ["kms"] })).await?;
+    daemon.wait_ready(4 * PATIENCE).await?;
+    wait_for_success(&daemon.kms()).await
+}
+
+/// One key is denied. Another login would fail, or return a token that may do even less.
+#[tokio::test]
+async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
+    let play = async |change: serde_json::Value, uses: u32| {
+        let bao = Bao::start("1h", "24h").await?;
+        let (admin, role) = (bao.node.admin(), "auth/approle/role/kms");
+        admin.create_key("other").await?;
+        // Without this rule, the daemon cannot know that the secret ID is used up.
+        let policy = policy_for(&["kube"]);
+        let rules: Vec<_> = policy.lines().filter(|line| !line.contains("secret-id")).collect();
+        admin.write_policy("kms", &rules.join("\n")).await?;
+        admin.write(role, json!({ "secret_id_num_uses": uses })).await?;
+        replace(&bao.secret_file(), &admin.new_secret_id("kms").await?)?;
+        let daemon = Daemon::start(DAEMON, bao.config().await?.keys(&["kube", "other"])).await?;
+        wait_for_success(&daemon.kms()).await?;
+        admin.write(role, change).await?;
+        let callers = Callers::start(&daemon.kms(), 1, &[]);
+        daemon.wait_for_log("Another login has not helped", 4 * PATIENCE).await?;
+        callers.more(20, PATIENCE).await?;
+        callers.expect_no_failure().await.map(drop)
+    };
+    let less = json!({ "token_policies": ["default"] });
+    tokio::try_join!(Box::pin(play(json!({}), 1)), Box::pin(play(less, 0))).map(drop)
+}
+
+#[tokio::test]
+async fn a_disabled_entity_is_named_as_a_cause() -> lab::Result {
+    let bao = Bao::start("1h", "24h").await?;
+    let (admin, login) =
+        (bao.node.admin(), json!({ "role_id": bao.role_id, "secret_id": bao.secret_id }));
+    let answer = admin.write(LOGIN, login).await?;
+    let entity = answer["auth"]["entity_id"].as_str().unwrap_or_default();
+    admin.write(&format!("identity/entity/id/{entity}"), json!({ "disabled": true })).await?;
+    let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
+    daemon.wait_readyz("entity is disabled", PATIENCE).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_client_that_a_rate_limit_blocks_says_so() -> lab::Result {
+    let bao = Bao::start("1h", "24h").await?;
+    let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
+    daemon.wait_ready(PATIENCE).await?;
+    let admin = bao.node.admin();
+    admin.write("sys/quotas/config", json!({ "enable_rate_limit_response_headers": true })).await?;
+    let limit =
+        json!({ "rate": 1.0, "interval": "1m", "block_interval": "1m", "path": "transit/" });
+    admin.set_rate_limit("lab", limit).await?;
+    // Health checks succeed meanwhile.
+    for _ in 0..3 {
+        let error = daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+        assert!(error.message().contains("limits our rate"), "{error}");
+    }
+    daemon.wait_readyz("limits our rate", PATIENCE).await.map(drop)
 }
 
 #[tokio::test]

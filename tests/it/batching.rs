@@ -97,9 +97,14 @@ async fn parallel_calls_share_batches_and_keep_their_versions() -> lab::Result {
 
 #[tokio::test]
 async fn a_server_that_rejects_large_batches_fails_no_call() -> lab::Result {
-    let bao = DevNode::start_with("max_request_json_strings = 100").await?;
+    // OpenBao knows the first limit, and Vault the second one, for which it answers 500.
+    let limits = "max_request_json_strings = 100\nmax_json_array_element_count = 5";
+    let bao = DevNode::start_with(limits).await?;
     bao.create_keys(&[KEY]).await?;
-    round_trips(&key_of(&bao), 150, |_| 1).await;
+    let auth = AuthSettings::Token(SecretSource::Inline(SecretString::from(bao.root_token())));
+    let cluster = cluster_at(&[bao.address()], bao.ca_file(), auth);
+    round_trips(&key_in(&cluster, "transit", KEY), 150, |_| 1).await;
+    assert!(cluster.endpoints.current().iter().all(|it| !it.health.state().is_open()));
     Ok(())
 }
 

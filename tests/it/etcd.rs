@@ -258,6 +258,38 @@ async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
 }
 
 #[tokio::test]
+async fn census_shows_names_with_colons() -> lab::Result {
+    let server = Server::start().await?;
+    let names =
+        ["aescbckey-2026-01-02T03:04:05+01:00", "aescbckey-2026-01-02T03:30:00Z", "corp:key1"];
+    let local = names.map(|name| format!("k8s:enc:aescbc:v1:{name}:0123:56789abcdef").into_bytes());
+    let values =
+        local.into_iter().chain([b"k8s:enc:kms:v1:corp:vault:\0\x0ckube:v1:QQ==object".to_vec()]);
+    let objects: Vec<_> =
+        values.enumerate().map(|(n, it)| (format!("/registry/secrets/a/{n}"), it)).collect();
+    server.client().put_all(&objects).await?;
+    let file = server.folder().join("encryption.yaml");
+    let entry = "secrets: {aescbc: {keys: [{name: 'corp:key1'}]}}";
+    std::fs::write(&file, lab::encryption_config(entry, "".as_ref()))?;
+    let (_, text, _) = census(&server, &[&format!("--file={}", file.display())]).await?;
+    let has = |name: &str| text.contains(&format!(" {name} "));
+    assert!(names.into_iter().all(has) && has("corp:vault") && !has("UNKNOWN"), "{text}");
+    Ok(())
+}
+
+/// kube-apiserver accepts `secret` without the `s`, and encrypts nothing.
+#[tokio::test]
+async fn census_notices_a_file_that_does_not_name_secrets() -> lab::Result {
+    let server = Server::start().await?;
+    server.client().put_all(&[("/registry/secrets/a/b".to_owned(), b"k8s\0".to_vec())]).await?;
+    let file = server.folder().join("encryption.yaml");
+    std::fs::write(&file, lab::encryption_config("secret: V2, PLAIN", "/kms.sock".as_ref()))?;
+    let (code, text, _) = census(&server, &[&format!("--file={}", file.display())]).await?;
+    assert!(code == 2 && text.contains("Secrets are stored in PLAIN TEXT"), "{code}: {text}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn census_finds_a_secret_in_plain_text() -> lab::Result {
     let server = Server::start().await?;
     // Among them are unencrypted pods, which are no problem.

@@ -17,9 +17,9 @@ use crate::cluster::kubernetes::Kubernetes;
 use crate::cluster::resource;
 use crate::cluster::scan::scan;
 use crate::cluster::servers::Servers;
-use crate::cluster::tally::Tally;
+use crate::cluster::tally::{Category, Tally};
 use crate::config::settings::Settings;
-use crate::encryption_config::{hash, parse, prefixes, providers};
+use crate::encryption_config::{hash, known_prefixes, parse, providers};
 use crate::etcd::Etcd;
 use crate::rollout::files::{FIRST, Files, READ, WRITE};
 use crate::rollout::manifest::FILE_FLAG;
@@ -141,7 +141,9 @@ impl<'a> Run<'a> {
             plan.changes.push((self.path.display().to_string(), before, without_keys(text)));
             plan.files = last - self.files.present;
         }
-        let tally = self.count().await?;
+        let names: Vec<_> =
+            self.files.resources.iter().flat_map(|it| resource::names(it)).collect();
+        let tally = self.count().await?.only(|it| names.contains(&it.resource));
         plan.objects = match step {
             Step::Rewrite => {
                 let expected = expected(&self.path, self.settings, &self.files.resources).await?;
@@ -405,12 +407,11 @@ impl<'a> Run<'a> {
     /// The goal is reached.
     async fn finish(&mut self) -> Result<ExitCode, String> {
         let has_plugin = providers(&parse(&self.text)?).any(|it| it["kms"].is_object());
-        if let Some(flags) = self.flags.as_ref().filter(|_| self.files.is_plain && !has_plugin) {
-            let counted = scan(&mut self.etcd, &Tally::default()).await;
-            let (all, _) = counted.map_err(|error| error.to_string())?;
-            if all.count(|it| !it.is_plain()).objects == 0 {
-                flags.update_kubeadm(false, self.timeline).await?;
-            }
+        let is_unused = self.files.is_plain
+            && !has_plugin
+            && self.count().await?.count(|it| !it.is_plain()).objects == 0;
+        if let Some(flags) = self.flags.as_ref().filter(|_| is_unused) {
+            flags.update_kubeadm(false, self.timeline).await?;
         }
         self.timeline.say(match self.command.to {
             To::Kms => "finished",
@@ -422,32 +423,24 @@ impl<'a> Run<'a> {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Counts the objects of the resources that this command rewrites.
+    /// Counts all objects in etcd.
     async fn count(&mut self) -> Result<Tally, String> {
-        let counted = scan(&mut self.etcd, &Tally::default()).await;
-        let (tally, _) = counted.map_err(|error| error.to_string())?;
-        let names: Vec<_> =
-            self.files.resources.iter().flat_map(|it| resource::names(it)).collect();
-        Ok(tally.only(|it| names.contains(&it.resource)))
+        let counted = scan(&mut self.etcd, &Tally::new(false, known_prefixes(&self.text))).await;
+        counted.map(|(tally, _)| tally).map_err(|error| error.to_string())
     }
 
     /// Says if objects cannot be read with the file of this node, for example because an installer has replaced it.
     async fn report_unreadable(&mut self) {
-        let (Ok(document), Ok(tally)) = (parse(&self.text), self.count().await) else { return };
-        let known: Vec<_> = providers(&document).flat_map(prefixes).collect();
-        for (category, count) in tally.sorted() {
-            // The name of a local key may contain a colon, where the prefix of a category ends.
-            let is_it =
-                |it: &String| format!("{it}:").starts_with(&format!("{}:", category.prefix));
-            if !category.is_plain() && !known.iter().any(is_it) {
-                self.timeline.say(format_args!(
-                    "kube-apiserver CANNOT READ {} {} with the file on this node, which lacks their provider {}; put \
-                     back the file from before",
-                    HumanCount(count.objects),
-                    category.resource,
-                    category.prefix
-                ));
-            }
+        let (known, tally) = (known_prefixes(&self.text), self.count().await.unwrap_or_default());
+        for (category, count) in
+            tally.only(|it| !it.is_plain() && !known.contains(&it.prefix)).sorted()
+        {
+            let (objects, Category { resource, prefix, .. }) =
+                (HumanCount(count.objects), category);
+            self.timeline.say(format_args!(
+                "kube-apiserver CANNOT READ {objects} {resource} with the file on this node, which lacks their \
+                 provider {prefix}; put back the file from before"
+            ));
         }
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn admin(report: &mut Report<'_>, root: &Field<'_>) -> Vec<SocketAddr
             report.error(
                 &field.path,
                 format!("`{}` is not an address to listen on", shown(field.text())),
-                "write an IP address and a port, such as 127.0.0.1:9480, or `off`",
+                "write an IP address and a port, such as 127.0.0.1:9480 or [::1]:9480, or `off`",
             );
             continue;
         };

@@ -175,7 +175,12 @@ fn rejects_invalid_addresses() {
     check("'https://v:'", "is not a valid https:// or http:// address");
     check("'https://[::1'", "is not a valid https:// or http:// address");
     check("'https://v host'", "is not a valid https:// or http:// address");
-    check("'https://2001:db8::1'", "is not a valid https:// or http:// address");
+    for address in ["'https://2001:db8::1'", "'2001:db8::1'", "'https://2001:db8::1:8200'"] {
+        check(address, "in brackets: https://[2001:db8::1]:8200");
+    }
+    for path in ["//a", "/a//b", "/a/../b", "/./a", "/a/..", "/a/%2E%2e"] {
+        check(&format!("'https://v:8200{path}'"), "has `//`, `.` or `..` in its path");
+    }
     check("'\"https://v:8200\"'", "is not a valid https:// or http:// address");
     check("'https://v:8200/${VAULT_PATH}'", "is not a valid https:// or http:// address");
     check("'https://${VAULT_HOST}:8200'", "is not a valid https:// or http:// address");

@@ -1,7 +1,7 @@
 use super::*;
 
 fn kms(stored: &[u8]) -> Kms<'_> {
-    match Value::parse(stored) {
+    match Value::parse(stored, &[]) {
         Value::Kms(kms) => kms,
         other => panic!("{other:?}"),
     }
@@ -57,9 +57,9 @@ fn a_damaged_value_has_no_origin() {
 fn recognizes_values_without_a_kms_plugin() {
     for provider in ["aescbc", "aesgcm", "secretbox"] {
         let stored = [b"k8s:enc:", provider.as_bytes(), b":v1:key1:\x00:\xff"].concat();
-        assert_eq!(Value::parse(&stored), Value::Local { provider, key: "key1" });
+        assert_eq!(Value::parse(&stored, &[]), Value::Local { provider, key: "key1" });
     }
-    assert_eq!(Value::parse(b"k8s\x00\x0a\x0c"), Value::Plain);
+    assert_eq!(Value::parse(b"k8s\x00\x0a\x0c", &[]), Value::Plain);
     for stored in [
         &b"k8s:enc:"[..],
         b"k8s:enc:kms:v1:",
@@ -67,7 +67,7 @@ fn recognizes_values_without_a_kms_plugin() {
         b"k8s:enc:rot13:v1:k:x",
         b"k8s:enc:kms:v2:\xff:x",
     ] {
-        assert_eq!(Value::parse(stored), Value::Unknown);
+        assert_eq!(Value::parse(stored, &[]), Value::Unknown);
     }
 }
 
@@ -95,7 +95,7 @@ proptest::proptest! {
         tail in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200),
     ) {
         let stored = [head.as_bytes(), &tail].concat();
-        if let Value::Kms(kms) = Value::parse(&stored) {
+        if let Value::Kms(kms) = Value::parse(&stored, &[]) {
             let _ = kms.origin();
             assert!(kms.body.is_none_or(|body| !body.ciphertext.is_empty()));
         }

@@ -87,20 +87,17 @@ impl Kek {
         metrics::set(Metric::ProtectedUntil, until, &self.label());
 
         let does_not = "does not survive a reboot";
-        let mut reboot = match &outage.seal_key {
+        let reboot = match &outage.seal_key {
+            Ok(Some(_)) if keys.is_saved() && state.history.known.vault_needed.is_some() => {
+                format!(
+                    "{does_not} until `vault-kms-proxy reencrypt` has run on this node: an older object needs Vault"
+                )
+            }
             Ok(Some(_)) if keys.is_saved() => "survives a reboot".to_owned(),
             Ok(Some(_)) => format!("{does_not}: `stateDir` cannot be written, or is in memory"),
             Ok(None) => does_not.to_owned(),
             Err(why) => format!("{does_not}: {why}"),
         };
-        if let Some(needed) = state.history.known.vault_needed {
-            let ago = u64::try_from(node_time().0 - needed.0).unwrap_or_default();
-            reboot += &format!(
-                ". kube-apiserver last needed Vault {} ago, for an older object: if \
-                 `vault-kms-proxy reencrypt` has not run since, it cannot start without Vault",
-                rounded(Duration::from_secs(ago))
-            );
-        }
         let known = active.and_then(|active| keys.of(active));
         let (level, text) = match (left.map(rounded), known) {
             _ if is_external => (

@@ -26,7 +26,7 @@ use crate::vault::endpoints::Endpoints;
 use crate::vault::error::{CallError, CallErrorKind};
 use crate::vault::refusal::Refusal;
 use crate::vault::request::{Call, Node, Verb};
-use crate::vault::{Answer, Dispatch};
+use crate::vault::{Answer, Dispatch, REVOKE_SELF};
 
 /// How long a login, lookup or renewal may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +65,9 @@ const AFTER_COPY: Duration = Duration::from_secs(60);
 /// The pause if a standby may have refused the secret. It knows a new one after 2.5 s at most.
 const AFTER_STANDBY: Duration = Duration::from_secs(3);
 
+/// The first and the longest pause between logins while a policy denies a key.
+const AFTER_DENIAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
+
 /// The task's state.
 struct Keeper {
     settings: Arc<ClusterSettings>,
@@ -75,6 +78,11 @@ struct Keeper {
     published: watch::Sender<TokenState>,
     /// The serial number of the last token that a call reported as rejected.
     rejected: watch::Receiver<u64>,
+    denied: watch::Receiver<Option<Call>>,
+    /// Logins in a row that have not ended a denial.
+    useless_logins: u32,
+    /// The digest of credentials with which no further login may be spent on a denial.
+    spared: Option<[u8; 32]>,
     /// The digest of the credentials at the last login. `None` if they could not be read.
     tried: Option<[u8; 32]>,
     /// The name of the AppRole, from the answer to the last login.
@@ -107,6 +115,7 @@ pub(in crate::vault) fn keep(
 ) -> (Tokens, OwnedTask) {
     let (sender, published) = watch::channel(TokenState::default());
     let (reports, rejected) = watch::channel(0);
+    let (denials, denied) = watch::channel(None);
     let keeper = Arc::new(Mutex::new(Keeper {
         settings,
         dispatch,
@@ -114,6 +123,9 @@ pub(in crate::vault) fn keep(
         state: TokenState::default(),
         published: sender,
         rejected,
+        denied,
+        useless_logins: 0,
+        spared: None,
         tried: None,
         role: None,
         tested: None,
@@ -132,7 +144,7 @@ pub(in crate::vault) fn keep(
         let keeper = Arc::clone(&keeper);
         async move { keeper.lock().await.run().await }
     });
-    (Tokens { endpoints, published, rejected: reports }, task)
+    (Tokens { endpoints, published, rejected: reports, denied: denials }, task)
 }
 
 // === impl Keeper ===
@@ -191,6 +203,54 @@ impl Keeper {
             }
             self.tested = digest;
             self.test_at = Instant::now() + self.endpoints.jitter.around(TEST_INTERVAL);
+        } else if let Ok(Credentials::Login { path, body }) = credentials {
+            let pause = backoff(AFTER_DENIAL[0], self.useless_logins + 1, AFTER_DENIAL[1]);
+            if self.denied.has_changed().unwrap_or(false)
+                && digest != self.spared
+                && self.last_login.elapsed() >= pause
+            {
+                self.log_in_after_denial(&path, body).await;
+            }
+        }
+    }
+
+    /// A token keeps the policies that its role had at the login, so a new one may have more. The present one stays
+    /// unless the new one may do what was denied.
+    async fn log_in_after_denial(&mut self, path: &str, body: Bytes) {
+        let denied = self.denied.borrow_and_update().clone();
+        let Some((denied, present)) = denied.zip(self.state.token().cloned()) else { return };
+        if self.is_allowed(&denied, present.value).await != Some(false) {
+            return;
+        }
+        (self.last_login, self.useless_logins) = (Instant::now(), self.useless_logins + 1);
+        match self.send_login(path, body).await {
+            Ok((token, lease))
+                if self.is_allowed(&denied, Arc::clone(&token)).await == Some(true) =>
+            {
+                self.useless_logins = 0;
+                return self.accept_login(token, lease);
+            }
+            Ok((token, _)) => {
+                drop(self.send(Verb::Read, REVOKE_SELF, Some("{}".into()), Some(token)).await)
+            }
+            // After five wrong secrets, Vault would lock the role.
+            Err(AuthError::WrongSecret { .. }) => self.spared = self.tested,
+            Err(_) => {}
+        }
+        info!(cluster = %self.settings.name, ?denied, "Another login has not helped against a denial.");
+        if denied.deadline.instant().elapsed() < AFTER_WRONG_SECRET {
+            self.denied.mark_changed(); // a rejected reload does not repeat its request
+        }
+    }
+
+    /// Whether the policies of `token` allow a request. Without its data, Vault then calls it invalid.
+    async fn is_allowed(&self, call: &Call, token: Arc<SecretString>) -> Option<bool> {
+        let call =
+            Call { token: Some(token), deadline: Deadline::after(TEST_TIMEOUT), ..call.clone() };
+        match self.dispatch.clone().oneshot(call).await {
+            Err(error) if error.is_denial() => Some(false),
+            Ok(_) | Err(CallError { kind: CallErrorKind::Refused { .. }, .. }) => Some(true),
+            Err(_) => None,
         }
     }
 
@@ -205,7 +265,10 @@ impl Keeper {
         self.tried = digest;
         let result = match credentials {
             Ok(Credentials::Token(token)) => self.take(Arc::new(token)).await,
-            Ok(Credentials::Login { path, body }) => self.send_login(&path, body).await,
+            Ok(Credentials::Login { path, body }) => self
+                .send_login(&path, body)
+                .await
+                .map(|(token, lease)| self.accept_login(token, lease)),
             Err(error) => Err(error),
         };
         let outcome = match &result {
@@ -222,7 +285,11 @@ impl Keeper {
         }
     }
 
-    async fn send_login(&mut self, path: &str, body: Bytes) -> Result<(), AuthError> {
+    async fn send_login(
+        &mut self,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Arc<SecretString>, Lease), AuthError> {
         let answer = self.send(Verb::Login, path, Some(body), None).await;
         let answer = answer.map_err(|error| AuthError::of_login(&self.settings.auth, error))?;
         let body = &answer.body;
@@ -242,11 +309,14 @@ impl Keeper {
         {
             lease.uses = found.uses;
         }
+        Ok((token, lease))
+    }
+
+    fn accept_login(&mut self, token: Arc<SecretString>, lease: Lease) {
         // A token with limited uses does not count as new, so a rejection is checked at once.
         // Standbys forward requests with such a token, so only the active node can reject it.
         let is_limited = lease.uses.is_some_and(|uses| uses > 0);
         self.accept(token, Some(lease), (!is_limited).then(Instant::now));
-        Ok(())
     }
 
     /// Uses a token from the configuration or a file, unless Vault rejects it.
@@ -321,13 +391,17 @@ impl Keeper {
         if token.is_none() {
             return;
         }
-        let was_used = credentials.as_ref().ok().map(Credentials::digest) == self.tried;
+        let digest = credentials.as_ref().ok().map(Credentials::digest);
+        let was_used = digest == self.tried;
         let path = auth::secret_id_lookup(&self.settings.auth, self.role.as_deref());
         let untested = |why: &str| (None, Some(format!("next login not tested: {why}")));
         let (error, next_login) = match (credentials, path) {
             (Err(why), _) => (Some(why.to_string()), None),
             (Ok(Credentials::Login { body, .. }), Some(path)) => {
                 let answer = self.send(Verb::Read, &path, Some(body), token).await;
+                if answer.as_ref().is_ok_and(|it| it.body["data"]["secret_id_num_uses"] != 0) {
+                    self.spared = digest; // it is used up, or will be
+                }
                 match answer.map_err(|error| error.kind) {
                     Ok(answer) if answer.status == StatusCode::OK => {
                         self.was_valid = true;
