@@ -385,7 +385,7 @@ impl Run<'_> {
                     }
                     rest = later;
                 }
-                if reported.elapsed() >= REPORT {
+                if page.more && reported.elapsed() >= REPORT {
                     reported = Instant::now();
                     let rewritten = HumanCount(rewritten - before);
                     self.timeline.say(format_args!("{resource}: {rewritten} rewritten"));

@@ -25,7 +25,6 @@ use crate::rollout::manifest::{FILE_FLAG, PATH_TYPE, RELOAD_FLAG};
 
 mod flags;
 pub(super) mod node;
-mod plan;
 mod run;
 
 use node::systemctl;

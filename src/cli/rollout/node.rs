@@ -119,7 +119,7 @@ pub(super) fn record(what: &str, old: &str, new: &str, timeline: &Timeline) {
     timeline.say(&line);
     // The output of a unit is already there. A machine without systemd has no journal.
     if std::env::var_os("JOURNAL_STREAM").is_none() && has_units() {
-        let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy\nMESSAGE={}\n", one_line(&line));
+        let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy-rollout\nMESSAGE={}\n", one_line(&line));
         let journal = "/run/systemd/journal/socket";
         let _ = UnixDatagram::unbound().and_then(|it| it.send_to(entry.as_bytes(), journal));
     }

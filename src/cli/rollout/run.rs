@@ -9,12 +9,9 @@ use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use super::flags::Flags;
-use super::plan::{Plan, without_keys};
-use super::{EXIT_NEXT, EXIT_WAITING, POLL, Rollout, To, node};
-use crate::cli::reencrypt::{self, Reencrypt, Timeline, current_key_id, expected};
-use crate::cli::{MANIFEST, print};
+use super::{EXIT_WAITING, POLL, Rollout, To, node};
+use crate::cli::reencrypt::{self, Reencrypt, Timeline, current_key_id};
 use crate::cluster::kubernetes::Kubernetes;
-use crate::cluster::resource;
 use crate::cluster::scan::scan;
 use crate::cluster::servers::Servers;
 use crate::cluster::tally::{Category, Tally};
@@ -24,6 +21,8 @@ use crate::etcd::Etcd;
 use crate::rollout::files::{FIRST, Files, READ, WRITE};
 use crate::rollout::manifest::FILE_FLAG;
 use crate::rollout::{Server, Step, View};
+
+mod plan;
 
 /// How often a rewrite of all objects is repeated before the command gives up.
 const MAX_REWRITES: u32 = 3;
@@ -108,64 +107,6 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Prints what [`Self::apply`] would do, and changes nothing.
-    pub(super) async fn show(&mut self, uses_units: bool) -> Result<ExitCode, String> {
-        let Rollout { to, clean, ref cluster, .. } = *self.command;
-        let Look { servers, step, .. } = self.look().await?;
-        let mut plan = Plan { rate: cluster.rate, ..Plan::default() };
-        plan.way_back = match to {
-            To::Kms => "rollout --to identity --apply",
-            To::Identity => "rollout --to kms --apply",
-        };
-        plan.units = match to {
-            _ if !uses_units => "",
-            To::Kms => "The daemon and its hourly timer are turned on.\n",
-            To::Identity => "The timers are turned off.\n",
-        };
-        if let Some(flags) = &self.flags {
-            let Flags { present, next, .. } = flags;
-            if flags.are_missing() {
-                plan.changes.push((MANIFEST.into(), present.text.clone(), next.text.clone()));
-            }
-            // The manifests of other nodes cannot be seen, but they are probably like this one.
-            let restarts = servers.iter().filter(|it| it.loaded.is_none() || flags.are_missing());
-            plan.restarts = restarts.map(|it| it.name.clone()).collect();
-            let change = flags.kubeadm_change(&flags.kubeadm_config().await?, to == To::Kms)?;
-            plan.changes.extend(
-                change.map(|it| ("kubeadm's ClusterConfiguration".into(), it.before, it.after)),
-            );
-        }
-        let last = self.files.last(clean);
-        if let Some(text) = self.files.text(last) {
-            let before = if self.path.exists() { without_keys(&self.text) } else { String::new() };
-            plan.changes.push((self.path.display().to_string(), before, without_keys(text)));
-            plan.files = last - self.files.present;
-        }
-        let names: Vec<_> =
-            self.files.resources.iter().flat_map(|it| resource::names(it)).collect();
-        let tally = self.count().await?.only(|it| names.contains(&it.resource));
-        plan.objects = match step {
-            Step::Rewrite => {
-                let expected = expected(&self.path, self.settings, &self.files.resources).await?;
-                tally.count(|it| expected.is_old(it)).objects
-            }
-            _ => tally.count(|_| true).objects,
-        };
-
-        let is_finished = plan.changes.is_empty() && plan.objects == 0;
-        print(if is_finished { "Nothing needs to change.\n".to_owned() } else { plan.text() });
-        let lines = self.describe(&servers, &step);
-        let lines = lines.iter().take(if step == Step::Rewrite { 1 } else { 2 });
-        lines.for_each(|line| self.timeline.say(line));
-        self.report_unreadable().await;
-        Ok(match step {
-            Step::Stop(_) => ExitCode::FAILURE,
-            Step::Wait(_) => ExitCode::from(EXIT_WAITING),
-            _ if is_finished => ExitCode::SUCCESS,
-            _ => ExitCode::from(EXIT_NEXT),
-        })
-    }
-
     /// Does one step after the other.
     pub(super) fn apply(&mut self, runtime: &Runtime) -> Result<ExitCode, String> {
         let Rollout { to, unattended, ref cluster, .. } = *self.command;
@@ -181,6 +122,8 @@ impl<'a> Run<'a> {
 
         // What this command has last said, and since when it is true.
         let (mut said, mut since, mut rewrites) = (Default::default(), Instant::now(), 0);
+        // A kube-apiserver that crashes again and again would always give it something new to say.
+        let mut last_work = Instant::now();
         loop {
             // The kube-apiserver of this node may be restarting.
             let Look { servers, step, has_other_failed } =
@@ -222,7 +165,9 @@ impl<'a> Run<'a> {
                         _ if unattended => (Duration::ZERO, 1),
                         _ => (PATIENCE, 1),
                     };
-                    if since.elapsed() >= limit.min(cluster.wait) {
+                    if since.elapsed() >= limit.min(cluster.wait)
+                        || last_work.elapsed() >= 3 * cluster.wait
+                    {
                         runtime.block_on(self.report_unreadable());
                         return Ok(ExitCode::from(code));
                     }
@@ -246,6 +191,9 @@ impl<'a> Run<'a> {
                     self.files = self.command.files(&next, socket)?;
                     (self.text, self.rewritten) = (next, None);
                 }
+            }
+            if matches!(step, Step::Write(_) | Step::Rewrite) {
+                last_work = Instant::now();
             }
         }
     }
