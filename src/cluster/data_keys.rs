@@ -118,7 +118,7 @@ pub(crate) fn report(all: &[Verified], local: &[String], what: &str) -> (u8, Str
     };
     let needed: Vec<_> = all.iter().map(Verified::key).collect();
     if all.is_empty() {
-        text += &format!("{what} needs no key of Vault.\n");
+        text += "No key of Vault is needed.\n";
     } else if code == 0 {
         let mut oldest = BTreeMap::new();
         for verified in all {

@@ -155,7 +155,8 @@ async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
         one.run(&encrypt()?).await?;
         assert!(stored(&one).await?.contains("k8s:enc:kms:v2:vault-v2:"));
         one.run("systemctl is-active vault-kms-proxy-rollout.timer").await?;
-        one.run("journalctl -t vault-kms-proxy-rollout | grep 'kube-apiserver.yaml: SHA-256'").await?;
+        one.run("journalctl -t vault-kms-proxy-rollout | grep 'kube-apiserver.yaml: SHA-256'")
+            .await?;
         one.run(SAME_AS_KUBEADM).await?;
         one.run(&encrypt()?.replace(" --apply", "")).await?;
         let (code, refusal) = one.exit_code("apt purge -y vault-kms-proxy").await?;

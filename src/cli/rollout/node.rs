@@ -119,7 +119,8 @@ pub(super) fn record(what: &str, old: &str, new: &str, timeline: &Timeline) {
     timeline.say(&line);
     // The output of a unit is already there. A machine without systemd has no journal.
     if std::env::var_os("JOURNAL_STREAM").is_none() && has_units() {
-        let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy-rollout\nMESSAGE={}\n", one_line(&line));
+        let entry =
+            format!("SYSLOG_IDENTIFIER=vault-kms-proxy-rollout\nMESSAGE={}\n", one_line(&line));
         let journal = "/run/systemd/journal/socket";
         let _ = UnixDatagram::unbound().and_then(|it| it.send_to(entry.as_bytes(), journal));
     }
@@ -175,19 +176,19 @@ pub(super) fn replace(path: &Path, text: &str, is_first: bool, socket: &Path) ->
              off; give the file and its folder to root, with the mode 0600 and 0700"
         )));
     }
-    let (old, is_mounted) = (fs::metadata(path)?, is_mounted(path, socket));
-    if is_first || is_mounted {
-        let (mut copy, present) = (path.as_os_str().to_owned(), fs::read_to_string(path)?);
-        copy.push(format!(".before-{}", &hash(&present)[..8]));
-        file::replace(Path::new(&copy), present.as_bytes(), Some(&old))?;
-    }
-    if is_mounted {
+    let (old, present) = (fs::metadata(path)?, fs::read_to_string(path)?);
+    let copy = PathBuf::from(format!("{}.before-{}", path.display(), &hash(&present)[..8]));
+    file::replace(&copy, present.as_bytes(), Some(&old))?;
+    if is_mounted(path, socket) {
+        // After a power cut, only the copy may be complete.
         let mut file = OpenOptions::new().write(true).open(path)?;
         file.write_all(text.as_bytes())?;
         file.set_len(text.len() as u64)?;
-        return file.sync_all();
+        file.sync_all()?;
+    } else {
+        file::replace(path, text.as_bytes(), Some(&old))?;
     }
-    file::replace(path, text.as_bytes(), Some(&old))
+    if is_first { Ok(()) } else { fs::remove_file(copy) }
 }
 
 #[cfg(test)]
