@@ -20,7 +20,7 @@ if [ $$ != 1 ]; then
             [ -e "/proc/${old##*-}" ] || find "$old" -depth -type d -exec rmdir {} + 2>/dev/null || true
         done
         cgroup=$cgroup/kms-lab-$$
-        mkdir "$cgroup"
+        mkdir -p "$cgroup" # a machine that has ended may have had the same process ID
         if [ "$controllers" = cpuset ]; then
             cat "$cgroup/../cpuset.cpus" >"$cgroup/cpuset.cpus"
             cat "$cgroup/../cpuset.mems" >"$cgroup/cpuset.mems"
@@ -33,6 +33,8 @@ fi
 
 hostname "$name"
 ip link set lo up
+# After a power cut, the kernel takes its time to remove the old cable.
+nsenter --net=/proc/self/fd/9 ip link delete "$name" 2>/dev/null || true
 ip link add eth0 type veth peer name "$name" netns /proc/self/fd/9
 nsenter --net=/proc/self/fd/9 ip link set "$name" master lan up
 exec 9<&-

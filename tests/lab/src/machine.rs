@@ -65,11 +65,11 @@ impl Machine {
         command.args([&self.name, &self.address]).arg(self.disk.path()).arg(&self.programs);
         let console = self.disk.path().join("console");
         self.process = Some(Process::spawn(&self.name, command, &console)?);
-        eventually("the machine has booted", Duration::from_secs(60), || async {
+        let booted = eventually("the machine has booted", Duration::from_secs(60), || async {
             let units = self.output("systemctl is-active multi-user.target containerd.service");
             Ok(units.await?.0 == 0).map(|is_up| is_up.then_some(()))
-        })
-        .await
+        });
+        booted.await.or_else(|error| fail!("{error}:\n{}", std::fs::read_to_string(&console)?))
     }
 
     /// Ends all processes at once.
