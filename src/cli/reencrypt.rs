@@ -59,9 +59,9 @@ const COMPACTION: Duration = Duration::from_secs(660);
 /// Rewrite the objects that need another key or provider.
 ///
 /// These are all that are not stored as kube-apiserver's file and the current key say. First waits until every
-/// kube-apiserver uses the same EncryptionConfiguration and the current key. Then lets them
-/// write the objects again, and looks at each one in etcd. In the end, Vault decrypts each data key. No Secret leaves
-/// the API server, and no change by others is overwritten. You can stop this command at any time and start it again.
+/// kube-apiserver uses the same EncryptionConfiguration and the current key. Then lets them write the objects again, and
+/// looks at each one in etcd. In the end, Vault decrypts each data key. No Secret leaves the API server, and no change by
+/// others is overwritten. You can stop this command at any time and start it again.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Run it as root on a control-plane node where the daemon runs. Needs Kubernetes 1.34 or later.\n\

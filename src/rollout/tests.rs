@@ -626,3 +626,25 @@ fn the_files_are_frozen() {
         ["3c8ba32c0ee4dd29", "8ea952c3c136fe4c"]
     );
 }
+
+#[test]
+fn another_file_or_a_missing_node_needs_a_person() {
+    assert!(
+        matches!(timer(&file("vi"), &file("via")), Step::Stop(why) if why.contains("another file"))
+    );
+    let text = following(&file("vi"), false).unwrap().text(WRITE).unwrap().to_owned();
+    let view = View {
+        files: &following(&text, false).unwrap(),
+        own: &Server { name: String::new(), loaded: Some(hash(&text)) },
+        others: &[],
+        lacks_flags: false,
+        off: None,
+        problem: None,
+        is_node_missing: true,
+        is_rewritten: true,
+        clean: false,
+        is_unattended: false,
+    };
+    assert!(matches!(view.next(), Step::Stop(_)));
+    assert_eq!(View { is_node_missing: false, ..view }.next(), Step::Write(WRITE + 1));
+}

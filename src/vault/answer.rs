@@ -40,6 +40,9 @@ const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30);
 pub(crate) const NOT_VAULTS: &str =
     "the answer is not Vault's; check the address and whether it is http:// or https://";
 
+/// The reason when a rate limit rejects a request.
+pub(super) const RATE_LIMITED: &str = "limits our rate";
+
 /// Parts of Vault's error texts about a key, in lower case, and what they mean.
 const ABOUT_A_KEY: [(&str, Refusal); 9] = [
     ("message authentication failed", Refusal::WrongKey),
@@ -54,8 +57,8 @@ const ABOUT_A_KEY: [(&str, Refusal); 9] = [
 ];
 
 /// Parts of texts that come with status 500, although every node would refuse the request. A smaller one may work.
-const ABOUT_THE_REQUEST: [&str; 4] =
-    ["failed to parse batch", "associated_data", "exceeds allowed", "too large"];
+const ABOUT_THE_REQUEST: [&str; 3] =
+    ["failed to parse batch", "associated_data", "exceeds allowed"];
 
 const TOKEN_REJECTED: [&str; 4] =
     ["invalid token", "bad token", "token is expired", "token has expired"];
@@ -124,7 +127,7 @@ impl Answer {
             412 => declined("is behind what was seen elsewhere", Some(STANDBY_BEHIND)),
             413 => refused(Refusal::BadRequest(said())), // the server may accept a smaller batch
             429 if has("quota") || errors.is_none() => {
-                declined("limits our rate", Some(self.retry_after(RATE_LIMIT)))
+                declined(RATE_LIMITED, Some(self.retry_after(RATE_LIMIT)))
             }
             // OpenBao: a standby has not reached the state in `X-Vault-Index`. Vault sends 412.
             429 => {

@@ -201,8 +201,8 @@ impl AuthError {
             _ => "put another into the configuration and reload",
         };
         Self::DeadToken(format!(
-            "Vault does not accept the token: it has expired, was revoked, is used up, its entity is disabled, or it must not be \
-             used from this machine (token_bound_cidrs); {remedy}"
+            "Vault does not accept the token: it has expired, was revoked, is used up, its entity is \
+             disabled, or it must not be used from this machine (token_bound_cidrs); {remedy}"
         ))
     }
 

@@ -15,6 +15,7 @@ use opentelemetry::KeyValue;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::answer::RATE_LIMITED;
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::role::{Checked, Role};
@@ -176,9 +177,11 @@ impl Health {
     /// `pause`, because of a rate limit or an election.
     pub fn declined(&self, fault: Fault, pause: Option<Duration>) {
         let mut state = self.lock();
-        if let Fault::Declined { status: 429, pause: Some(pause), .. } = fault {
+        if let Fault::Declined { reason, pause: Some(pause), .. } = &fault
+            && reason == RATE_LIMITED
+        {
             let since = state.limit().map_or_else(Instant::now, |(since, ..)| *since);
-            state.limit = Some((since, Instant::now() + pause, fault.clone()));
+            state.limit = Some((since, Instant::now() + *pause, fault.clone()));
         }
         state.last_error = Some(fault);
         if let Some(pause) = pause {

@@ -68,6 +68,9 @@ const AFTER_STANDBY: Duration = Duration::from_secs(3);
 /// The first and the longest pause between logins while a policy denies a key.
 const AFTER_DENIAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
 
+/// How long these logins go on after the last denied request.
+const DENIAL_LASTS: Duration = Duration::from_secs(1_200);
+
 /// The task's state.
 struct Keeper {
     settings: Arc<ClusterSettings>,
@@ -78,6 +81,7 @@ struct Keeper {
     published: watch::Sender<TokenState>,
     /// The serial number of the last token that a call reported as rejected.
     rejected: watch::Receiver<u64>,
+    /// The last request that a policy has denied.
     denied: watch::Receiver<Option<Call>>,
     /// Logins in a row that have not ended a denial.
     useless_logins: u32,
@@ -179,7 +183,8 @@ impl Keeper {
 
     // --- login
 
-    /// Logs in if the credentials have changed and are needed now. Otherwise, tests the next login.
+    /// Logs in if the credentials have changed and are needed now. Otherwise, tests the next login, or logs
+    /// in because a policy has denied a request.
     async fn read_files(&mut self) {
         if self.state.token().is_some() && self.last_login.elapsed() >= SHORT_LIFE {
             if self.short_lives > 0 {
@@ -207,6 +212,7 @@ impl Keeper {
             let pause = backoff(AFTER_DENIAL[0], self.useless_logins + 1, AFTER_DENIAL[1]);
             if self.denied.has_changed().unwrap_or(false)
                 && digest != self.spared
+                && self.state.use_limit.is_none()
                 && self.last_login.elapsed() >= pause
             {
                 self.log_in_after_denial(&path, body).await;
@@ -238,7 +244,7 @@ impl Keeper {
             Err(_) => {}
         }
         info!(cluster = %self.settings.name, ?denied, "Another login has not helped against a denial.");
-        if denied.deadline.instant().elapsed() < AFTER_WRONG_SECRET {
+        if denied.deadline.instant().elapsed() < DENIAL_LASTS {
             self.denied.mark_changed(); // a rejected reload does not repeat its request
         }
     }

@@ -190,8 +190,7 @@ async fn a_static_token_is_renewed_to_the_end_and_its_death_says_what_to_do() {
         error.to_string(),
         "cluster bao: no token: Vault does not accept the token: it has expired, was revoked, is \
          used up, its entity is disabled, or it must not be used from this machine \
-         (token_bound_cidrs); put another into the \
-         configuration and reload"
+         (token_bound_cidrs); put another into the configuration and reload"
     );
     assert_eq!(scripted.count(Verb::Login), 0);
 }
