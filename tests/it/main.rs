@@ -36,12 +36,10 @@ mod oracle_plugin;
 mod outage;
 mod reaching_vault;
 mod real_answers;
-mod reencrypt;
 mod reload;
 mod reload_live;
 mod reload_outage;
 mod reload_refused;
-mod rollout;
 mod rotation;
 mod rotation_together;
 mod sequences;
@@ -56,7 +54,12 @@ mod useless_address;
 mod vault_answers;
 mod vault_down;
 mod vault_side;
+// Tests start in the order of their names. These need most of the processors, so they come after those with deadlines.
 mod with_kubelet;
+mod with_kubernetes {
+    mod reencrypt;
+    mod rollout;
+}
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

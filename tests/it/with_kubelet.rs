@@ -1,6 +1,4 @@
 //! What goes wrong on real control-plane nodes of kubeadm.
-//!
-//! Tests start in the order of their names, so these run at the end, and take no processor from those with deadlines.
 
 use lab::{Context, Site};
 

@@ -26,7 +26,7 @@ for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && exec "$@""#;
 const LIMIT: Duration = Duration::from_secs(3_600);
 
 /// How many tests with kube-apiservers run at the same time, however many processors there are.
-static PLACES: Semaphore = Semaphore::const_new(6);
+static PLACES: Semaphore = Semaphore::const_new(4);
 
 /// Runs a test that needs real kube-apiservers: starts only this test again, in a network of its own.
 ///
@@ -56,7 +56,8 @@ async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: &'static str) -> Res
         return Ok(());
     }
 
-    let _place = PLACES.acquire().await?;
+    // Nodes of kubeadm wait most of the time.
+    let _place = if needs == "kubeadm" { None } else { Some(PLACES.acquire().await?) };
     let folder = temporary_folder("lab-test-")?;
     let command = command_in_namespace(needs, ["--exact", name, "--nocapture"])?;
     let process = Process::spawn(name, command, &folder.path().join("log"))?;
