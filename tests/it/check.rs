@@ -45,7 +45,7 @@ async fn run_with<A: AsRef<str>>(
 /// Writes a configuration into `folder` and runs `check --online` on it.
 async fn check_online(folder: &Path, config: impl ToString) -> lab::Result<CommandOutput> {
     let file = write(folder, config)?;
-    run(&["check", "--config", &file, "--online", "--timeout", "2s"]).await
+    run(&["check", "--config", &file, "--online"]).await
 }
 
 fn write(folder: &Path, config: impl ToString) -> lab::Result<String> {

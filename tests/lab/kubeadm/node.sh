@@ -58,6 +58,7 @@ done
 if [ "$is_new" ]; then
     rm -rf "$root"/etc/systemd/system/* "$root"/etc/{fstab,resolv.conf} # what this machine starts, mounts and asks
     touch "$root/etc/resolv.conf"
+    rm -f "$root/var/lib/man-db/auto-update" # otherwise, each apt takes half a minute to index the man pages
     tr -d - </proc/sys/kernel/random/uuid >"$root/etc/machine-id"
     echo "$name" >"$root/etc/hostname"
     { echo '127.0.0.1 localhost' && cat "$disk/hosts"; } >"$root/etc/hosts"
