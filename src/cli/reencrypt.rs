@@ -125,6 +125,8 @@ struct Run<'a> {
     etcd: Etcd,
     /// Lost key versions, and others that kube-apiserver needs although Vault no longer decrypts them.
     lost: Vec<String>,
+    /// Whether kube-apiserver stores the events in another etcd. It never reads those that are left in this one.
+    are_events_elsewhere: bool,
     /// Why objects could not be rewritten, by key.
     failures: BTreeMap<String, String>,
     /// When [`Self::say_problems`] has printed a line.
@@ -156,6 +158,7 @@ pub fn run(reencrypt: &Reencrypt) -> Result<ExitCode, ExitCode> {
             kubernetes,
             etcd,
             lost,
+            are_events_elsewhere: false,
             failures: BTreeMap::new(),
             said: Cell::new(None),
         };
@@ -238,10 +241,13 @@ impl Run<'_> {
             Ok::<_, String>((!is_here).then(|| api.names[0].clone()))
         });
         let missing = stream::iter(checks).buffer_unordered(PARALLEL as usize);
-        for name in missing.collect::<Vec<_>>().await.into_iter().filter_map(Result::transpose) {
+        let missing = missing.collect::<Vec<_>>().await;
+        for name in missing.into_iter().filter_map(Result::transpose) {
             let name = name?;
             if name.starts_with("events") {
-                self.timeline.say("events are in another etcd, and so are not counted");
+                if !std::mem::replace(&mut self.are_events_elsewhere, true) {
+                    self.timeline.say("events are in another etcd, and so are not counted");
+                }
                 continue;
             }
             return Err(format!(
@@ -254,11 +260,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Whether `--resource` selects this resource.
+    /// Whether `--resource` selects this resource, and it is in this etcd.
     fn is_selected(&self, resource: &str) -> bool {
         let selected = &self.command.resource;
         let mut names = selected.iter().flat_map(|name| resource::names(name));
-        selected.is_empty() || names.any(|name| name == resource)
+        let is_here = resource != "events" || !self.are_events_elsewhere;
+        is_here && (selected.is_empty() || names.any(|name| name == resource))
     }
 
     /// After a rotation, the new version encrypts when `rotation.activationDelay` is over.

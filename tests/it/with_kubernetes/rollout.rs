@@ -231,6 +231,10 @@ async fn different_or_ambiguous_files_are_refused() -> lab::Result {
 async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets, events: PLAIN").await?;
+        // This one stays in the first etcd.
+        let event =
+            json!({ "metadata": { "name": "left" }, "involvedObject": { "namespace": "default" } });
+        bed.kubernetes.call(0, "POST", "/api/v1/namespaces/default/events", &event).await?;
         let second = Etcd::start().await?;
         let elsewhere = [format!("--etcd-servers-overrides=/events#{}", second.endpoint())];
         let restart = |n| bed.kubernetes.restart(n, &elsewhere);
