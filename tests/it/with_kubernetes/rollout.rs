@@ -277,6 +277,9 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
         let prefixes: Vec<_> =
             secrets.map(|(_, it)| it.starts_with(b"k8s:enc:kms:v2:vault-v2:")).collect();
         assert!(prefixes.len() >= 2 && prefixes.iter().all(|is_new| *is_new), "{prefixes:?}");
+
+        roll_out(&bed, "--to identity --apply").await?;
+        assert!(bed.stored().await?.values().all(|value| !value.starts_with(b"k8s:enc:")));
         Ok(())
     })
     .await
