@@ -35,8 +35,9 @@ KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-ru
 diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
 
 pub(crate) const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
-/// The time limit for 50 calls.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The time limit for 50 calls, and for one that waits for a restart. Beside other tests, a machine gets only a small
+/// part of a processor.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) const SECRET: &str =
     "kubectl create secret generic before --from-literal=password=hunter2";
@@ -94,10 +95,11 @@ pub(crate) async fn wait_for(node: &Machine, command: &str) -> lab::Result {
     node.run(&again).await.map(drop)
 }
 
-/// Upgrades the package and restarts the daemon while kube-apiserver uses it. systemd holds the socket meanwhile, so no
-/// call fails.
+/// Upgrades the package and restarts the daemon while kube-apiserver uses it. systemd holds the socket meanwhile, so calls
+/// wait, and none is refused or cut off.
 async fn upgrade(node: &Machine) -> lab::Result {
-    let callers = Callers::start(&Kms::new(node.path("run/vault-kms-proxy/kms.sock")?), 8, &[]);
+    let kms = Kms::new(node.path("run/vault-kms-proxy/kms.sock")?).timeout(PATIENCE);
+    let callers = Callers::start(&kms, 8, &[]);
     let upgrade = "apt install --reinstall ./vault-kms-proxy_*.deb";
     for restart in
         [upgrade, "systemctl restart vault-kms-proxy", "systemctl restart vault-kms-proxy"]

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::{
-    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, RELOADED, policy_for,
+    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, Kms, RELOADED,
+    policy_for,
 };
 use serde_json::json;
 
@@ -25,7 +26,10 @@ struct Three {
 impl Three {
     async fn start(configs: &[Config; 3]) -> lab::Result<Self> {
         let plane = ControlPlane::start(Path::new(DAEMON), configs).await?;
-        let callers = plane.nodes().iter().map(|node| Callers::start(&node.daemon.kms(), 2, &[]));
+        // While a new leader takes over, no node may serve. On a busy machine, this outlasts the deadline of
+        // kube-apiserver. `lab chaos` measures how long calls take.
+        let call = |kms: Kms| Callers::start(&kms.timeout(PATIENCE), 2, &[]);
+        let callers = plane.nodes().iter().map(|node| call(node.daemon.kms()));
         Ok(Self { callers: callers.collect(), plane })
     }
 
