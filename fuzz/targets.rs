@@ -126,15 +126,11 @@ pub fn vault_answer(input: &[u8]) {
     let verb = VERBS[usize::from(*verb) % VERBS.len()];
     let body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let data = body["data"].clone();
-    let answer = Answer {
-        status: StatusCode::from_u16(STATUS[usize::from(*status) % STATUS.len()])
-            .expect("a valid status"),
-        headers: HeaderMap::new(),
-        body,
-        endpoint: EndpointName::of(&Uri::from_static("https://vault.example:8200")),
-        is_from_active: true,
-    };
-    if let Some(fault) = answer.fault(verb) {
+    let status = StatusCode::from_u16(STATUS[usize::from(*status) % STATUS.len()]);
+    let endpoint = EndpointName::of(&Uri::from_static("https://vault.example:8200"));
+    let answer =
+        Answer::new(verb, status.expect("a valid status"), HeaderMap::new(), body, endpoint);
+    if let Some(fault) = &answer.fault {
         assert_one_line(&fault.to_string());
     }
     if let Err(error) = sys_health::read(&answer) {

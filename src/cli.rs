@@ -99,6 +99,8 @@ enum Command {
 
 /// Runs the subcommand in `arguments`, which begin with the name of the program.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    // The only possible error is that a provider is already installed.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     // systemd sets this variable.
     if std::env::var_os("INVOCATION_ID").is_some() {
@@ -259,10 +261,4 @@ fn environment() -> Vec<(String, String)> {
 /// The runtime for all commands except `serve`.
 fn runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(4).enable_all().build()
-}
-
-/// Makes aws-lc-rs the TLS provider of the process.
-pub(crate) fn install_crypto_provider() {
-    // The only possible error is that a provider is already installed.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 }

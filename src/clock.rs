@@ -4,10 +4,9 @@
 //! version uses [`VaultClock`], so that all nodes switch at the same time, even if one of them has
 //! a wrong clock.
 
-use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -29,12 +28,6 @@ pub struct UnixSeconds(pub i64);
 pub struct VaultClock {
     /// When an answer arrived, and Vault's time in this answer.
     known: Mutex<Option<(Instant, UnixSeconds)>>,
-}
-
-/// Random variation of delays, so that clients do not retry at the same moment.
-#[derive(Debug)]
-pub struct Jitter {
-    is_on: bool,
 }
 
 /// The time of this machine's clock.
@@ -106,7 +99,7 @@ impl VaultClock {
     /// known time.
     pub fn learn(&self, date: UnixSeconds) {
         let now = Instant::now();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let is_better = known.is_none_or(|(at, time)| {
             let expected = now - at;
             let reported = Duration::from_secs(u64::try_from(date.0 - time.0).unwrap_or(0));
@@ -119,36 +112,23 @@ impl VaultClock {
 
     /// Vault's current time. `None` before the first answer.
     pub fn now(&self) -> Option<UnixSeconds> {
-        let known = *self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = *self.known.lock();
         known.map(|(at, time)| time.plus(at.elapsed()))
     }
 }
 
-// === impl Jitter ===
-
-impl Jitter {
-    /// Random delays.
-    pub const fn from_entropy() -> Self {
-        Self { is_on: true }
-    }
-
-    /// Exact delays, for tests and benches.
-    pub const fn off() -> Self {
-        Self { is_on: false }
-    }
+/// Random variation of delays, so that clients do not retry at the same moment. Unit tests get exact delays.
+pub mod jitter {
+    use std::time::Duration;
 
     /// `span`, up to 10 % shorter or longer.
-    pub fn around(&self, span: Duration) -> Duration {
-        self.scaled(span, 0.9..=1.1)
+    pub fn around(span: Duration) -> Duration {
+        if cfg!(test) { span } else { span.mul_f64(rand::random_range(0.9..=1.1)) }
     }
 
     /// Between half of `span` and `span`. For retries, which many nodes may start at the same time.
-    pub fn half(&self, span: Duration) -> Duration {
-        self.scaled(span, 0.5..=1.0)
-    }
-
-    fn scaled(&self, span: Duration, factors: RangeInclusive<f64>) -> Duration {
-        if self.is_on { span.mul_f64(rand::random_range(factors)) } else { span }
+    pub fn half(span: Duration) -> Duration {
+        if cfg!(test) { span } else { span.mul_f64(rand::random_range(0.5..=1.0)) }
     }
 }
 
@@ -163,19 +143,6 @@ mod tests {
         assert_eq!(deadline.remaining(), Duration::from_secs(1));
         tokio::time::advance(Duration::from_secs(2)).await;
         assert!(deadline.has_passed());
-    }
-
-    #[test]
-    fn jitter_stays_in_range() {
-        let jitter = Jitter::from_entropy();
-        for _ in 0..1_000 {
-            let delay = jitter.around(Duration::from_secs(10));
-            assert!(delay >= Duration::from_secs(9) && delay <= Duration::from_secs(11));
-            let half = jitter.half(Duration::from_secs(10));
-            assert!(half >= Duration::from_secs(5) && half <= Duration::from_secs(10));
-        }
-        assert_eq!(Jitter::off().half(Duration::from_secs(10)), Duration::from_secs(10));
-        assert_eq!(Jitter::off().around(Duration::from_secs(10)), Duration::from_secs(10));
     }
 
     #[tokio::test(start_paused = true)]

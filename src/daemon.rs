@@ -12,7 +12,6 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use crate::clock::Jitter;
 use crate::config::load::{Loaded, Sources};
 use crate::server;
 use crate::server::inherited::Inherited;
@@ -104,7 +103,6 @@ pub async fn run(
         current: Arc::clone(&current),
         state: Arc::clone(&state),
         telemetry: telemetry.clone(),
-        jitter: Arc::new(Jitter::from_entropy()),
     };
     // The task needs its own thread, because reading files can block.
     tasks.push(OwnedTask::spawn_on_thread(reloader.run()));

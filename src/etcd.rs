@@ -5,7 +5,6 @@
 //! supported.
 
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::Uri;
@@ -27,8 +26,6 @@ pub struct EtcdSettings {
     pub endpoints: Vec<Uri>,
     /// The CA of the members and the client certificate.
     pub tls: TlsSettings,
-    /// The timeout of one request to one member, including the time to connect.
-    pub timeout: Duration,
 }
 
 /// A revision of etcd. Every change of a key creates a new one.

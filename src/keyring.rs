@@ -14,11 +14,12 @@
 #![allow(clippy::result_large_err)]
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
 use opentelemetry::KeyValue;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::clock::Deadline;
@@ -234,7 +235,7 @@ impl Keyring {
                     Ciphertext::Local(it) => kek.decrypt_locally(it, hints.is_test, deadline).await,
                 };
                 if !hints.is_test {
-                    kek.note_decrypt(ciphertext.needs(), result.as_ref().err());
+                    kek.note_decrypt(&ciphertext, result.as_ref().err());
                 }
                 result
             }
@@ -278,7 +279,7 @@ impl Keyring {
             match decrypted {
                 Ok(plaintext) => {
                     if !is_test {
-                        kek.note_decrypt((ciphertext.version(), true), None);
+                        kek.note_decrypt(&Ciphertext::Vault(ciphertext.clone()), None);
                     }
                     return Ok(plaintext);
                 }
@@ -305,7 +306,7 @@ impl Keyring {
             _ => return,
         };
         metrics::add(Metric::Undecryptable, 1, &[KeyValue::new("reason", reason)]);
-        let mut noted = self.undecryptable.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.undecryptable.lock();
         let requests = match &*noted {
             Some((requests, last, _)) if last.elapsed() < REPORT_FOR => requests + 1,
             _ => 1,
@@ -360,7 +361,7 @@ impl Keyring {
             findings.push(kek.finding());
             findings.extend(kek.outage_finding());
         }
-        let noted = self.undecryptable.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let noted = self.undecryptable.lock().clone();
         if let Some((requests, last, error)) = noted.filter(|(_, at, _)| at.elapsed() < REPORT_FOR)
         {
             let ago = last.elapsed().as_secs();
@@ -395,11 +396,6 @@ impl KeyringError {
     /// Whether the call failed because Vault is unavailable.
     fn is_outage(&self) -> bool {
         matches!(self, Self::Transit { source, .. } if source.is_outage())
-    }
-
-    /// Whether a Vault node rejected the request, but the active node could not confirm this.
-    fn was_rejected(&self) -> bool {
-        matches!(self, Self::Transit { source, .. } if source.was_rejected())
     }
 
     /// Whether Vault answered that the key cannot decrypt the ciphertext.

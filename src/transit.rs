@@ -1,11 +1,11 @@
 //! Vault's Transit engine: encrypt, decrypt, read a key.
 //!
-//! The keyring uses the trait [`TransitKey`]. [`http_key::HttpTransitKey`] implements it; the
-//! keyring's unit tests use a scripted implementation. `batch` combines requests that arrive at the
-//! same time, and `wire` writes and reads JSON.
+//! The keyring uses the trait [`TransitKey`]. [`HttpTransitKey`] implements it; the
+//! keyring's unit tests use a scripted implementation. `batch` sends the requests, and `wire` writes
+//! and reads their JSON.
 
 mod batch;
-pub mod http_key;
+mod http_key;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;

@@ -16,7 +16,6 @@ pub mod error;
 mod forwarding;
 pub mod health;
 pub(crate) mod http;
-pub mod refusal;
 pub mod request;
 pub mod role;
 pub mod sys_health;
@@ -29,14 +28,14 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 use self::http::Http;
-use crate::clock::{Deadline, Jitter, backoff};
+use crate::clock::{Deadline, backoff};
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
 use crate::telemetry::findings::Finding;
@@ -47,8 +46,7 @@ use token::{TokenState, Tokens};
 
 pub use answer::Answer;
 pub use endpoint_name::EndpointName;
-pub use error::{AttemptError, CallError, CallErrorKind, Fault};
-pub use refusal::Refusal;
+pub use error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
 pub use request::{Call, Node, Verb};
 
 /// Sends a request to one endpoint.
@@ -61,9 +59,7 @@ const WHILE_NEW: Duration = Duration::from_millis(50);
 /// Sends calls to the endpoints of a cluster.
 pub type Dispatch = BoxCloneSyncService<Call, Answer, CallError>;
 
-const REVOKE_SELF: &str = "/v1/auth/token/revoke-self";
-
-/// How long the revocation of a token may take.
+/// How long [`closed`] waits.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks clusters in use and running revocations, so that [`closed`] can wait for them.
@@ -74,7 +70,7 @@ pub struct Cluster {
     pub settings: Arc<ClusterSettings>,
     dispatch: Dispatch,
     pub endpoints: Arc<Endpoints>,
-    tokens: Tokens,
+    tokens: Arc<Tokens>,
     _tasks: Vec<OwnedTask>,
     _open: TaskTrackerToken,
 }
@@ -91,11 +87,7 @@ pub async fn closed() {
 impl Cluster {
     /// Starts the tasks that check the endpoints of `settings` and get a token. Must be called
     /// within a tokio runtime.
-    pub fn connect(
-        settings: Arc<ClusterSettings>,
-        tls: &LoadedTls,
-        jitter: Arc<Jitter>,
-    ) -> Arc<Self> {
+    pub fn connect(settings: Arc<ClusterSettings>, tls: &LoadedTls) -> Arc<Self> {
         let used = (tls.clone(), Arc::clone(&settings));
         let connect: Connect = Box::new(move |name, url, ip| {
             let (tls, settings) = &used;
@@ -107,7 +99,7 @@ impl Cluster {
                 async move { http.send(call).await }
             }))
         });
-        let (endpoints, mut tasks) = Endpoints::start(&settings, connect, jitter);
+        let (endpoints, mut tasks) = Endpoints::start(&settings, connect);
         let watched = (tls.clone(), Arc::clone(&settings), Arc::clone(&endpoints));
         tasks.push(OwnedTask::spawn_again("certificates", move || {
             let (tls, settings, endpoints) = watched.clone();
@@ -131,15 +123,11 @@ impl Cluster {
         endpoints: Arc<Endpoints>,
         mut tasks: Vec<OwnedTask>,
     ) -> Arc<Self> {
-        let (tokens, keeper) =
-            token::keep(Arc::clone(&settings), dispatch.clone(), Arc::clone(&endpoints));
-        tasks.push(keeper);
-        let tested =
-            (Arc::clone(&endpoints), tokens.published.clone(), settings.auth_namespace.clone());
-        tasks.push(OwnedTask::spawn_again("token test", move || {
-            let (endpoints, published, namespace) = tested.clone();
-            token::everywhere::test(endpoints, published, namespace)
-        }));
+        let tokens = Tokens::new(Arc::clone(&settings), dispatch.clone(), Arc::clone(&endpoints));
+        let tokens = Arc::new(tokens);
+        let (kept, tested) = (Arc::clone(&tokens), Arc::clone(&tokens));
+        tasks.push(OwnedTask::spawn_again("token", move || Arc::clone(&kept).keep()));
+        tasks.push(OwnedTask::spawn_again("token test", move || Arc::clone(&tested).test()));
         Arc::new(Self { settings, dispatch, endpoints, tokens, _tasks: tasks, _open: OPEN.token() })
     }
 
@@ -168,7 +156,7 @@ impl Cluster {
                 Err(error) if error.kind == CallErrorKind::TokenRejected => error,
                 Err(error) if error.is_denial() && call.verb.is_served_by_any_node() => {
                     let body = call.body.map(|_| "{}".into());
-                    self.tokens.denied.send_replace(Some(Call { body, ..call }));
+                    self.tokens.denied.store(Some(Arc::new(Call { body, ..call })));
                     return Err(error);
                 }
                 result => return result,
@@ -182,7 +170,10 @@ impl Cluster {
                 tokio::time::sleep(pause).await;
                 continue;
             }
-            if is_repeated || !self.tokens.report_rejected(&token, deadline).await {
+            // Other calls may wait for the same check, so it must not end with this call.
+            let tokens = Arc::clone(&self.tokens);
+            let check = async move { tokens.check(&token).await };
+            if is_repeated || timeout_at(deadline.instant(), tokio::spawn(check)).await.is_err() {
                 // If the token has limited uses, they are probably used up.
                 return Err(match self.token_state().use_limit {
                     Some(limit) => CallError { kind: CallErrorKind::NoToken(limit), ..error },
@@ -202,7 +193,7 @@ impl Cluster {
     }
 
     pub fn token_state(&self) -> TokenState {
-        self.tokens.published.borrow().clone()
+        self.tokens.state.borrow().clone()
     }
 
     /// The state of the cluster, and the problems of its endpoints and certificates.
@@ -229,16 +220,12 @@ impl Cluster {
 impl Drop for Cluster {
     /// Revokes the token if it comes from a login: nobody else uses it, and it could live for days.
     fn drop(&mut self) {
-        let is_ours = matches!(self.settings.auth, AuthSettings::Login(_));
-        let token = self.tokens.current().filter(|_| is_ours && Handle::try_current().is_ok());
-        let Some(token) = token else { return };
-        let deadline = Deadline::after(REVOCATION_TIMEOUT);
-        OPEN.spawn(self.dispatch.clone().oneshot(Call {
-            namespace: self.settings.auth_namespace.clone(),
-            body: Some("{}".into()),
-            token: Some(token.value),
-            ..Call::new(Verb::Read, REVOKE_SELF, deadline)
-        }));
+        if let Some(token) = self.token_state().token()
+            && matches!(self.settings.auth, AuthSettings::Login(_))
+            && Handle::try_current().is_ok()
+        {
+            OPEN.spawn(self.tokens.client.clone().revoke(Arc::clone(&token.value)));
+        }
     }
 }
 

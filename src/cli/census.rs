@@ -8,7 +8,7 @@ use indicatif::HumanCount;
 
 use super::etcd::EtcdArgs;
 use super::reencrypt::expected;
-use super::{fail, install_crypto_provider, invalid, print, print_error, runtime, sources, table};
+use super::{fail, invalid, print, print_error, runtime, sources, table};
 use crate::cluster::data_keys::{self, EXIT_NEEDED};
 use crate::cluster::plugin::dial;
 use crate::cluster::scan::scan;
@@ -89,7 +89,6 @@ pub struct Census {
 
 /// Counts the objects, and prints the result.
 pub fn run(census: &Census) -> Result<ExitCode, ExitCode> {
-    install_crypto_provider();
     let configured = census.configured()?;
     let runtime = runtime().map_err(|error| fail(&error))?;
     let file = super::encryption_config(census.file.as_deref());
@@ -275,6 +274,7 @@ fn row(category: &Category, objects: u64) -> [String; 7] {
         Kek::None => "-".to_owned(),
         Kek::Unknown => "UNKNOWN".to_owned(),
     };
+    let protected = if category.is_local { " protected" } else { "" };
     let dash = || "-".to_owned();
     [
         category.resource.clone(),
@@ -282,11 +282,7 @@ fn row(category: &Category, objects: u64) -> [String; 7] {
         category.provider.clone(),
         category.api.map_or_else(dash, |api| api.to_string()),
         kek,
-        match (category.version, &category.local_key) {
-            (Some(version), Some(_)) => format!("v{version} protected"),
-            (Some(version), None) => format!("v{version}"),
-            (None, _) => dash(),
-        },
+        category.version.map_or_else(dash, |version| format!("v{version}{protected}")),
         category.key_id.clone().unwrap_or_else(dash),
     ]
 }

@@ -1,20 +1,22 @@
 //! `check`: finds problems in a configuration before the daemon uses it.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_USAGE, fail, install_crypto_provider, invalid, print, runtime, sources};
+use super::{EXIT_USAGE, fail, invalid, print, runtime, sources};
 use crate::config::diagnostics::{Place, Problem, REMOVED_SETTING};
 use crate::config::load::{self, Loaded};
 use crate::file::User;
 use crate::vault;
 
 mod online;
+mod report;
 mod running;
+
+use report::Report;
 
 /// Check a configuration before the daemon uses it.
 ///
@@ -66,16 +68,6 @@ pub(super) const DAEMON_USER: &str = "vault-kms-proxy";
 
 /// The exit code after which a new secret ID, password or token may help.
 const EXIT_LOGIN_REFUSED: u8 = 2;
-
-/// Prints the results, and counts them.
-#[derive(Debug, Default)]
-struct Report {
-    warnings: usize,
-    failures: usize,
-    /// Whether a login was refused, or its secret could not be read.
-    is_login_refused: bool,
-    has_sections: bool,
-}
 
 /// Runs the checks and prints the results.
 pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
@@ -165,8 +157,7 @@ impl Check {
         if self.file_only {
             return Ok(());
         }
-        install_crypto_provider();
-        running::compare(report, self, &sources, &loaded.settings);
+        running::compare(report, self.running.as_deref(), &sources, &loaded.settings);
         if self.online {
             let runtime = runtime().map_err(|error| fail(&error))?;
             for cluster in &loaded.settings.clusters {
@@ -177,70 +168,5 @@ impl Check {
             running::check_status(report, &sources, &loaded.settings);
         }
         Ok(())
-    }
-}
-
-// === impl Report ===
-
-impl Report {
-    /// Begins a section.
-    fn heading(&mut self, text: fmt::Arguments<'_>) {
-        self.has_sections = true;
-        print(format_args!("\n{text}\n"));
-    }
-
-    fn ok(&self, text: impl fmt::Display) {
-        print(format_args!("  ok   {text}\n"));
-    }
-
-    /// It works, but should be changed.
-    fn warn(&mut self, text: impl fmt::Display) {
-        self.warnings += 1;
-        print(format_args!("  warn {text}\n"));
-    }
-
-    fn fail(&mut self, text: impl fmt::Display) {
-        self.failures += 1;
-        print(format_args!("  FAIL {text}\n"));
-    }
-
-    /// Prints an error or a warning about the configuration.
-    fn problem(&mut self, problem: &Problem) {
-        let count = if problem.is_error { &mut self.failures } else { &mut self.warnings };
-        *count += 1;
-        print(format_args!("{problem}\n"));
-    }
-
-    /// Prints the summary.
-    fn finish(&self) {
-        if self.has_sections {
-            print(format_args!("\n{}\n", self.summary()));
-        }
-    }
-
-    fn summary(&self) -> String {
-        let result = match self.failures {
-            0 if self.warnings == 0 => "All checks passed.".to_owned(),
-            0 => "No check failed.".to_owned(),
-            failures => format!("Failed checks: {failures}."),
-        };
-        if self.warnings == 0 { result } else { format!("{result} Warnings: {}.", self.warnings) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_summary_counts_failures_and_warnings() {
-        let report = Report::default();
-        report.ok("a");
-        assert_eq!(report.summary(), "All checks passed.");
-        let mut report = Report::default();
-        report.warn("b");
-        assert_eq!(report.summary(), "No check failed. Warnings: 1.");
-        report.fail("c");
-        assert_eq!(report.summary(), "Failed checks: 1. Warnings: 1.");
     }
 }

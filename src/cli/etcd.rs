@@ -1,7 +1,6 @@
 //! The options for connecting to etcd, shared by `census`, `reencrypt` and `rollout`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
 use http::Uri;
@@ -19,9 +18,6 @@ const FILES: [(&str, [&str; 3]); 3] = [
     ("/var/lib/rancher/rke2/server/tls/etcd", ["server-ca.crt", "client.crt", "client.key"]),
     ("/var/lib/rancher/k3s/server/tls/etcd", ["server-ca.crt", "client.crt", "client.key"]),
 ];
-
-/// The timeout for each request to an etcd member.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How to connect to etcd. Flags and environment variables are those of etcdctl.
 #[derive(Args, Clone, Debug)]
@@ -68,7 +64,7 @@ impl EtcdArgs {
         let client = cert.zip(key);
         let client = client.map(|(cert_file, key_file)| ClientIdentity { cert_file, key_file });
         let tls = TlsSettings { ca_file, client, server_name: None };
-        Ok(EtcdSettings { endpoints, tls, timeout: TIMEOUT })
+        Ok(EtcdSettings { endpoints, tls })
     }
 }
 

@@ -16,7 +16,7 @@ use indicatif::HumanCount;
 use tokio::time::{Instant, sleep};
 
 use super::etcd::EtcdArgs;
-use super::{fail, install_crypto_provider, invalid, print, running, runtime, sources};
+use super::{fail, invalid, print, running, runtime, sources};
 use crate::cluster::data_keys::{self, EXIT_NEEDED};
 use crate::cluster::expected::Expected;
 use crate::cluster::judge::{Problems, find_problems};
@@ -139,10 +139,9 @@ pub fn run(reencrypt: &Reencrypt) -> Result<ExitCode, ExitCode> {
     let etcd = etcd.map_err(|error| invalid(format_args!("error: {error}")))?;
     let sources = sources(reencrypt.cluster.config.clone(), false);
     let settings = load::load(&sources).map_err(invalid)?.settings;
-    install_crypto_provider();
     let etcd = Etcd::try_new(&etcd).map_err(|error| fail(&error))?;
     let running = running::local(&settings, sources.file.as_deref());
-    let lost = running.map(|running| [running.lost, running.needed].concat()).unwrap_or_default();
+    let lost = running.map(|running| running.lost).unwrap_or_default();
     let status = running::url(&settings)
         .and_then(|url| running::fetch::<DaemonStatus>(&url, "/statusz", TIMEOUT).ok());
     let next = status.and_then(|status| status.keks.into_iter().next()?.next_version);

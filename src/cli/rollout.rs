@@ -15,7 +15,7 @@ use super::census::DEFAULT_SOCKET;
 use super::check::{self, Check};
 use super::reencrypt::{ClusterArgs, Timeline, current_key_id};
 use super::{DEFAULT_CONFIG, ENCRYPTION_CONFIG, MANIFEST};
-use super::{fail, install_crypto_provider, invalid, print, print_error, runtime, sources};
+use super::{fail, invalid, print, print_error, runtime, sources};
 use crate::cluster::kubeconfig::Kubeconfig;
 use crate::config::load;
 use crate::config::settings::Settings;
@@ -133,7 +133,6 @@ pub fn run(command: &Rollout) -> Result<ExitCode, ExitCode> {
     let etcd = command.cluster.etcd.settings();
     let etcd = etcd.map_err(|error| invalid(format_args!("error: {error}")))?;
     let settings = load::load(&sources).map_err(invalid)?.settings;
-    install_crypto_provider();
     let etcd = Etcd::try_new(&etcd).map_err(|error| fail(&error))?;
     let runtime = runtime().map_err(|error| fail(&error))?;
     let mut run = Run::try_new(command, &settings, etcd, &timeline).map_err(failed)?;

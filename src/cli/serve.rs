@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{fail, install_crypto_provider, invalid, sources};
+use super::{fail, invalid, sources};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
 use crate::daemon::process::Signals;
@@ -83,7 +83,6 @@ pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
     // Start to watch the file before it is read, so that no change is missed.
     let watch = sources.file.clone().map(FileWatch::begin);
     let loaded = load::load(&sources).map_err(invalid)?;
-    install_crypto_provider();
     let code = runtime.block_on(async {
         let settings = &loaded.settings;
         let telemetry = match telemetry::install(&settings.log, settings.traces.as_ref()) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::{fail, install_crypto_provider, print, print_error, running, sources, table};
+use super::{fail, print, print_error, running, sources, table};
 use crate::clock::node_time;
 use crate::config::load;
 use crate::daemon::statusz::{DaemonStatus, EndpointStatus, KekStatus, NextVersion};
@@ -65,7 +65,6 @@ pub struct Status {
 
 /// Asks the daemon and prints its state.
 pub fn run(status: Status) -> Result<ExitCode, ExitCode> {
-    install_crypto_provider();
     let (url, file) = status.daemon();
     let started = Instant::now();
     let mut last_reload = started;

@@ -9,7 +9,7 @@ use indicatif::HumanCount;
 use tonic::transport::Channel;
 
 use super::plugin::{Decrypts, decrypt};
-use super::tally::{Category, Kek, Tally};
+use super::tally::{Kek, Tally};
 
 /// The requests to the daemon at the same time.
 const AT_ONCE: usize = 16;
@@ -42,7 +42,11 @@ pub(crate) struct Verified {
 pub(crate) async fn verify(tally: &Tally, channel: &Channel) -> Vec<Verified> {
     let mut all = BTreeMap::<(String, Option<u32>), Verified>::new();
     for (category, count) in tally.sorted() {
-        let Some(kek) = name(category) else { continue };
+        let kek = match &category.kek {
+            Kek::Named(name) => name.clone(),
+            Kek::Unnamed | Kek::Unknown => String::new(),
+            Kek::None => continue,
+        };
         let verified = all.entry((kek.clone(), category.version)).or_default();
         (verified.kek, verified.version) = (kek, category.version);
         *verified.objects.entry(category.resource.clone()).or_default() += count.objects;
@@ -81,15 +85,6 @@ pub(crate) fn local_keys(tally: &Tally) -> Vec<String> {
         }
     }
     all
-}
-
-/// The KEK of a category. `None` if it needs no key of Vault.
-fn name(category: &Category) -> Option<String> {
-    match &category.kek {
-        Kek::Named(name) => Some(name.clone()),
-        Kek::Unnamed | Kek::Unknown => Some(String::new()),
-        Kek::None => None,
-    }
 }
 
 /// The exit code, and a text about each key version. `what` is what was read, and `local` comes from

@@ -586,7 +586,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_busy_kube_apiserver_is_asked_again() -> lab::Result {
-        crate::cli::install_crypto_provider();
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let fake = lab::FakeVault::start().await?;
         let busy = lab::Answer::json(429, json!({ "message": "please try again later" }));
         fake.script("/api", [busy, lab::Answer::json(200, json!({ "items": [1] }))]);

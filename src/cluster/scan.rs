@@ -23,25 +23,6 @@ const RATE: u32 = 10_000;
 /// How many times to start, if etcd compacts the revision before all of it is read.
 const ATTEMPTS: u32 = 4;
 
-/// Why the objects could not be counted.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ScanError {
-    #[error(transparent)]
-    Etcd(#[from] EtcdError),
-    #[error(
-        "etcd compacted each revision before all objects were counted; try again when it is less busy"
-    )]
-    TooSlow,
-    #[error("etcd is empty: is this kube-apiserver's etcd?")]
-    Empty,
-    #[error("etcd reported {expected} objects but returned {found}; try again")]
-    Incomplete {
-        expected: u64,
-        /// The number of objects in the pages.
-        found: u64,
-    },
-}
-
 /// Reads all keys with a prefix, page by page.
 pub(crate) struct Pages {
     prefix: Vec<u8>,
@@ -71,21 +52,21 @@ impl Source for Etcd {
 pub(crate) async fn scan(
     source: &mut impl Source,
     empty: &Tally,
-) -> Result<(Tally, Revision), ScanError> {
+) -> Result<(Tally, Revision), EtcdError> {
     for _ in 0..ATTEMPTS {
         match scan_revision(source, empty.clone()).await {
-            Err(ScanError::Etcd(EtcdError::Compacted)) => {}
+            Err(EtcdError::Compacted) => {}
             result => return result,
         }
     }
-    Err(ScanError::TooSlow)
+    Err(EtcdError::Compacted)
 }
 
 /// One attempt to read everything at one revision.
 async fn scan_revision(
     source: &mut impl Source,
     mut tally: Tally,
-) -> Result<(Tally, Revision), ScanError> {
+) -> Result<(Tally, Revision), EtcdError> {
     let start = Instant::now();
     // The revision, and the number of objects at that revision.
     let mut first = None;
@@ -97,10 +78,10 @@ async fn scan_revision(
         let due = Duration::from_secs(tally.total) / RATE;
         tokio::time::sleep_until(start + due).await;
     }
-    let (revision, expected) = first.ok_or(ScanError::Empty)?;
+    let (revision, expected) = first.ok_or(EtcdError::Empty)?;
     match tally.total {
-        0 => Err(ScanError::Empty),
-        found if found != expected => Err(ScanError::Incomplete { expected, found }),
+        0 => Err(EtcdError::Empty),
+        found if found != expected => Err(EtcdError::Incomplete { expected, found }),
         _ => Ok((tally, revision)),
     }
 }

@@ -30,8 +30,8 @@ pub(crate) struct Category {
     pub(crate) version: Option<u32>,
     /// The key_id of KMS v2.
     pub(crate) key_id: Option<String>,
-    /// Identifies the local key, if outage protection was on.
-    pub(crate) local_key: Option<String>,
+    /// Whether a local key has encrypted the data key.
+    pub(crate) is_local: bool,
 }
 
 /// Which KEK a stored value needs.
@@ -161,7 +161,7 @@ impl Category {
                     category.kek =
                         origin.kek.map_or(Kek::Unnamed, |kek| Kek::Named(kek.to_owned()));
                     category.version = origin.version;
-                    category.local_key = origin.local_key.map(str::to_owned);
+                    category.is_local = origin.is_local;
                 }
                 let key_id = kms.body.map(|body| body.key_id);
                 let key_id = key_id.filter(|key_id| !key_id.is_empty());

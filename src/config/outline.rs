@@ -67,9 +67,7 @@ impl Outline {
 fn add(values: &mut BTreeMap<String, String>, block: &Field<'_>, key: &Key) {
     let Some(field) = block.get(key.name) else { return };
     match key.shape {
-        Shape::Block(keys) if !keys.is_empty() => {
-            keys.iter().for_each(|key| add(values, &field, key));
-        }
+        Shape::Block(keys) => keys.iter().for_each(|key| add(values, &field, key)),
         Shape::Named(keys) => {
             for (_, field) in field.entries() {
                 keys.iter().for_each(|key| add(values, &field, key));

@@ -1,15 +1,15 @@
 //! Holds the running generation, and the results of the start and of the last reload.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::generation::Generation;
-use crate::clock::node_time;
 use crate::config::load::{Flags, Sources};
 use crate::config::outline::Outline;
 use crate::keyring::Keyring;
@@ -27,7 +27,7 @@ pub(super) struct Current {
     pub(super) started: Instant,
     /// The configuration that the process started with, without secrets.
     pub(super) started_with: Outline,
-    reported: Mutex<Reported>,
+    pub(super) reported: Mutex<Reported>,
     /// Cancelled when the first attempt to build a generation has ended, with or without success.
     pub(super) first_attempt: CancellationToken,
 }
@@ -90,7 +90,7 @@ impl Current {
     /// Replaces the running generation. Calls in flight finish with the old one. `missing_keks` are
     /// the KEKs that this node has used and that are no longer configured.
     pub(super) fn swap(&self, next: Generation, missing_keks: Vec<String>) {
-        self.reported().missing_keks = missing_keks;
+        self.reported.lock().missing_keks = missing_keks;
         self.generation.store(Some(Arc::new(next)));
         self.first_attempt.cancel();
     }
@@ -102,19 +102,8 @@ impl Current {
 
     /// Reports why the first generation cannot be built yet.
     pub(super) fn report_start_error(&self, why: String) {
-        self.reported().start_error = why;
+        self.reported.lock().start_error = why;
         self.first_attempt.cancel();
-    }
-
-    /// Reports the result of a reload, with the reason if it was rejected.
-    pub(super) fn report_reload(&self, refused: Option<String>) {
-        let mut reported = self.reported();
-        reported.is_reloading = false;
-        reported.last_reload = Some(LastReload { time: node_time().0, refused });
-    }
-
-    pub(super) fn reported(&self) -> MutexGuard<'_, Reported> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,7 +118,7 @@ impl CurrentKeyring for Current {
     fn current(&self) -> Result<Arc<Keyring>, NotServing> {
         match &*self.generation.load() {
             Some(generation) => Ok(Arc::clone(&generation.keyring)),
-            None => Err(NotServing(self.reported().start_error.clone())),
+            None => Err(NotServing(self.reported.lock().start_error.clone())),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::current::Current;
 use super::state::StateFile;
 use crate::file;
-use crate::server::layers::observe;
+use crate::server::layers;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
 use crate::telemetry::recount;
 
@@ -24,7 +24,7 @@ pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
     let mut log = ProblemLog::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        current.reported().state_dir = state.finding();
+        current.reported.lock().state_dir = state.finding();
         let folder = current.state_dir.clone();
         if let Ok(Some((time, 0))) = file::on_thread(move || recount::read(&folder)).await {
             let generation = current.generation();
@@ -47,13 +47,13 @@ impl Current {
     /// This sends no request to Vault, because every request of `/readyz` calls it.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let Some(generation) = self.generation() else {
-            let error = self.reported().start_error.clone();
+            let error = self.reported.lock().start_error.clone();
             return vec![Finding::new(CONFIGURATION, Level::Error, error)];
         };
         let mut findings = generation.keyring.findings();
         findings.extend(generation.clusters().flat_map(|cluster| cluster.findings()));
 
-        let reported = self.reported();
+        let reported = self.reported.lock();
         let number = generation.number;
         let refused = reported.last_reload.as_ref().and_then(|last| last.refused.as_ref());
         findings.push(match refused {
@@ -84,7 +84,7 @@ impl Current {
         }
         findings.extend(reported.state_dir.clone());
 
-        let quiet = observe::seconds_since_last_call().min(self.started.elapsed().as_secs());
+        let quiet = layers::seconds_since_last_call().min(self.started.elapsed().as_secs());
         if quiet >= UNUSED_SECONDS {
             let text = format!(
                 "kube-apiserver has not called for {quiet} s, so it may store new Secrets in plain \

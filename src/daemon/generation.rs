@@ -12,14 +12,14 @@ use std::time::Duration;
 use futures_util::future;
 
 use super::state::Records;
-use crate::clock::{Deadline, Jitter, node_timestamp_after};
+use crate::clock::{Deadline, node_timestamp_after};
 use crate::config::outline::Outline;
 use crate::config::settings::{ClusterName, KekName, Settings};
 use crate::keyring::kek::Kek;
 use crate::keyring::outage::Outage;
-use crate::keyring::{KeyId, Keyring, KeyringError};
+use crate::keyring::{Keyring, KeyringError};
 use crate::tls::{LoadedTls, TlsError};
-use crate::transit::http_key::HttpTransitKey;
+use crate::transit::HttpTransitKey;
 use crate::vault::{CallError, Cluster};
 
 /// A KEK can be removed when it has not decrypted a request for this long.
@@ -70,7 +70,6 @@ impl Generation {
         outline: Outline,
         running: Option<&Self>,
         records: &Records,
-        jitter: &Arc<Jitter>,
     ) -> Result<Self, BuildError> {
         let mut clusters = BTreeMap::new();
         for wanted in &settings.clusters {
@@ -84,10 +83,7 @@ impl Generation {
                 .filter(|(cluster, files)| cluster.settings == *wanted && *files == tls);
             let cluster = match same {
                 Some(same) => same.clone(),
-                None => {
-                    let (settings, jitter) = (Arc::clone(wanted), Arc::clone(jitter));
-                    (Cluster::connect(settings, &tls, jitter), tls)
-                }
+                None => (Cluster::connect(Arc::clone(wanted), &tls), tls),
             };
             clusters.insert(name.clone(), cluster);
         }
@@ -109,9 +105,9 @@ impl Generation {
                 Some(before) if before.settings.epoch == wanted.epoch => before.stored(),
                 _ => records.of(wanted),
             };
-            let (settings, jitter) = (Arc::clone(wanted), Arc::clone(jitter));
             let transit = Arc::new(HttpTransitKey::new(Arc::clone(cluster), wanted));
-            let kek = Kek::new(settings, rotation.clone(), outage.clone(), transit, jitter, stored);
+            let kek =
+                Kek::new(Arc::clone(wanted), rotation.clone(), outage.clone(), transit, stored);
             if let Some(before) = before {
                 kek.take_over(before);
             }
@@ -185,12 +181,6 @@ impl Generation {
             }
         }
         errors
-    }
-
-    /// The key_ids that `of` returns for each KEK.
-    pub(super) fn key_ids(&self, of: impl Fn(&Kek) -> Vec<KeyId>) -> Vec<String> {
-        let key_ids = self.keyring.keks.iter().flat_map(|kek| of(kek));
-        key_ids.map(|key_id| key_id.as_str().to_owned()).collect()
     }
 
     /// The KEKs that decrypted a request recently, each with the time from which a reload may

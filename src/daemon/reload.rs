@@ -14,12 +14,12 @@ use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
 use tokio::signal::unix::Signal;
 
-use super::current::Current;
+use super::current::{Current, LastReload};
 use super::generation::{Generation, NotReady};
 use super::notify::notify;
 use super::state::StateFile;
 use super::watch::FileWatch;
-use crate::clock::{Deadline, Jitter};
+use crate::clock::{Deadline, node_time};
 use crate::config::change;
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, Loaded, Sources};
@@ -48,7 +48,6 @@ pub(super) struct Reloader {
     pub(super) state: Arc<StateFile>,
     /// Applies new settings of logs.
     pub(super) telemetry: Telemetry,
-    pub(super) jitter: Arc<Jitter>,
 }
 
 // === impl Reloader ===
@@ -83,8 +82,8 @@ impl Reloader {
     async fn build_first(&mut self) {
         while self.current.generation().is_none() {
             let outline = self.current.started_with.clone();
-            let records = self.state.records().clone();
-            match Generation::build(1, &self.settings, outline, None, &records, &self.jitter) {
+            let records = self.state.records.lock().clone();
+            match Generation::build(1, &self.settings, outline, None, &records) {
                 Ok(generation) => {
                     self.activate(generation, &self.settings);
                     tracing::info!(generation = 1, "The configuration is in force.");
@@ -92,7 +91,7 @@ impl Reloader {
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    if self.current.reported().start_error != error {
+                    if self.current.reported.lock().start_error != error {
                         tracing::error!("The configuration cannot be used yet: {error}.");
                     }
                     self.current.report_start_error(error);
@@ -105,7 +104,7 @@ impl Reloader {
     }
 
     async fn reload(&mut self) {
-        self.current.reported().is_reloading = true;
+        self.current.reported.lock().is_reloading = true;
         // systemd needs the time of the message.
         if let Ok(now) = NotifyState::monotonic_usec_now() {
             notify(&[NotifyState::Reloading, now]);
@@ -131,7 +130,9 @@ impl Reloader {
         let result = if error.is_none() { "ok" } else { "failed" };
         metrics::add(Metric::Reloads, 1, &[KeyValue::new("result", result)]);
         metrics::set(Metric::LastReloadOk, f64::from(error.is_none()), &[]);
-        self.current.report_reload(error);
+        let mut reported = self.current.reported.lock();
+        reported.is_reloading = false;
+        reported.last_reload = Some(LastReload { time: node_time().0, refused: error });
     }
 
     /// Replaces the running generation, or returns why the new configuration is rejected.
@@ -156,9 +157,8 @@ impl Reloader {
             );
         }
         let number = running.as_ref().map_or(1, |running| running.number + 1);
-        let records = self.state.records().clone();
-        let next =
-            Generation::build(number, settings, outline.clone(), old, &records, &self.jitter);
+        let records = self.state.records.lock().clone();
+        let next = Generation::build(number, settings, outline.clone(), old, &records);
         let next = next.map_err(|e| reject(cluster_problem(&new, &e.cluster, &e)))?;
         if let Some(running) = &running {
             let errors = next.not_ready(running, Deadline::after(settings.reload.timeout)).await;

@@ -10,10 +10,11 @@ use std::fs::{DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -58,7 +59,7 @@ pub(super) struct Records {
 #[derive(Debug)]
 pub(super) struct StateFile {
     folder: PathBuf,
-    records: Mutex<Records>,
+    pub(super) records: Mutex<Records>,
     /// Only the process that holds this lock reads and writes the file. `None` if this process
     /// does not hold it.
     lock: Mutex<Option<File>>,
@@ -208,12 +209,8 @@ impl StateFile {
             Err(error) => (None, Records::new(machine(MACHINE_ID)), Some(error.to_string())),
         };
         let (records, lock, error) = (Mutex::new(records), Mutex::new(lock), Mutex::new(error));
-        let is_needed = AtomicBool::new(is_configured || guard(&lock).is_some());
+        let is_needed = AtomicBool::new(is_configured || lock.lock().is_some());
         Self { folder, records, lock, error, is_needed }
-    }
-
-    pub(super) fn records(&self) -> MutexGuard<'_, Records> {
-        guard(&self.records)
     }
 
     /// Deletes the records of retired KEKs. Returns the KEKs that this node has used and that
@@ -225,7 +222,7 @@ impl StateFile {
         let is_retired = |entry: &StoredKek| {
             settings.reload.retired.iter().any(|name| name.as_str() == entry.name)
         };
-        let mut records = self.records();
+        let mut records = self.records.lock();
         records.keks.retain(|entry| is_listed(entry) || !is_retired(entry));
         let used = records.keks.iter().filter(|entry| !entry.record.versions.is_empty());
         used.filter(|entry| !is_listed(entry)).map(|entry| entry.name.clone()).collect()
@@ -233,7 +230,7 @@ impl StateFile {
 
     /// The problem of the folder, if there is one.
     pub(super) fn finding(&self) -> Option<Finding> {
-        let error = guard(&self.error).clone()?;
+        let error = self.error.lock().clone()?;
         let error = format!("{}: {error}", self.folder.display());
         // A container may have no writable folder on purpose.
         if !self.is_needed.load(Ordering::Relaxed) {
@@ -255,15 +252,15 @@ impl StateFile {
         written: Option<Records>,
     ) -> io::Result<Option<Records>> {
         let now = {
-            let mut records = self.records();
+            let mut records = self.records.lock();
             records.update(keyring, SUCCESS_INTERVAL);
             records.clone()
         };
-        let mut held = guard(&self.lock);
+        let mut held = self.lock.lock();
         if held.is_none() {
             let (lock, earlier) = take(&self.folder)?;
             *held = Some(lock);
-            recall(&mut self.records(), keyring, earlier);
+            recall(&mut self.records.lock(), keyring, earlier);
             return Ok(None);
         }
         if written.as_ref() != Some(&now) {
@@ -277,18 +274,14 @@ impl StateFile {
 
     /// Writes the file a last time, before the process ends.
     pub(super) fn finish(&self, keyring: &dyn CurrentKeyring) {
-        self.records().update(keyring, 0);
-        if guard(&self.lock).is_some()
-            && let Err(error) = self.records().write(&self.folder)
+        self.records.lock().update(keyring, 0);
+        if self.lock.lock().is_some()
+            && let Err(error) = self.records.lock().write(&self.folder)
         {
             let folder = self.folder.display();
             tracing::warn!(%folder, "The state file cannot be written: {error}.");
         }
     }
-}
-
-fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Adds the records of a state file that became readable only after the start. With them, the
@@ -323,12 +316,12 @@ pub(super) async fn write_changes(state: Arc<StateFile>, keyring: Arc<dyn Curren
         });
         match result.await {
             Ok(Ok(now)) => {
-                *guard(&state.error) = None;
+                *state.error.lock() = None;
                 state.is_needed.store(true, Ordering::Relaxed);
                 written = now;
             }
             Ok(Err(error)) => {
-                *guard(&state.error) = Some(error.to_string());
+                *state.error.lock() = Some(error.to_string());
                 tokio::time::sleep(RETRY).await;
             }
             // This task is started again after a panic.

@@ -12,6 +12,7 @@ use crate::telemetry::findings::{Finding, Level, problems};
 use crate::vault::Cluster;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::role::Role;
+use crate::vault::token::Lease;
 
 pub use super::current::LastReload;
 
@@ -39,9 +40,6 @@ pub struct Running {
     /// The lost key versions, by key_id, until `retired` names them.
     #[serde(default)]
     pub lost: Vec<String>,
-    /// The same for versions that kube-apiserver needs although Vault no longer decrypts them.
-    #[serde(default)]
-    pub needed: Vec<String>,
     /// The result of the last reload. `None` if there was none.
     pub last_reload: Option<LastReload>,
     /// The key_id that KMS v2 Status reports. `None` if Status is an error.
@@ -61,7 +59,6 @@ pub struct DaemonStatus {
     /// The version of vault-kms-proxy.
     pub version: String,
     /// The configuration file.
-    #[serde(default)] // for a daemon of an older version
     pub file: Option<String>,
     /// The name of this machine.
     pub host: String,
@@ -94,10 +91,8 @@ pub struct KekStatus {
     pub last_success_seconds: Option<u64>,
     pub problem: Option<String>,
     /// The versions that no longer decrypt, and what is still possible.
-    #[serde(default)]
     pub archived: Option<String>,
     /// The state of the outage protection. `None` if it is off, or if it has a problem.
-    #[serde(default)]
     pub outage: Option<String>,
     /// A newer version, after a rotation. `None` if the newest one encrypts.
     pub next_version: Option<NextVersion>,
@@ -164,9 +159,12 @@ impl Current {
             configuration: generation.as_ref().map(|g| g.outline.clone()),
             started_with: self.started_with.clone(),
             in_use: generation.as_ref().map(|g| g.in_use()).unwrap_or_default(),
-            lost: generation.as_ref().map(|g| g.key_ids(Kek::lost)).unwrap_or_default(),
-            needed: generation.as_ref().map(|g| g.key_ids(Kek::needed)).unwrap_or_default(),
-            last_reload: self.reported().last_reload.clone(),
+            lost: generation
+                .iter()
+                .flat_map(|g| &g.keyring.keks)
+                .flat_map(|kek| kek.lost())
+                .collect(),
+            last_reload: self.reported.lock().last_reload.clone(),
             key_id: generation
                 .and_then(|g| g.keyring.status().ok())
                 .map(|status| status.key_id.as_str().to_owned()),
@@ -175,7 +173,7 @@ impl Current {
 
     pub(super) fn status(&self) -> DaemonStatus {
         // Read this first, so that the rest already shows the result of a reload that ends now.
-        let is_reloading = self.reported().is_reloading;
+        let is_reloading = self.reported.lock().is_reloading;
         let Running { version, file, pid, generation, last_reload, key_id, .. } = self.running();
         let findings = self.findings();
         let running = self.generation();
@@ -240,8 +238,8 @@ fn cluster_status(cluster: &Cluster) -> ClusterStatus {
     ClusterStatus {
         name: cluster.name().to_string(),
         has_token: token.has_token(),
-        token_ttl_seconds: token.remaining().map(|ttl| ttl.as_secs()),
-        next_login: token.next_login,
+        token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
+        next_login: token.doubt().map(str::to_owned),
         endpoints: endpoints.chain(unresolved).collect(),
     }
 }

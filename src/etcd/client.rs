@@ -19,6 +19,9 @@ use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcd::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
 use crate::tls::LoadedTls;
 
+/// The timeout of one request to one member, including the time to connect.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The largest answer. By default, etcd limits a value to 1.5 MiB. A caller that reads many keys
 /// must set [`Range::limit`] so that the page fits.
 const MAX_RESPONSE: usize = 32 << 20;
@@ -40,7 +43,6 @@ pub struct Etcd {
     http1: Http,
     /// The ID of the etcd cluster, and the member that reported it.
     cluster: Option<(u64, String)>,
-    timeout: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -62,10 +64,10 @@ impl Etcd {
         } else {
             LoadedTls::read(&Default::default())?
         };
-        let http = client(&tls, settings.timeout, true);
-        let http1 = client(&tls, settings.timeout, false);
+        let http = client(&tls, true);
+        let http1 = client(&tls, false);
         let members = settings.endpoints.iter().map(|uri| Member::new(&http, uri)).collect();
-        Ok(Self { members, current: 0, http, http1, cluster: None, timeout: settings.timeout })
+        Ok(Self { members, current: 0, http, http1, cluster: None })
     }
 
     /// The URLs of the members, for messages.
@@ -104,7 +106,7 @@ impl Etcd {
     pub async fn free_space(&self) -> Option<(u64, u64)> {
         let all = self.members.iter().map(async |member| {
             let uri: Uri = format!("{}/metrics", member.url).parse().ok()?;
-            let answer = tokio::time::timeout(self.timeout / 4, async {
+            let answer = tokio::time::timeout(TIMEOUT / 4, async {
                 Some(self.http1.get(uri).await.ok()?.into_body().collect().await.ok()?.to_bytes())
             });
             let metrics = String::from_utf8(answer.await.ok()??.to_vec()).ok()?;
@@ -130,7 +132,7 @@ impl Etcd {
             // The key need not exist: only the header of the answer matters.
             let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
             let member = &mut self.members[index];
-            if let Ok(response) = member.send(request, self.timeout).await {
+            if let Ok(response) = member.send(request).await {
                 self.check_cluster(index, &response)?;
             }
         }
@@ -146,8 +148,7 @@ impl Etcd {
         if let [Member { url, .. }] = &self.members[..] {
             let uri = url.parse().map_err(|_| format!("{url} is no URL"))?;
             let mut cluster = ClusterClient::with_origin(self.http.clone(), uri);
-            let list =
-                tokio::time::timeout(self.timeout, cluster.member_list(MemberListRequest {}));
+            let list = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}));
             let list = list.await.map_err(|_| format!("the etcd member {url} does not answer"))?;
             let list =
                 list.map_err(|status| format!("the etcd member {url}: {}", explain(url, &status)))?;
@@ -162,7 +163,7 @@ impl Etcd {
         }
         for member in &mut members {
             let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
-            member.send(request, self.timeout).await.map_err(|why| {
+            member.send(request).await.map_err(|why| {
                 format!(
                     "the etcd member {} is not healthy ({why}); if this node reaches it at another address, name all \
                      members with --endpoints",
@@ -197,7 +198,7 @@ impl Etcd {
             for n in 0..self.members.len() {
                 let index = (self.current + n) % self.members.len();
                 let member = &mut self.members[index];
-                match member.send(request.clone(), self.timeout).await {
+                match member.send(request.clone()).await {
                     Ok(response) => {
                         self.check_cluster(index, &response)?;
                         self.current = index;
@@ -222,11 +223,11 @@ fn first_key(key: &[u8]) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key.to_vec() }
 }
 
-fn client(tls: &LoadedTls, timeout: Duration, is_http2: bool) -> Http {
+fn client(tls: &LoadedTls, is_http2: bool) -> Http {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false); // allows https, which the TLS connector handles
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(timeout));
+    tcp.set_connect_timeout(Some(TIMEOUT));
     let connector = HttpsConnectorBuilder::new()
         .with_tls_config(tls.snapshot().config.as_ref().clone())
         .https_or_http();
@@ -246,17 +247,13 @@ impl Member {
         Self { url, kv: kv.max_decoding_message_size(MAX_RESPONSE) }
     }
 
-    async fn send(
-        &mut self,
-        request: RangeRequest,
-        timeout: Duration,
-    ) -> Result<RangeResponse, EtcdError> {
+    async fn send(&mut self, request: RangeRequest) -> Result<RangeResponse, EtcdError> {
         let mut request = Request::new(request);
-        request.set_timeout(timeout);
-        match tokio::time::timeout(timeout, self.kv.range(request)).await {
+        request.set_timeout(TIMEOUT);
+        match tokio::time::timeout(TIMEOUT, self.kv.range(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(explain(&self.url, &status)),
-            Err(_) => Err(EtcdError::NoAnswer(format!("no answer within {timeout:?}"))),
+            Err(_) => Err(EtcdError::NoAnswer(format!("no answer within {TIMEOUT:?}"))),
         }
     }
 }

@@ -16,8 +16,12 @@ pub enum EtcdError {
     /// Another member may answer, or the same one later. All other errors are final.
     #[error("no etcd member answers: {0}")]
     NoAnswer(String),
-    #[error("etcd compacted the revision while it was read")]
+    #[error("etcd compacted the revision while it was read; try again when it is less busy")]
     Compacted,
+    #[error("etcd is empty: is this kube-apiserver's etcd?")]
+    Empty,
+    #[error("etcd reported {expected} objects but returned {found}; try again")]
+    Incomplete { expected: u64, found: u64 },
     #[error("the answer of etcd is too large")]
     TooLarge,
     #[error(

@@ -85,8 +85,8 @@ pub struct Origin<'a> {
     pub kek: Option<&'a str>,
     /// The version of the Transit key.
     pub version: Option<u32>,
-    /// Identifies the local key that encrypted it, if outage protection was on.
-    pub local_key: Option<&'a str>,
+    /// Whether a local key made it.
+    pub is_local: bool,
 }
 
 // === impl Value ===
@@ -144,9 +144,8 @@ impl Kms<'_> {
             }
             Written::BaoKmsProvider => (None, None),
         };
-        let (version, local_key) =
-            (parts.and_then(Parts::number), parts.and_then(Parts::local_key));
-        Some(Origin { kek, version, local_key })
+        let is_local = parts.is_some_and(Parts::is_local);
+        Some(Origin { kek, version: parts.and_then(Parts::number), is_local })
     }
 }
 

@@ -51,18 +51,6 @@ pub(crate) enum Ciphertext {
     Local(LocalCiphertext),
 }
 
-// === impl Ciphertext ===
-
-impl Ciphertext {
-    /// The key version that it needs, and whether only Vault can decrypt it.
-    pub(crate) fn needs(&self) -> (u32, bool) {
-        match self {
-            Self::Vault(ciphertext) => (ciphertext.version(), true),
-            Self::Local(ciphertext) => (ciphertext.wrapped.version(), false),
-        }
-    }
-}
-
 /// A ciphertext, and the KEK that it names, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
@@ -113,7 +101,7 @@ impl<'a> Written<'a> {
 
 // === impl Parts ===
 
-impl<'a> Parts<'a> {
+impl Parts<'_> {
     /// The key version. `None` if Transit never writes such a number.
     pub(crate) fn number(self) -> Option<u32> {
         if self.version.starts_with('0') { None } else { self.version.parse().ok() }
@@ -122,11 +110,6 @@ impl<'a> Parts<'a> {
     /// Whether a local key made the ciphertext.
     pub(crate) fn is_local(self) -> bool {
         local_key::is_local(self.payload)
-    }
-
-    /// The fingerprint of the local key that made the ciphertext, if it was one.
-    pub(crate) fn local_key(self) -> Option<&'a str> {
-        self.is_local().then(|| self.payload.split(':').nth(2))?
     }
 }
 

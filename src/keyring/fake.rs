@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::kek::{Kek, StoredKek};
 use super::outage::Outage;
 use super::{DecryptHints, EncryptFor, Encrypted, Keyring, KeyringError};
-use crate::clock::{Deadline, Jitter, UnixSeconds};
+use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::*;
 use crate::secret::Plaintext;
 use crate::transit::*;
@@ -208,8 +208,8 @@ fn new_kek(
     stored: StoredKek,
 ) -> Kek {
     let outage = all.outage.as_ref().map(Outage::new);
-    let (kek, transit, jitter) = (Arc::clone(kek), Arc::clone(fake) as _, Arc::new(Jitter::off()));
-    Kek::new(kek, all.rotation.clone(), outage, transit, jitter, stored)
+    let (kek, transit) = (Arc::clone(kek), Arc::clone(fake) as _);
+    Kek::new(kek, all.rotation.clone(), outage, transit, stored)
 }
 
 pub(super) fn seed() -> Plaintext {

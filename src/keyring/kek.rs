@@ -1,25 +1,27 @@
 //! One KEK: encrypts and decrypts with a Transit key, and reports the KMS v2 Status.
 //!
 //! With outage protection, local keys encrypt and decrypt instead of Vault: see `local`. In the
-//! background, `upkeep` reads the key's metadata and tests the key. `finding` says what works.
+//! background, `upkeep` reads the key's metadata and tests the key. `status` says what works.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future;
 use opentelemetry::KeyValue;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::envelope::Ciphertext;
 use super::history::{History, KeyRecord};
 use super::outage::{LocalKeys, Outage, StoredKey};
 use super::rotation::{
     KeyVersion, detects_wrong_key, only_decrypts, usable_versions, why_unusable,
 };
-use super::{EncryptFor, Encrypter, KeyId, KeyringError, StatusReport, key_id};
-use crate::clock::{Deadline, Jitter, UnixSeconds, node_time};
+use super::{EncryptFor, Encrypter, KeyId, KeyringError, key_id};
+use crate::clock::{Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
@@ -28,8 +30,8 @@ use crate::transit::{
     KeyMetadata, Node, Refusal, TransitCause, TransitError, TransitKey, VaultCiphertext,
 };
 
-mod finding;
 mod local;
+mod status;
 mod upkeep;
 
 /// The least time that the active node has to answer before another node is asked.
@@ -50,7 +52,6 @@ pub struct Kek {
     pub settings: Arc<KekSettings>,
     pub rotation: RotationSettings,
     transit: Arc<dyn TransitKey>,
-    jitter: Arc<Jitter>,
     state: Mutex<State>,
     reads: watch::Sender<Reads>,
     read_now: Notify,
@@ -113,7 +114,6 @@ impl Kek {
         rotation: RotationSettings,
         outage: Option<Outage>,
         transit: Arc<dyn TransitKey>,
-        jitter: Arc<Jitter>,
         stored: StoredKek,
     ) -> Self {
         let last_success = stored.record.last_success;
@@ -126,7 +126,6 @@ impl Kek {
             settings,
             rotation,
             transit,
-            jitter,
             state: Mutex::new(State {
                 local_keys,
                 last_success,
@@ -143,14 +142,14 @@ impl Kek {
 
     /// Continues with what `before` has in memory, which had another configuration.
     pub fn take_over(&self, before: &Self) {
-        let (state, before) = (&mut *self.state(), before.state());
+        let (state, before) = (&mut *self.state.lock(), before.state.lock());
         state.last_decrypt = before.last_decrypt;
         state.local_keys.take_over(&before.local_keys);
     }
 
     /// Changes the settings of the outage protection.
     pub fn protect(&self, outage: Option<&Outage>) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         state.local_keys.protect(outage, &mut state.history.known.active);
         if outage.is_none() {
             metrics::set(Metric::ProtectedUntil, f64::NAN, &self.label());
@@ -163,7 +162,7 @@ impl Kek {
 
     /// What a later process, or this one with another configuration, has to know.
     pub fn stored(&self) -> StoredKek {
-        let state = self.state();
+        let state = self.state.lock();
         StoredKek {
             name: self.name().to_string(),
             epoch: self.settings.epoch.clone(),
@@ -174,7 +173,7 @@ impl Kek {
 
     /// Adds what an earlier process has stored. The next read of the key is compared with it.
     pub fn recall(&self, stored: StoredKek) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         state.history.recall(stored.record);
         state.local_keys.recall(stored.sealed_keys, &mut state.history.known.active);
     }
@@ -182,9 +181,9 @@ impl Kek {
     /// Checks what survives a reboot. `saved` was read from the state file. The seal key is read again,
     /// and a new one replaces the old one. This can block, because it reads a file.
     pub fn check_saved(&self, saved: StoredKek) {
-        let before = self.state().local_keys.outage.clone();
+        let before = self.state.lock().local_keys.outage.clone();
         let now = before.as_ref().map(|outage| Outage::new(&outage.settings));
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         // A reload may have changed the settings meanwhile.
         if state.local_keys.outage == before {
             state.local_keys.protect(now.as_ref(), &mut state.history.known.active);
@@ -194,7 +193,7 @@ impl Kek {
 
     /// Stops reporting the lost and archived versions whose key_ids are in `retired`.
     pub fn retire(&self, retired: &[String]) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         state.retired = retired.to_vec();
         state.history.retire(|version| self.is_retired(version, retired));
     }
@@ -206,28 +205,23 @@ impl Kek {
         key_ids.iter().any(|key_id| retired.iter().any(|it| it == key_id.as_str()))
     }
 
-    /// The key_id of the version that a restore of Vault has removed.
-    pub fn lost(&self) -> Vec<KeyId> {
-        let lost = self.state().history.lost_version();
-        lost.map(|version| self.key_id(version, Encrypter::Vault)).into_iter().collect()
+    /// The key_ids of the version that a restore of Vault has removed, and of those that kube-apiserver
+    /// needs although Vault no longer decrypts them.
+    pub fn lost(&self) -> Vec<String> {
+        let history = &self.state.lock().history;
+        let lost = history.lost_version().into_iter().chain(history.archived(true));
+        lost.map(|version| self.key_id(version, Encrypter::Vault).as_str().to_owned()).collect()
     }
 
-    /// The key_ids of the versions that kube-apiserver needs, but Vault no longer decrypts.
-    pub fn needed(&self) -> Vec<KeyId> {
-        let needed = self.state().history.archived(true).into_iter();
-        needed.map(|version| self.key_id(version, Encrypter::Vault)).collect()
-    }
-
-    /// Records that kube-apiserver needed a version to decrypt, and with which result. `needs_vault` is
-    /// false if a local key has encrypted the object.
-    pub(super) fn note_decrypt(
-        &self,
-        (version, needs_vault): (u32, bool),
-        error: Option<&KeyringError>,
-    ) {
+    /// Records that kube-apiserver needed a version to decrypt, and with which result.
+    pub(super) fn note_decrypt(&self, ciphertext: &Ciphertext, error: Option<&KeyringError>) {
+        let (version, needs_vault) = match ciphertext {
+            Ciphertext::Vault(it) => (it.version(), true),
+            Ciphertext::Local(it) => (it.wrapped.version(), false),
+        };
         let is_archived =
             |it: &KeyringError| matches!(it.refusal(), Some(Refusal::TooOld | Refusal::Trimmed));
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         state.last_decrypt = Some(Instant::now());
         // Vault may have archived the version just now.
         let is_outdated = state.read_error.is_some() || error.is_some_and(is_archived);
@@ -239,22 +233,17 @@ impl Kek {
 
     /// At `time`, every object had the current key. So earlier requests no longer show that one needs Vault.
     pub fn note_recount(&self, time: UnixSeconds) {
-        self.state().history.known.vault_needed.take_if(|needed| *needed < time);
+        self.state.lock().history.known.vault_needed.take_if(|needed| *needed < time);
     }
 
     /// How long ago a request last needed this KEK to decrypt.
     pub fn last_decrypt(&self) -> Option<Duration> {
-        self.state().last_decrypt.map(|at| at.elapsed())
+        self.state.lock().last_decrypt.map(|at| at.elapsed())
     }
 
     /// How long ago this KEK last encrypted a value and decrypted it again.
     pub fn last_success(&self) -> Option<Duration> {
-        self.state().last_success.map(|at| at.elapsed())
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave the state half changed, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().last_success.map(|at| at.elapsed())
     }
 
     fn label(&self) -> [KeyValue; 1] {
@@ -268,43 +257,9 @@ impl Drop for Kek {
     }
 }
 
-// === impl Kek: Status, Encrypt and Decrypt ===
+// === impl Kek: Encrypt and Decrypt ===
 
 impl Kek {
-    /// The KMS v2 Status. This does not send a request to Vault.
-    ///
-    /// # Errors
-    /// When no version may encrypt, the key was never read, or it was replaced.
-    pub(super) fn status(&self, grace: Duration) -> Result<StatusReport, KeyringError> {
-        let version = self.status_version()?;
-        let state = self.state();
-        let key_id = self.current_key_id(&state, version);
-        let is_prepared = self.reads.borrow().is_prepared;
-        let why_not = state.local_keys.why_not(version).filter(|_| is_prepared);
-        let (why, is_outage) = match (&state.test_error, &state.read_error) {
-            (Some(error), _) => (error.to_string(), error.is_outage()),
-            (None, Some(error)) if state.history.metadata.is_none() => {
-                (self.why_unread(&state), error.refusal().is_none())
-            }
-            // Vault works, but must not take the place of a local key.
-            (None, None) if why_not.is_some() => {
-                (format!("no local key: {}", why_not.unwrap_or_default()), false)
-            }
-            (None, _) => ("no request has used it yet".to_owned(), true),
-        };
-        let is_covered = state.local_keys.encrypts(version).is_some();
-        let age = state.last_success.map(|at| at.elapsed());
-        if is_covered || is_outage && age.is_some_and(|age| age < grace) {
-            return Ok(StatusReport { healthz: "ok".to_owned(), key_id });
-        }
-        let since = match age {
-            Some(age) if is_outage => format!("not usable for {} s: ", age.as_secs()),
-            _ => String::new(),
-        };
-        let why = why.trim_start_matches(&format!("KEK `{}`: ", self.name()));
-        Ok(StatusReport { healthz: format!("KEK `{}`: {since}{why}", self.name()), key_id })
-    }
-
     /// Encrypts `plaintext` with the active version. If Status reported another version to
     /// `caller`, that one is used as long as it may encrypt. If outdated metadata may be the cause
     /// of an error, reads the metadata again and retries.
@@ -347,7 +302,8 @@ impl Kek {
         let ciphertext = encrypted.map_err(|error| self.transit_error(error))?;
         let key_id = match version {
             Some(version) => self.key_id(version, Encrypter::Vault),
-            None => key_id::unread(&self.settings, ciphertext.version()),
+            // Only KMS v1 gets here, which has no key_id.
+            None => format!("{}:v{}:unread", self.name(), ciphertext.version()).into(),
         };
         let patience = 4 * began.elapsed();
         let (why, refusal) =
@@ -378,7 +334,7 @@ impl Kek {
         let result = self.transit.decrypt(ciphertext, node, deadline).await;
         result.map_err(|mut error| {
             let available =
-                self.state().history.metadata.as_ref().map(|key| key.min_available_version);
+                self.state.lock().history.metadata.as_ref().map(|key| key.min_available_version);
             if let TransitCause::Refused { refusal: refusal @ Refusal::TooOld, .. } =
                 &mut error.cause
                 && available.is_some_and(|available| ciphertext.version() < available)
@@ -433,7 +389,7 @@ impl Kek {
     ) -> Result<Plaintext, KeyringError> {
         // While the Vault cluster of the key is down, another one in `addr` may answer.
         let (known, found) =
-            (self.state().history.known.cluster_id.clone(), self.transit.cluster_id());
+            (self.state.lock().history.known.cluster_id.clone(), self.transit.cluster_id());
         if known.is_some() && found.is_some() && known != found {
             self.read_now.notify_one(); // this tests whether it has the same key
             let why = "another Vault cluster answers, whose key was not tested yet".to_owned();
@@ -508,7 +464,7 @@ impl Kek {
     /// The version that encrypts, and its key_id.
     pub fn active(&self) -> Option<(u32, KeyId)> {
         let version = self.status_version().ok()?;
-        Some((version.number, self.current_key_id(&self.state(), version)))
+        Some((version.number, self.current_key_id(&self.state.lock(), version)))
     }
 
     /// The version that Status reported to `caller`, and who encrypts with it. `None` if it belongs
@@ -517,7 +473,7 @@ impl Kek {
         let EncryptFor::V2 { reported: Some(key_id) } = caller else { return None };
         let number = key_id::version_in(self.name().as_str(), key_id.as_str())?;
         let created = {
-            let state = self.state();
+            let state = self.state.lock();
             let key = state.history.metadata.as_ref().filter(|key| key.may_encrypt(number))?;
             *key.versions.get(&number)?
         };
@@ -535,7 +491,7 @@ impl Kek {
             return Ok(Some(version));
         }
         let may_encrypt_unread = || {
-            let state = self.state();
+            let state = self.state.lock();
             *caller == EncryptFor::V1 && state.read_denied && state.history.metadata.is_none()
         };
         match self.active_version() {
@@ -552,7 +508,7 @@ impl Kek {
         if !matches!(result, Err(KeyringError::NotReady { .. })) {
             return result;
         }
-        let remembered = self.state().history.remembered_version(self.settings.pinned_version);
+        let remembered = self.state.lock().history.remembered_version(self.settings.pinned_version);
         remembered.map_or(result, Ok)
     }
 
@@ -560,7 +516,7 @@ impl Kek {
     /// over.
     fn active_version(&self) -> Result<KeyVersion, KeyringError> {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.history.is_replaced() {
             return Err(self.replaced());
         }
@@ -593,7 +549,7 @@ impl Kek {
     /// another control-plane node may still use. None of a key in an HSM, which `transit/hmac` would
     /// not use.
     fn versions_in_use(&self) -> Vec<KeyVersion> {
-        let state = self.state();
+        let state = self.state.lock();
         let is_usable = |key: &&KeyMetadata| why_unusable(key).is_none() && !key.is_external();
         let key = state.history.metadata.as_ref().filter(is_usable);
         let Some(key) = key else { return Vec::new() };
@@ -606,7 +562,7 @@ impl Kek {
     /// Whether a Decrypt with this key fails if another key made the ciphertext. `true` while the
     /// key's type is unknown, unless the key was rejected because it does not.
     pub(super) fn detects_wrong_key(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let refusal = state.read_error.as_ref().and_then(TransitError::refusal);
         !matches!(refusal, Some(Refusal::BadRequest(_)))
             && state.history.metadata.as_ref().is_none_or(detects_wrong_key)
@@ -614,7 +570,7 @@ impl Kek {
 
     /// Whether this is an RSA key, which only decrypts old objects.
     pub(super) fn only_decrypts(&self) -> bool {
-        self.state().history.metadata.as_ref().is_some_and(only_decrypts)
+        self.state.lock().history.metadata.as_ref().is_some_and(only_decrypts)
     }
 }
 
@@ -623,7 +579,7 @@ impl Kek {
 impl Kek {
     /// Records that `version` has encrypted or decrypted a value correctly.
     pub(super) fn note_success(&self, version: Option<KeyVersion>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.history.succeeded(version);
         state.last_success = Some(Instant::now());
         state.test_error = None;
@@ -640,7 +596,7 @@ impl Kek {
     fn note_failure(&self, error: &KeyringError) {
         use KeyringError::{Transit, VerificationFailed};
         if matches!(error, Transit { .. } | VerificationFailed { .. }) {
-            self.state().test_error = Some(error.clone());
+            self.state.lock().test_error = Some(error.clone());
             if !error.is_outage() {
                 self.read_now.notify_one(); // the key may have been deleted or replaced
             }
@@ -659,16 +615,6 @@ impl State {
             None => self.history.suspected.is_none(),
         };
         may_succeed && self.history.metadata.is_none() && !self.history.is_replaced()
-    }
-
-    /// Whether the only problem is that Vault does not answer.
-    fn is_outage(&self) -> bool {
-        let is_lost =
-            self.history.lost_version().is_some() || !self.history.archived(true).is_empty();
-        let is_certain = self.history.suspected.is_none() && !is_lost;
-        is_certain
-            && (self.test_error.as_ref().is_some_and(KeyringError::is_outage)
-                || self.read_error.as_ref().is_some_and(TransitError::is_outage))
     }
 }
 

@@ -73,11 +73,6 @@ pub(crate) fn of(kek: &KekSettings, version: KeyVersion, encrypter: Encrypter) -
     KeyId::from(format!("{}:v{}:{head}", kek.name, version.number))
 }
 
-/// A placeholder for the key_id when the token may not read the key's metadata. Only for KMS v1.
-pub(crate) fn unread(kek: &KekSettings, version: u32) -> KeyId {
-    KeyId::from(format!("{}:v{version}:unread", kek.name))
-}
-
 /// The version number in `key_id`, if it begins with the name `kek`. The hash is not checked.
 pub(crate) fn version_in(kek: &str, key_id: &str) -> Option<u32> {
     let rest = key_id.strip_prefix(kek)?.strip_prefix(":v")?;

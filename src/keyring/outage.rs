@@ -420,12 +420,14 @@ impl Known {
                 Some(Verdict::Decrypted)
             }
             Ok(_) => Some(Verdict::Lost),
+            Err(KeyringError::Transit { source, .. }) if source.was_rejected() => {
+                Some(Verdict::Lost)
+            }
             Err(error) => match error.refusal() {
                 Some(Refusal::PolicyDenied) => Some(Verdict::Denied),
                 Some(Refusal::TooOld | Refusal::Trimmed) => Some(Verdict::Archived),
-                Some(Refusal::BadRequest(_) | Refusal::BelowMinimumEncryption) => None,
-                None if !error.was_rejected() => None,
-                _ => Some(Verdict::Lost),
+                Some(Refusal::BadRequest(_) | Refusal::BelowMinimumEncryption) | None => None,
+                Some(_) => Some(Verdict::Lost),
             },
         };
         self.is_silent = verdict.is_none();

@@ -992,8 +992,7 @@ async fn an_archived_version_that_kube_apiserver_needs_is_an_error() {
     bench.wait(5).await;
     needed(&problem(&bench, "kek kube"), "Restart no kube-apiserver");
     let kek = &bench.keyring.keks[0];
-    let needed_ids: Vec<_> = kek.needed().iter().map(|key_id| key_id.as_str().to_owned()).collect();
-    kek.retire(&needed_ids);
+    kek.retire(&kek.lost());
     assert_eq!(problem(&bench, "kek kube"), None);
     bench.decrypt(&made.ciphertext).await.unwrap_err();
     needed(&problem(&bench, "kek kube"), "Restart no kube-apiserver");

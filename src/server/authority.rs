@@ -7,8 +7,7 @@
 //!
 //! HTTP/2 compresses headers with HPACK (RFC 7541). In HPACK's Huffman code, `/`, `%` and `-` have
 //! codes of the same length, so they can be replaced in place. Only the encodings that gRPC clients
-//! use are rewritten. Everything else passes unchanged, and `h2` decides about it. If the socket's
-//! path contains other characters that `h2` does not accept, `config` warns about it.
+//! use are rewritten. Everything else passes unchanged, and `h2` decides about it.
 
 mod hpack;
 

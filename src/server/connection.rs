@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::time::Instant;
@@ -129,13 +130,12 @@ impl AsyncWrite for Connection {
 
 impl ReportedKeyId {
     pub(super) fn set(&self, key_id: KeyId) {
-        let mut reported = self.0.lock().expect("no code panics while it holds this lock");
-        *reported = Some((Instant::now(), key_id));
+        *self.0.lock() = Some((Instant::now(), key_id));
     }
 
     /// The key_id, if it was returned at most `max_age` ago.
     pub(super) fn get(&self, max_age: Duration) -> Option<KeyId> {
-        let reported = self.0.lock().expect("no code panics while it holds this lock");
+        let reported = self.0.lock();
         let (at, key_id) = reported.as_ref()?;
         (at.elapsed() <= max_age).then(|| key_id.clone())
     }

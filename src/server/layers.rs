@@ -1,21 +1,23 @@
 //! Wraps every call: a trace span and metrics, a deadline, and a log line if the call fails.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::{Extensions, HeaderMap, Request, Response};
+use opentelemetry::KeyValue;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
-use tracing::Instrument as _;
+use tracing::{Instrument as _, Span};
 
-use self::observe::Observation;
-use crate::clock::Deadline;
+use crate::clock::{Deadline, node_time};
 use crate::telemetry::logs::FailedCalls;
-
-pub mod observe;
+use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces;
 
 /// kube-apiserver's default timeout for calls to a KMS plugin.
 pub const KUBE_APISERVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,14 +34,52 @@ static UNAVAILABLE: FailedCalls = FailedCalls::new(false);
 /// Logs other failures as errors: an operator must act, for example configure a missing key.
 static REFUSED: FailedCalls = FailedCalls::new(true);
 
+/// The path of each method, and its labels in metrics: the API and the method.
+const METHODS: [(&str, &str, &str); 6] = [
+    ("/v1beta1.KeyManagementService/Version", "v1", "Version"),
+    ("/v1beta1.KeyManagementService/Encrypt", "v1", "Encrypt"),
+    ("/v1beta1.KeyManagementService/Decrypt", "v1", "Decrypt"),
+    ("/v2.KeyManagementService/Status", "v2", "Status"),
+    ("/v2.KeyManagementService/Encrypt", "v2", "Encrypt"),
+    ("/v2.KeyManagementService/Decrypt", "v2", "Decrypt"),
+];
+
+/// When kube-apiserver last called Status, Encrypt or Decrypt, in seconds since 1970.
+static LAST_CALL: AtomicI64 = AtomicI64::new(0);
+
 /// Wraps each call as described at the top of this file. The inner service finds the call's
 /// [`Deadline`] in the request's extensions.
 #[derive(Clone, Debug)]
 pub struct CallService<S>(pub S);
 
+/// The measurement of one call. Dropping it records the metrics, also when the client has cancelled
+/// the call.
+#[derive(Debug)]
+struct Observation {
+    span: Span,
+    api: &'static str,
+    method: &'static str,
+    start: Instant,
+    /// The code and the message. CANCELLED until the call ends.
+    status: (Code, String),
+}
+
 /// The deadline that [`CallService`] set for a call.
 pub fn deadline_of(extensions: &Extensions) -> Deadline {
     extensions.get::<Deadline>().copied().unwrap_or_else(|| Deadline::after(KUBE_APISERVER_TIMEOUT))
+}
+
+/// The seconds since kube-apiserver last called Status, Encrypt or Decrypt. A huge number if it
+/// never did.
+pub fn seconds_since_last_call() -> u64 {
+    u64::try_from(node_time().0 - LAST_CALL.load(Ordering::Relaxed)).unwrap_or_default()
+}
+
+/// The entry of [`METHODS`]. All unknown paths share one label, so that a client cannot create an
+/// unlimited number of time series.
+fn method_of(path: &str) -> (&'static str, &'static str) {
+    let method = METHODS.into_iter().find(|(known, ..)| *known == path);
+    method.map_or(("unknown", "unknown"), |(_, api, method)| (api, method))
 }
 
 // === impl CallService ===
@@ -77,6 +117,42 @@ where
             Ok(answer)
         };
         Box::pin(call.instrument(span))
+    }
+}
+
+// === impl Observation ===
+
+impl Observation {
+    fn begin<B>(request: &Request<B>) -> Self {
+        let span = traces::server_span(request.uri().path(), request.headers());
+        let (api, method) = method_of(request.uri().path());
+        if matches!(method, "Status" | "Encrypt" | "Decrypt") {
+            LAST_CALL.store(node_time().0, Ordering::Relaxed);
+        }
+        metrics::add(Metric::CallsInFlight, 1, &[KeyValue::new("api", api)]);
+        let status = (Code::Cancelled, String::new());
+        Self { span, api, method, start: Instant::now(), status }
+    }
+
+    fn finish(mut self, code: Code, message: String) {
+        self.status = (code, message);
+    }
+}
+
+impl Drop for Observation {
+    fn drop(&mut self) {
+        let (code, message) = &self.status;
+        traces::record_grpc_status(&self.span, *code, message);
+        metrics::add(Metric::CallsInFlight, -1, &[KeyValue::new("api", self.api)]);
+        metrics::record(
+            Metric::CallDuration,
+            self.start.elapsed().as_secs_f64(),
+            &[
+                KeyValue::new("api", self.api),
+                KeyValue::new("method", self.method),
+                KeyValue::new("code", format!("{code:?}")),
+            ],
+        );
     }
 }
 
@@ -119,6 +195,13 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
+
+    #[test]
+    fn unknown_paths_share_one_label() {
+        let encrypt = "/v2.KeyManagementService/Encrypt";
+        assert_eq!(method_of(encrypt), ("v2", "Encrypt"));
+        assert_eq!(method_of("/v2.KeyManagementService/Anything"), method_of("/"));
+    }
 
     fn code(answer: &Response<Body>) -> Option<&str> {
         answer.headers().get("grpc-status").map(|v| v.to_str().unwrap())

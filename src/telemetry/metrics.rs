@@ -183,7 +183,7 @@ pub fn record(metric: Metric, value: f64, labels: &[KeyValue]) {
 
 /// Sets a gauge.
 pub fn set(metric: Metric, value: f64, labels: &[KeyValue]) {
-    INSTRUMENTS.set(metric, value, labels);
+    INSTRUMENTS.record(metric, value, labels);
 }
 
 /// The current values in Prometheus text format. Leaves out gauges that are NaN, and the series of
@@ -224,14 +224,8 @@ impl Instruments {
     fn record(&self, metric: Metric, value: f64, labels: &[KeyValue]) {
         match &self.by_metric[metric as usize] {
             Instrument::Histogram(histogram) => histogram.record(value, labels),
-            _ => debug_assert!(false, "{metric:?} is not a histogram"),
-        }
-    }
-
-    fn set(&self, metric: Metric, value: f64, labels: &[KeyValue]) {
-        match &self.by_metric[metric as usize] {
             Instrument::Gauge(gauge) => gauge.record(value, labels),
-            _ => debug_assert!(false, "{metric:?} is not a gauge"),
+            _ => debug_assert!(false, "{metric:?} is a counter"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Combines requests that arrive at the same time into batches.
+//! Sends the requests for a key, and combines those that arrive at the same time into batches.
 //!
 //! A batch of 64 items costs Vault little more than a single request. So while two requests of a
 //! kind (such as Encrypt) are in flight, others wait, and are then sent together. If both
@@ -12,18 +12,23 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use futures_util::future::join_all;
+use http::header;
 use opentelemetry::KeyValue;
+use serde_json::Value;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{Instrument as _, Span, info_span};
 
-use super::http_key::{Batch, Item, Key};
-use super::{Node, TransitCause, TransitError};
-use crate::clock::Deadline;
+use super::wire::{self, Item};
+use super::{Node, Refusal, TransitCause, TransitError};
+use crate::clock::{Deadline, VaultClock, http_date};
+use crate::config::settings::KekSettings;
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
-use crate::vault::Verb;
+use crate::vault::answer::NOT_VAULTS;
+use crate::vault::request::{encode_path, encode_segment};
+use crate::vault::{Answer, Call, Cluster, Fault, Verb};
 
 /// The most items in one batch. OpenBao accepts 199 encrypts (`max_request_json_strings`).
 const MAX_ITEMS: usize = 190;
@@ -46,6 +51,14 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 /// How long a caller waits after its deadline for the error of its batch.
 const GRACE: Duration = Duration::from_millis(10);
+
+/// A key in Vault.
+pub(super) struct Key {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) settings: KekSettings,
+    /// Vault's clock. It decides when a new version begins to encrypt.
+    pub(super) clock: VaultClock,
+}
 
 /// Sends the requests of one kind, such as Encrypt, for a key.
 pub(super) struct Batcher<I: Item> {
@@ -71,6 +84,63 @@ struct Waiting<I: Item> {
     since: Instant,
     span: Span,
     reply: oneshot::Sender<Result<I::Output, TransitError>>,
+}
+
+// === impl Key ===
+
+impl Key {
+    /// The URL path of an operation.
+    pub(super) fn path(&self, operation: &str) -> String {
+        format!(
+            "/v1/{}/{operation}/{}",
+            encode_path(&self.settings.mount),
+            encode_segment(&self.settings.transit_key)
+        )
+    }
+
+    /// Sends a request, without a body if `body` is `Null`.
+    pub(super) async fn send(
+        &self,
+        verb: Verb,
+        path: String,
+        body: Value,
+        node: Node,
+        deadline: Deadline,
+    ) -> Result<Answer, TransitError> {
+        let namespace = self.settings.namespace.clone();
+        let body = (!body.is_null()).then(|| body.to_string().into());
+        let call = Call { namespace, body, node, ..Call::new(verb, path, deadline) };
+        let answer = self.cluster.call(call).await.map_err(|error| self.error(error.into()))?;
+        let date = answer.headers.get(header::DATE).and_then(|value| value.to_str().ok());
+        if let Some(date) = date.and_then(http_date)
+            && (answer.is_from_active || self.clock.now().is_none())
+        {
+            self.clock.learn(date);
+        }
+        Ok(answer)
+    }
+
+    /// Sends a request with one item.
+    pub(super) async fn send_one<I: Item>(
+        &self,
+        item: &I,
+        node: Node,
+        deadline: Deadline,
+    ) -> Result<I::Output, TransitError> {
+        let path = self.path(I::OPERATION);
+        let answer = self.send(I::VERB, path, item.input(), node, deadline).await?;
+        item.output(&answer.body["data"]).map_err(|what| self.unacceptable(&answer, what))
+    }
+
+    /// The error for an answer that is wrong.
+    pub(super) fn unacceptable(&self, answer: &Answer, what: String) -> TransitError {
+        self.error(TransitCause::Unacceptable { what, address: answer.endpoint.to_string() })
+    }
+
+    pub(super) fn error(&self, cause: TransitCause) -> TransitError {
+        let KekSettings { mount, transit_key: key, .. } = self.settings.clone();
+        TransitError { mount, key, cause }
+    }
 }
 
 // === impl Batcher ===
@@ -151,27 +221,18 @@ impl Shared {
         let is_rejected = self.rejected.load().as_ref().is_some_and(|at| at.elapsed() < PAUSE);
         if !is_rejected && let Some(deadline) = items.iter().map(|waiting| waiting.deadline).max() {
             metrics::record(Metric::BatchSize, items.len() as f64, &self.labels);
-            let contents = items.iter().map(|waiting| &waiting.item).collect();
-            let request = self.key.send_batch(contents, self.node, deadline);
-            match request.instrument(batch_span(&items)).await {
-                Batch::Answered(outputs) => {
-                    self.rejected.store(None);
+            match self.send_batch(&items, deadline).instrument(batch_span(&items)).await {
+                Ok(results) => {
                     let mut unanswered = Vec::new();
-                    for (waiting, output) in items.into_iter().zip(outputs) {
-                        match output {
-                            Some(output) => drop(waiting.reply.send(Ok(output))),
+                    for (waiting, result) in items.into_iter().zip(results) {
+                        match result {
+                            Some(result) => drop(waiting.reply.send(result)),
                             None => unanswered.push(waiting),
                         }
                     }
                     items = unanswered;
                 }
-                Batch::Failed(error) => {
-                    for waiting in items {
-                        let _ = waiting.reply.send(Err(error.clone()));
-                    }
-                    return;
-                }
-                Batch::NotAccepted(why) => self.reject_batches(I::VERB, &why),
+                Err(why) => self.reject_batches(I::VERB, &why),
             }
         }
         drop(permits);
@@ -180,6 +241,45 @@ impl Shared {
             self.send_one(waiting).await;
         };
         join_all(items.into_iter().map(send)).await;
+    }
+
+    /// Sends several items in one request. Returns the result of each one, or `None` if it must be sent
+    /// again alone.
+    ///
+    /// # Errors
+    /// When the server rejects the batch, or its answer is invalid.
+    async fn send_batch<I: Item>(
+        &self,
+        items: &[Waiting<I>],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<Result<I::Output, TransitError>>>, String> {
+        let (key, first, count) = (&self.key, &items[0].item, items.len());
+        if first.input().is_null() {
+            return Ok(vec![Some(key.send_one(first, self.node, deadline).await); count]);
+        }
+        let tag = format!("{:x}", rand::random::<u64>());
+        let body = wire::batch_request(items.iter().map(|it| it.item.input()), &tag);
+        let answer = match key
+            .send(I::VERB, key.path(I::OPERATION), body, self.node, deadline)
+            .await
+        {
+            Ok(answer) => answer,
+            // Vault before 1.10 rejects the whole batch if another key encrypted one item.
+            Err(error) if error.refusal() == Some(&Refusal::WrongKey) => {
+                return Ok(vec![None; count]);
+            }
+            Err(error) if is_about_batches(&error.cause) => return Err(error.cause.to_string()),
+            Err(error) => return Ok(vec![Some(Err(error)); count]),
+        };
+        let results = wire::batch_results(&answer.body["data"], &tag, count)
+            .map_err(|wrong| format!("{} answered {wrong}", answer.endpoint))?;
+        self.rejected.store(None);
+        // An item with an error is sent again alone. Then other endpoints are asked if necessary.
+        let outputs = items.iter().zip(results).map(|(waiting, result)| {
+            let is_good = result["error"].as_str().is_none_or(str::is_empty);
+            waiting.item.output(result).ok().filter(|_| is_good).map(Ok)
+        });
+        Ok(outputs.collect())
     }
 
     async fn send_one<I: Item>(&self, waiting: Waiting<I>) {
@@ -199,6 +299,24 @@ impl Shared {
                 "Vault does not accept batches. Requests are sent one by one for a while."
             );
         }
+    }
+}
+
+/// Whether single requests may succeed where a batch has failed with this `cause`.
+fn is_about_batches(cause: &TransitCause) -> bool {
+    use Refusal::{KeyDeleted, KeyNotFound, Misconfigured};
+    match cause {
+        TransitCause::Refused { refusal, .. } => {
+            !matches!(refusal, KeyNotFound | KeyDeleted | Misconfigured(_))
+        }
+        // The answer is broken, does not come from Vault, or is an unknown error with status 500.
+        TransitCause::Unavailable(error) => error.attempts.iter().any(|it| match &it.fault {
+            Fault::Broken(_) | Fault::Failed { status: 403 | 500, .. } => true,
+            Fault::Failed { reason, .. } => *reason == NOT_VAULTS,
+            Fault::Declined { reason, .. } => reason == NOT_VAULTS,
+            _ => false,
+        }),
+        _ => false,
     }
 }
 

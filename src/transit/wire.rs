@@ -18,6 +18,83 @@ use sha2::{Digest as _, Sha256};
 use super::{KeyMetadata, VaultCiphertext};
 use crate::clock::UnixSeconds;
 use crate::secret::Plaintext;
+use crate::vault::Verb;
+
+/// What a caller requests of a key. Requests that arrive at the same time can share a batch.
+pub(super) trait Item: Send + Sync + 'static {
+    /// What the caller gets.
+    type Output: Clone + Send + 'static;
+    const VERB: Verb;
+    /// The operation in the URL path.
+    const OPERATION: &'static str;
+
+    /// The body of the request, or an item of a batch. `Null` if all callers request the same.
+    fn input(&self) -> Value;
+
+    /// Reads the `data` of an answer, or the result of an item of a batch.
+    ///
+    /// # Errors
+    /// What is wrong with it, without quoting it.
+    fn output(&self, data: &Value) -> Result<Self::Output, String>;
+}
+
+pub(super) struct Encrypt {
+    pub(super) plaintext: Plaintext,
+    /// The version to encrypt with. `None` means the newest one.
+    pub(super) version: Option<u32>,
+}
+
+/// Reads the key's metadata.
+pub(super) struct ReadKey;
+
+// === impl Item ===
+
+impl Item for Encrypt {
+    type Output = VaultCiphertext;
+    const VERB: Verb = Verb::Encrypt;
+    const OPERATION: &'static str = "encrypt";
+
+    fn input(&self) -> Value {
+        let mut input = json!({ "plaintext": STANDARD.encode(self.plaintext.expose()) });
+        if let Some(version) = self.version {
+            input["key_version"] = version.into();
+        }
+        input
+    }
+
+    fn output(&self, data: &Value) -> Result<VaultCiphertext, String> {
+        ciphertext(data, self.version)
+    }
+}
+
+/// Decrypts the ciphertext.
+impl Item for VaultCiphertext {
+    type Output = Plaintext;
+    const VERB: Verb = Verb::Decrypt;
+    const OPERATION: &'static str = "decrypt";
+
+    fn input(&self) -> Value {
+        json!({ "ciphertext": self.to_vault() })
+    }
+
+    fn output(&self, data: &Value) -> Result<Plaintext, String> {
+        plaintext(data)
+    }
+}
+
+impl Item for ReadKey {
+    type Output = KeyMetadata;
+    const VERB: Verb = Verb::ReadKey;
+    const OPERATION: &'static str = "keys";
+
+    fn input(&self) -> Value {
+        Value::Null
+    }
+
+    fn output(&self, data: &Value) -> Result<KeyMetadata, String> {
+        key_metadata(data)
+    }
+}
 
 /// The body of a batch. Each one needs a unique `tag`.
 pub(super) fn batch_request(inputs: impl Iterator<Item = Value>, tag: &str) -> Value {

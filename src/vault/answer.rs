@@ -1,7 +1,7 @@
-//! Answers of Vault and OpenBao. [`Answer::fault`] is the only place that decides what one means.
+//! Answers of Vault and OpenBao, and what they mean. No other place decides this.
 //!
-//! Error texts differ between versions, so the code searches them for short parts that do not
-//! change. If the text is unknown, the HTTP status decides. Three rules:
+//! Error texts differ between versions, so [`TEXTS`] has short parts that do not change. If the text is
+//! unknown, the HTTP status decides. Three rules:
 //!
 //! * A standby can be some hundred milliseconds behind the active node. Refusals that this can
 //!   cause, such as `encryption key not found`, are [`Fault::Stale`]: they are final only if the
@@ -18,8 +18,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 
 use super::endpoint_name::EndpointName;
-use super::error::Fault;
-use super::refusal::Refusal;
+use super::error::{Fault, Refusal};
 use super::request::Verb;
 use super::role::Role;
 use crate::text::redact;
@@ -43,33 +42,73 @@ pub(crate) const NOT_VAULTS: &str =
 /// The reason when a rate limit rejects a request.
 pub(super) const RATE_LIMITED: &str = "limits our rate";
 
-/// Parts of Vault's error texts about a key, in lower case, and what they mean.
-const ABOUT_A_KEY: [(&str, Refusal); 9] = [
-    ("message authentication failed", Refusal::WrongKey),
-    ("(too old)", Refusal::TooOld),
-    ("version is too new", Refusal::TooNew),
-    ("encryption key not found", Refusal::KeyNotFound),
-    ("soft-deleted", Refusal::KeyDeleted),
-    ("soft deleted", Refusal::KeyDeleted),
-    ("higher than the latest key version", Refusal::NoSuchVersion),
-    ("no such key version", Refusal::NoSuchVersion),
-    ("less than the minimum encryption key version", Refusal::BelowMinimumEncryption),
+/// Which answers a row of [`TEXTS`] is about, by their status and the verb of their request.
+type Scope = fn(u16, Verb) -> bool;
+
+const OF_SERVER: Scope = |status, _| status >= 500;
+const OF_REQUEST: Scope = |status, _| status == 400 || status >= 500;
+/// Vault before 1.10 sends some errors about keys with status 500.
+const OF_KEY: Scope = |status, verb| OF_REQUEST(status, verb) && verb.is_served_by_any_node();
+const OF_WRITE: Scope = |status, verb| status >= 500 && verb.writes();
+const OF_TOKEN: Scope = |status, verb| status == 403 && verb != Verb::Login;
+const OF_LOGIN: Scope = |status, verb| status == 403 && verb == Verb::Login;
+
+/// A row of [`TEXTS`]: its scope, parts of the error text in lower case, and their meaning.
+type Row = (Scope, &'static [&'static str], fn(&Answer, Verb) -> Fault);
+
+/// Known error texts. A row fits if the text contains all its parts. Every row is tried, and their order does
+/// not matter: Vault wraps one error in another, so [`finality`] chooses between their meanings.
+#[rustfmt::skip]
+const TEXTS: &[Row] = &[
+    (OF_KEY, &["message authentication failed"], |_, _| Fault::Stale(Refusal::WrongKey)),
+    (OF_KEY, &["(too old)"], |_, _| Fault::Stale(Refusal::TooOld)),
+    (OF_KEY, &["version is too new"], |_, _| Fault::Stale(Refusal::TooNew)),
+    (OF_KEY, &["encryption key not found"], |_, _| Fault::Stale(Refusal::KeyNotFound)),
+    (OF_KEY, &["soft-deleted"], |_, _| Fault::Stale(Refusal::KeyDeleted)),
+    (OF_KEY, &["soft deleted"], |_, _| Fault::Stale(Refusal::KeyDeleted)),
+    (OF_KEY, &["higher than the latest key version"], |_, _| Fault::Stale(Refusal::NoSuchVersion)),
+    (OF_KEY, &["no such key version"], |_, _| Fault::Stale(Refusal::NoSuchVersion)),
+    (OF_KEY, &["less than the minimum encryption"], |_, _| Fault::Refused(Refusal::BelowMinimumEncryption)),
+    (OF_KEY, &["external key"], |answer, _| Fault::Hsm(answer.said())),
+
+    (OF_TOKEN, &["invalid token"], |_, _| Fault::TokenRejected),
+    (OF_TOKEN, &["bad token"], |_, _| Fault::TokenRejected),
+    (OF_TOKEN, &["token is expired"], |_, _| Fault::TokenRejected),
+    (OF_TOKEN, &["token has expired"], |_, _| Fault::TokenRejected),
+    // When a policy denies a request, the text is a list with one entry. A standby that does not know the
+    // key yet treats Encrypt as the creation of a key, which the policy forbids.
+    (OF_TOKEN, &["1 error occurred", "permission denied"], |_, verb| match verb {
+        Verb::Encrypt => Fault::Stale(Refusal::PolicyDenied),
+        _ => Fault::Refused(Refusal::PolicyDenied),
+    }),
+    // Vault also answers this if the mount does not exist or a standby does not know it yet.
+    (OF_LOGIN, &["permission denied"], |_, _| Fault::Stale(Refusal::PolicyDenied)),
+
+    (OF_SERVER, &["is sealed"], |answer, _| answer.cannot_serve(Role::Sealed)),
+    (OF_SERVER, &["not initialized"], |answer, _| answer.cannot_serve(Role::Uninitialised)),
+    (OF_REQUEST, &["disabled in replication dr secondary"], |answer, _| answer.cannot_serve(Role::DrSecondary)),
+    (OF_SERVER, &["namespace", "locked"], |answer, _| Fault::Locked(answer.status.as_u16())),
+    (OF_SERVER, &["namespace", "is sealed"], |answer, _| Fault::Locked(answer.status.as_u16())),
+    (OF_SERVER, &["active cluster node not found"], Answer::leaderless),
+    (OF_SERVER, &["leadership lost"], Answer::leaderless),
+    (OF_SERVER, &["no active vault instance found"], Answer::leaderless),
+    (OF_SERVER, &["node is not active"], Answer::leaderless),
+    (OF_SERVER, &["node not active"], Answer::leaderless),
+    (OF_REQUEST, &["x-vault-index"], |answer, _| answer.declined(UNKNOWN_INDEX, None)),
+    (OF_REQUEST, &["x-vault-inconsistent"], |answer, _| answer.declined(UNKNOWN_INDEX, None)),
+
+    // These have status 500, although every node would refuse the request. A smaller one may work.
+    (OF_SERVER, &["failed to parse batch"], Answer::bad_request),
+    (OF_SERVER, &["associated_data"], Answer::bad_request),
+    (OF_SERVER, &["exceeds allowed"], Answer::bad_request),
+    (OF_SERVER, &["role", "does not exist"], Answer::bad_request),
+    // The client certificate is not accepted, or is another one than at the login.
+    (OF_WRITE, &["certificate"], Answer::bad_request),
+    (OF_WRITE, &["failed to renew entry"], Answer::bad_request),
 ];
 
-/// Parts of texts that come with status 500, although every node would refuse the request. A smaller one may work.
-const ABOUT_THE_REQUEST: [&str; 3] =
-    ["failed to parse batch", "associated_data", "exceeds allowed"];
-
-const TOKEN_REJECTED: [&str; 4] =
-    ["invalid token", "bad token", "token is expired", "token has expired"];
-const NO_ENGINE: [&str; 3] = ["no handler for route", "namespace", "unsupported"];
-const LEADERLESS: [&str; 5] = [
-    "active cluster node not found",
-    "leadership lost",
-    "no active vault instance found",
-    "node is not active",
-    "node not active",
-];
+const UNKNOWN_INDEX: &str = "does not understand the index that was sent";
+const BEHIND: &str = "is behind what was seen elsewhere";
 
 /// An answer, received completely.
 pub struct Answer {
@@ -78,6 +117,9 @@ pub struct Answer {
     /// A text if it is not JSON.
     pub body: Value,
     pub endpoint: EndpointName,
+    /// Why Vault has not done what was requested. `None` if it has, and for the results of a batch, even
+    /// with status 400 or 500: the caller checks each of them.
+    pub fault: Option<Fault>,
     /// Whether the answer certainly comes from the active node.
     pub is_from_active: bool,
 }
@@ -85,6 +127,74 @@ pub struct Answer {
 // === impl Answer ===
 
 impl Answer {
+    /// Classifies the answer to a request with this `verb`.
+    pub fn new(
+        verb: Verb,
+        status: StatusCode,
+        headers: HeaderMap,
+        body: Value,
+        endpoint: EndpointName,
+    ) -> Self {
+        let answer = Self { status, headers, body, endpoint, fault: None, is_from_active: false };
+        // Without Vault's JSON form, a success comes from something else, such as a maintenance page.
+        let is_done = match verb {
+            _ if !status.is_success() => {
+                matches!(status.as_u16(), 400 | 500)
+                    && answer.body["data"]["batch_results"].is_array()
+            }
+            Verb::Login | Verb::RenewSelf => answer.body["auth"].is_object(),
+            Verb::Health | Verb::Read => true,
+            _ => answer.body["data"].is_object(),
+        };
+        Self { fault: (!is_done).then(|| answer.classify(verb)), ..answer }
+    }
+
+    fn classify(&self, verb: Verb) -> Fault {
+        let status = self.status.as_u16();
+        let errors = self.errors();
+        let text = errors.as_deref().unwrap_or_default().to_ascii_lowercase();
+        let has = |part: &&str| text.contains(part);
+        let rows =
+            TEXTS.iter().filter(|(scope, parts, _)| scope(status, verb) && parts.iter().all(has));
+        if let Some(fault) = rows.map(|(.., meaning)| meaning(self, verb)).min_by_key(finality) {
+            return fault;
+        }
+
+        let failed = |reason| Fault::Failed { status, reason };
+        match (status, errors.is_some()) {
+            (200..=299, _) => failed(NOT_VAULTS),
+            // 307 is also the answer of a standby that cannot reach the active node.
+            (300..=399, _) => self.declined(&self.redirect(), ELECTION.filter(|_| status == 307)),
+            (403, true) if has(&"permission denied") => Fault::TokenRejected,
+            (403, false) => failed("refused by something before Vault"),
+            (404, true)
+                if verb == Verb::ReadKey
+                    && !["no handler for route", "namespace", "unsupported"].iter().any(has) =>
+            {
+                Fault::Stale(Refusal::KeyNotFound)
+            }
+            (404 | 405, true) => Fault::Stale(Refusal::Misconfigured(self.said())),
+            (408, _) => self.declined("gave up waiting", ELECTION),
+            (412, _) => self.declined(BEHIND, Some(STANDBY_BEHIND)),
+            (413, _) => self.bad_request(verb), // the server may accept a smaller batch
+            // OpenBao: a standby has not reached the state in `X-Vault-Index`. Vault sends 412.
+            (429, true) if !has(&"quota") => {
+                self.declined(BEHIND, Some(self.retry_after(STANDBY_BEHIND)))
+            }
+            (429, _) => self.declined(RATE_LIMITED, Some(self.retry_after(RATE_LIMIT))),
+            (472, _) => self.cannot_serve(Role::DrSecondary),
+            (473, _) => self.declined("is a performance standby that does not serve this", None),
+            (474, _) => self.declined("is a standby without its active node", ELECTION),
+            (530, _) => self.cannot_serve(Role::Removed),
+            (502..=504, false) => {
+                failed("a load balancer answers; probably no Vault node behind it works")
+            }
+            (500.., _) => failed("has a server error, which its log explains"),
+            (_, false) => self.declined(NOT_VAULTS, ELECTION),
+            (_, true) => self.bad_request(verb),
+        }
+    }
+
     /// Vault's error texts, which can quote the request. `None` if the body does not have Vault's
     /// form, for example because a proxy has answered.
     fn errors(&self) -> Option<String> {
@@ -92,115 +202,25 @@ impl Answer {
         Some(errors.collect::<Vec<_>>().join("; "))
     }
 
-    /// What this answer to a `verb` means: `None` if Vault has done what was requested, and otherwise why
-    /// not. An answer with the results of a batch counts as success even if its status is 400 or 500,
-    /// because the caller checks each result.
-    pub fn fault(&self, verb: Verb) -> Option<Fault> {
-        let status = self.status.as_u16();
-        let failed = |reason| Some(Fault::Failed { status, reason });
-        let cannot_serve = |role| Some(Fault::CannotServe { status, role });
-        let declined = |reason: &str, pause| {
-            Some(Fault::Declined { status, reason: reason.to_owned(), pause })
-        };
-        let refused = |refusal| Some(Fault::Refused(refusal));
-        let stale = |refusal| Some(Fault::Stale(refusal));
-        if verb == Verb::Health {
-            return None; // the health check interprets the answer itself
-        }
-        if self.status.is_success() {
-            return if self.is_vaults(verb) { None } else { failed(NOT_VAULTS) };
-        }
-        let errors = self.errors();
-        let text = errors.as_deref().unwrap_or_default().to_ascii_lowercase();
-        let has = |part: &str| text.contains(part);
-        let said = || format!("{} (HTTP {status})", redact(errors.as_deref().unwrap_or_default()));
-        let is_of_a_key = verb.is_served_by_any_node();
-        let about_key = ABOUT_A_KEY.into_iter().find(|(part, _)| is_of_a_key && has(part));
-        // When a policy denies a request, Vault's error text is a list with one entry.
-        let is_policy = has("1 error occurred") && has("permission denied");
-        match status {
-            // 307 is also the answer of a standby that cannot reach the active node.
-            300..=399 => declined(&self.redirect(), ELECTION.filter(|_| status == 307)),
-            400 | 500 if self.body["data"]["batch_results"].is_array() => None,
-            403 if errors.is_none() => failed("refused by something before Vault"),
-            408 => declined("gave up waiting", ELECTION),
-            412 => declined("is behind what was seen elsewhere", Some(STANDBY_BEHIND)),
-            413 => refused(Refusal::BadRequest(said())), // the server may accept a smaller batch
-            429 if has("quota") || errors.is_none() => {
-                declined(RATE_LIMITED, Some(self.retry_after(RATE_LIMIT)))
-            }
-            // OpenBao: a standby has not reached the state in `X-Vault-Index`. Vault sends 412.
-            429 => {
-                let pause = self.retry_after(STANDBY_BEHIND);
-                declined("is behind what was seen elsewhere", Some(pause))
-            }
-            400..=471 if errors.is_none() => declined(NOT_VAULTS, ELECTION),
-
-            // Vault also answers this if the mount does not exist or a standby does not know it yet.
-            403 if verb == Verb::Login && has("permission denied") => stale(Refusal::PolicyDenied),
-            403 if verb == Verb::Login => refused(Refusal::BadRequest(said())),
-            403 if TOKEN_REJECTED.into_iter().any(&has) => Some(Fault::TokenRejected),
-            // A standby that does not know the key yet treats Encrypt as the creation of a key,
-            // which the policy forbids.
-            403 if is_policy && verb == Verb::Encrypt => stale(Refusal::PolicyDenied),
-            403 if is_policy => refused(Refusal::PolicyDenied),
-            403 if has("permission denied") => Some(Fault::TokenRejected),
-            404 if verb == Verb::ReadKey && !NO_ENGINE.into_iter().any(&has) => {
-                stale(Refusal::KeyNotFound)
-            }
-            404 | 405 => stale(Refusal::Misconfigured(said())),
-
-            472 => cannot_serve(Role::DrSecondary),
-            473 => declined("is a performance standby that does not serve this", None),
-            474 => declined("is a standby without its active node", ELECTION),
-            530 => cannot_serve(Role::Removed),
-            // Vault before 1.10 sends some errors about keys with status 500.
-            400 | 500..=599 if has("path disabled in replication dr secondary mode") => {
-                cannot_serve(Role::DrSecondary)
-            }
-            400 | 500..=599 if has("x-vault-index") || has("x-vault-inconsistent") => {
-                declined("does not understand the index that was sent", None)
-            }
-            400 | 500..=599 if about_key.is_some() => about_key.map(|(_, refusal)| match refusal {
-                Refusal::BelowMinimumEncryption => Fault::Refused(refusal),
-                _ => Fault::Stale(refusal),
-            }),
-
-            500..=599 if has("namespace") && (has("locked") || has("is sealed")) => {
-                Some(Fault::Locked(status))
-            }
-            500..=599 if has("is sealed") => cannot_serve(Role::Sealed),
-            500..=599 if has("not initialized") => cannot_serve(Role::Uninitialised),
-            500..=599 if LEADERLESS.into_iter().any(&has) => {
-                declined("has no active node", ELECTION)
-            }
-            400..=599 if is_of_a_key && has("external key") => Some(Fault::Hsm(said())),
-            500..=599
-                if ABOUT_THE_REQUEST.into_iter().any(&has)
-                    || has("role") && has("does not exist") =>
-            {
-                refused(Refusal::BadRequest(said()))
-            }
-            // The client certificate is not accepted, or is another one than at the login.
-            500..=599 if verb.writes() && (has("certificate") || has("failed to renew entry")) => {
-                refused(Refusal::BadRequest(said()))
-            }
-            502..=504 if errors.is_none() => {
-                failed("a load balancer answers; probably no Vault node behind it works")
-            }
-            500..=599 => failed("has a server error, which its log explains"),
-            _ => refused(Refusal::BadRequest(said())),
-        }
+    /// The error texts without secrets, and the status.
+    fn said(&self) -> String {
+        format!("{} (HTTP {})", redact(&self.errors().unwrap_or_default()), self.status.as_u16())
     }
 
-    /// Whether a successful answer has Vault's JSON form. One without it comes from something else,
-    /// such as a proxy with a maintenance page.
-    fn is_vaults(&self, verb: Verb) -> bool {
-        match verb {
-            Verb::Login | Verb::RenewSelf => self.body["auth"].is_object(),
-            Verb::Health | Verb::Read => true,
-            _ => self.body["data"].is_object(),
-        }
+    fn bad_request(&self, _: Verb) -> Fault {
+        Fault::Refused(Refusal::BadRequest(self.said()))
+    }
+
+    fn leaderless(&self, _: Verb) -> Fault {
+        self.declined("has no active node", ELECTION)
+    }
+
+    fn declined(&self, reason: &str, pause: Option<Duration>) -> Fault {
+        Fault::Declined { status: self.status.as_u16(), reason: reason.to_owned(), pause }
+    }
+
+    const fn cannot_serve(&self, role: Role) -> Fault {
+        Fault::CannotServe { status: self.status.as_u16(), role }
     }
 
     /// Says where the answer redirects to, and what to do.
@@ -226,6 +246,18 @@ impl Answer {
 impl fmt::Debug for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "HTTP {} from {}", self.status.as_u16(), self.endpoint) // the body has secrets
+    }
+}
+
+/// Of several meanings, the least final one counts, because it lets the call try again.
+const fn finality(fault: &Fault) -> u8 {
+    match fault {
+        Fault::TokenRejected | Fault::Locked(_) => 0,
+        Fault::CannotServe { .. } => 1,
+        Fault::Declined { .. } => 2,
+        Fault::Stale(_) => 3,
+        Fault::Hsm(_) => 4,
+        _ => 5,
     }
 }
 

@@ -40,8 +40,36 @@ struct Pending(Span);
 impl Attempt {
     /// Returns the answer if Vault has done what was requested.
     pub(super) async fn send(self, _in_flight: InFlight) -> Result<Answer, Fault> {
-        let Self { endpoint, call, reason, .. } = &self;
-        let health = &endpoint.health;
+        let Self { endpoints, endpoint, call, .. } = &self;
+        let was_active = endpoint.health.state().role == Role::Active;
+        let result = self.request().await;
+
+        // Only the active node can be sure of a refusal: a standby may not know a new secret ID yet, for
+        // example. And a copy of the Vault may be able to decrypt what this one cannot.
+        let is_login = call.verb == Verb::Login;
+        let is_confirmed = async || {
+            !(endpoints.has_copy() && call.may_reach_copy())
+                && self.is_from_active(was_active || is_login).await
+        };
+        let refusal = match result {
+            Ok(answer) if call.node == Node::Any => return Ok(answer),
+            Ok(answer) if is_confirmed().await => {
+                return Ok(Answer { is_from_active: true, ..answer });
+            }
+            Ok(_) => {
+                let reason = "may no longer be the active node, which has to answer".into();
+                return Err(Fault::Declined { status: 200, reason, pause: None });
+            }
+            Err(Fault::Refused(refusal)) if is_login || call.node == Node::Active => refusal,
+            Err(Fault::Stale(refusal)) => refusal,
+            Err(fault) => return Err(fault),
+        };
+        Err(if is_confirmed().await { Fault::Refused(refusal) } else { Fault::Stale(refusal) })
+    }
+
+    /// Sends the request, and records its outcome.
+    async fn request(&self) -> Result<Answer, Fault> {
+        let Self { endpoint, call, reason, .. } = self;
         let pending = Pending(info_span!(
             "vault.request",
             otel.name = format!("{call:?}"),
@@ -59,56 +87,28 @@ impl Attempt {
             vault.request_id = field::Empty,
         ));
         let began = Instant::now();
-        let was_active = health.state().role == Role::Active;
         let sent = endpoint.transport.clone().oneshot(call.clone());
         let sent = sent.instrument(pending.0.clone()).await;
         let took = began.elapsed();
-        let fault = match &sent {
-            Ok(answer) => answer.fault(call.verb),
-            Err(fault) => Some(fault.clone()),
-        };
-        self.update_health(fault.as_ref(), took);
-        pending.end(sent.as_ref().ok(), fault.as_ref());
-        let [cluster, name] = health.labels.clone();
+
+        let fault = sent.as_ref().map_or_else(Some, |answer| answer.fault.as_ref());
+        self.update_health(fault, took);
+        pending.end(sent.as_ref().ok(), fault);
+        let [cluster, name] = endpoint.health.labels.clone();
         let labels = [
             cluster,
             name,
             KeyValue::new("verb", call.verb.as_str()),
             KeyValue::new("reason", *reason),
-            KeyValue::new("outcome", fault.as_ref().map_or("answer", Fault::as_str)),
+            KeyValue::new("outcome", fault.map_or("answer", Fault::as_str)),
         ];
         metrics::record(Metric::VaultRequestDuration, took.as_secs_f64(), &labels);
 
-        if let Ok(answer) = &sent
-            && call.verb.is_served_by_any_node()
-            && answer.status.is_success()
-        {
+        let answer = sent?;
+        if call.verb.is_served_by_any_node() && answer.status.is_success() {
             self.endpoints.forwarding.learn(&answer.headers);
         }
-        let is_login = call.verb == Verb::Login;
-        let unconfirmed = match fault {
-            None if call.node == Node::Any => return sent,
-            None => {
-                let reason = "may no longer be the active node, which has to answer".into();
-                Fault::Declined { status: 200, reason, pause: None }
-            }
-            // A standby may not know a new secret ID yet.
-            Some(Fault::Refused(refusal)) if is_login || call.node == Node::Active => {
-                Fault::Stale(refusal)
-            }
-            Some(fault @ Fault::Stale(_)) => fault,
-            Some(fault) => return Err(fault),
-        };
-        if self.endpoints.has_copy() && call.may_reach_copy() {
-            return Err(unconfirmed); // the other Vault may be able to decrypt it
-        }
-        if !self.is_from_active(was_active || is_login).await {
-            return Err(unconfirmed);
-        }
-        match unconfirmed {
-            Fault::Stale(refusal) => Err(Fault::Refused(refusal)),
-            _ => sent.map(|answer| Answer { is_from_active: true, ..answer }),
-        }
+        answer.fault.clone().map_or(Ok(answer), Err)
     }
 
     /// Records in the health of the endpoint how the attempt ended.

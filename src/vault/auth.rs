@@ -10,8 +10,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::error::{CallError, CallErrorKind, Fault};
-use super::refusal::Refusal;
+use super::error::{CallError, CallErrorKind, Fault, Refusal};
 use super::request::{encode_path, encode_segment};
 use crate::clock::node_time;
 use crate::config::settings::{AuthSettings, Login, SecretSource};

@@ -19,6 +19,7 @@ use super::endpoints::{Endpoint, Endpoints};
 use super::error::Fault;
 use super::http::Http;
 use super::sys_health;
+use crate::clock::jitter;
 use crate::config::settings::ClusterSettings;
 use crate::file;
 use crate::telemetry::findings::{Finding, Level};
@@ -48,7 +49,7 @@ pub(super) async fn watch(
     loop {
         if test_at <= Instant::now() {
             upcoming = look_ahead(&tls, &endpoints, &upcoming).await;
-            test_at = Instant::now() + endpoints.jitter.around(TEST_INTERVAL);
+            test_at = Instant::now() + jitter::around(TEST_INTERVAL);
         }
         let result = try_files(&tls, &settings, &endpoints).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };

@@ -98,7 +98,6 @@ async fn active_since(endpoint: &Endpoint) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Jitter;
     use crate::config::settings::ClusterSettings;
     use crate::task::OwnedTask;
     use crate::vault::Transport;
@@ -129,10 +128,10 @@ mod tests {
                         )
                     }
                 };
-                Ok(answer(200, &body))
+                Ok(answer(call.verb, 200, &body))
             }))
         });
-        let (endpoints, _) = Endpoints::start(&settings, connect, Arc::new(Jitter::off()));
+        let (endpoints, _) = Endpoints::start(&settings, connect);
         let watched = Arc::clone(&endpoints);
         let _task = OwnedTask::spawn_again("test", move || watch(Arc::clone(&watched)));
         wait_until_certain(&endpoints).await;

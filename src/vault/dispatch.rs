@@ -22,12 +22,11 @@ use super::answer::Answer;
 use super::attempt::Attempt;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
-use super::error::{AttemptError, CallError, CallErrorKind, Fault};
+use super::error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
 use super::health::{InFlight, State};
-use super::refusal::Refusal;
 use super::request::{Call, Node, Verb};
 use super::role::Role;
-use crate::clock::Deadline;
+use crate::clock::{Deadline, jitter};
 
 /// Attempts of one call that may be in flight at the same time.
 const MAX_IN_FLIGHT: usize = 3;
@@ -294,7 +293,7 @@ impl Progress<'_> {
         };
         // Attempts at the same time count as one.
         let has_failed_before = self.failures(endpoint).any(|(_, until)| until <= began);
-        let mut pause = self.dispatcher.endpoints.jitter.around(PAUSE);
+        let mut pause = jitter::around(PAUSE);
         let (is_rejection, is_of_hsm) = (fault.is_refusal(), matches!(fault, Fault::Hsm(_)));
         if is_rejection {
             // If the endpoint can forward the request to the active node, it is asked again at once.

@@ -5,12 +5,13 @@
 //! Behind an HTTP proxy, a host name is one endpoint, because the proxy looks it up.
 
 use std::net::{IpAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
+use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -22,7 +23,7 @@ use super::forwarding::Forwarding;
 use super::health::Health;
 use super::role::Role;
 use super::sys_health;
-use crate::clock::{Jitter, backoff};
+use crate::clock::{backoff, jitter};
 use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
 use crate::telemetry::findings::{Finding, Level};
@@ -61,7 +62,6 @@ pub struct Endpoint {
 pub struct Endpoints {
     pub cluster: ClusterName,
     connect: Connect,
-    pub(super) jitter: Arc<Jitter>,
     pub(super) forwarding: Forwarding,
     /// Notified when an endpoint may be usable again, and when a new one was found.
     pub(super) improved: Arc<Notify>,
@@ -98,11 +98,7 @@ struct Address {
 
 impl Endpoints {
     /// The endpoints of `settings`, and the tasks that look up their host names.
-    pub fn start(
-        settings: &ClusterSettings,
-        connect: Connect,
-        jitter: Arc<Jitter>,
-    ) -> (Arc<Self>, Vec<OwnedTask>) {
+    pub fn start(settings: &ClusterSettings, connect: Connect) -> (Arc<Self>, Vec<OwnedTask>) {
         let address = |url: &Uri| {
             let proxy = settings.proxy(url).cloned();
             let needs_lookup = proxy.is_none() && has_name(url);
@@ -115,7 +111,6 @@ impl Endpoints {
         let endpoints = Arc::new(Self {
             cluster: settings.name.clone(),
             connect,
-            jitter,
             forwarding: Forwarding::default(),
             improved: Arc::default(),
             addresses: Mutex::new(addresses),
@@ -123,7 +118,7 @@ impl Endpoints {
             copy: ArcSwapOption::empty(),
             certificates: ArcSwap::default(),
         });
-        endpoints.update(&endpoints.addresses());
+        endpoints.update(&endpoints.addresses.lock());
         let lookups = names.into_iter().map(|index| {
             let endpoints = Arc::clone(&endpoints);
             OwnedTask::spawn_again("DNS lookup", move || Arc::clone(&endpoints).follow(index))
@@ -164,7 +159,7 @@ impl Endpoints {
     /// Completes when every host name was looked up, successfully or not.
     pub async fn looked_up(&self) {
         let is_done = |address: &Address| !address.ips.is_empty() || address.error.is_some();
-        while !self.addresses().iter().all(is_done) {
+        while !self.addresses.lock().iter().all(is_done) {
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -192,7 +187,7 @@ impl Endpoints {
             let fault = Fault::Unreachable(format!("cannot resolve {host}: {error}"));
             AttemptError { endpoint: EndpointName::of(&address.url), fault }
         };
-        self.addresses().iter().filter(|address| address.ips.is_empty()).map(error).collect()
+        self.addresses.lock().iter().filter(|address| address.ips.is_empty()).map(error).collect()
     }
 
     /// Each endpoint that fails, and each host name that cannot be looked up. `subject` is the
@@ -224,7 +219,7 @@ impl Endpoints {
         });
         let mut failing: Vec<_> = failing.collect();
         let mut is_down = failing.len() == current.len();
-        for Address { url, ips, error, .. } in self.addresses().iter() {
+        for Address { url, ips, error, .. } in self.addresses.lock().iter() {
             if let Some(error) = error {
                 let host = format!("host {}", url.host().unwrap_or_default());
                 let advice = "Correct DNS or `addr`; known IPs stay in use".to_owned();
@@ -254,10 +249,6 @@ impl Endpoints {
         findings
     }
 
-    fn addresses(&self) -> MutexGuard<'_, Vec<Address>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates the endpoints. Those that stay keep their health and connections.
     fn update(&self, addresses: &[Address]) {
         let known = self.current();
@@ -282,8 +273,7 @@ impl Endpoints {
             tracing::info!(endpoint = %name, "Vault is reached through an HTTP proxy.");
         }
         let transport = (self.connect)(&name, url, ip);
-        let (jitter, improved) = (Arc::clone(&self.jitter), Arc::clone(&self.improved));
-        let health = Health::new(&self.cluster, name.clone(), jitter, improved);
+        let health = Health::new(&self.cluster, name.clone(), Arc::clone(&self.improved));
         let checked = (Arc::clone(&health), transport.clone());
         let _checks = OwnedTask::spawn_again("health check", move || {
             let (health, transport) = checked.clone();
@@ -295,13 +285,13 @@ impl Endpoints {
 
     /// Regularly looks up the host name of the address with this `index`.
     async fn follow(self: Arc<Self>, index: usize) {
-        let host = self.addresses()[index].url.host().unwrap_or_default().to_owned();
+        let host = self.addresses.lock()[index].url.host().unwrap_or_default().to_owned();
         let mut failures = 0;
         loop {
             match look_up(&host).await {
                 Ok(ips) => {
                     failures = 0;
-                    let mut addresses = self.addresses();
+                    let mut addresses = self.addresses.lock();
                     addresses[index].error = None;
                     if addresses[index].ips != ips {
                         let texts: Vec<_> = ips.iter().flatten().map(ToString::to_string).collect();
@@ -321,14 +311,14 @@ impl Endpoints {
                         error += "; only pods can resolve the name of a Service, so write an address \
                                   outside the cluster";
                     }
-                    self.addresses()[index].error = Some(error);
+                    self.addresses.lock()[index].error = Some(error);
                 }
             }
             let pause = match failures {
                 0 => LOOKUP_INTERVAL,
                 _ => backoff(LOOKUP_RETRY, failures, LOOKUP_INTERVAL),
             };
-            sleep(self.jitter.around(pause)).await;
+            sleep(jitter::around(pause)).await;
         }
     }
 }

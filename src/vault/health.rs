@@ -8,10 +8,11 @@
 //! If the endpoint asks for a pause, it gets no new request until the pause is over, and then one at a
 //! time until one succeeds.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use opentelemetry::KeyValue;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -19,7 +20,7 @@ use super::answer::RATE_LIMITED;
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::role::{Checked, Role};
-use crate::clock::Jitter;
+use crate::clock::jitter;
 use crate::config::settings::ClusterName;
 use crate::telemetry::metrics::{self, Metric};
 
@@ -48,7 +49,6 @@ pub struct Health {
     endpoint: EndpointName,
     /// The labels of the endpoint's metrics.
     pub(super) labels: [KeyValue; 2],
-    pub(super) jitter: Arc<Jitter>,
     /// Tells waiting calls that an endpoint of the cluster may be usable again.
     improved: Arc<Notify>,
     /// Requests a health check before the next regular one.
@@ -70,7 +70,12 @@ pub struct State {
     standby_at: Option<Instant>,
     /// Why the last request or health check failed. `None` after a success.
     pub last_error: Option<Fault>,
-    trouble: Trouble,
+    /// Failures since the last success. Enough of them open the circuit.
+    failures: Option<Failures>,
+    /// The end of the pause for which the endpoint has asked.
+    paused_until: Option<Instant>,
+    /// While the circuit is open, and after a pause: when the next request may begin.
+    next_request: Option<Instant>,
     /// Since when a rate limit rejects every request, the end of its last pause, and what it said.
     limit: Option<(Instant, Instant, Fault)>,
     /// The latency of the next request, as far as it can be expected. `None` before the first answer.
@@ -80,18 +85,13 @@ pub struct State {
     pub requests: u64,
 }
 
-/// Failures since the last success.
-#[derive(Clone, Debug, Default)]
-struct Trouble {
+#[derive(Clone, Copy, Debug)]
+struct Failures {
     count: u32,
-    /// When the first and the last one happened.
-    since: Option<Instant>,
-    last: Option<Instant>,
+    first: Instant,
+    last: Instant,
     /// Whether the last one was a failed health check.
     is_of_check: bool,
-    next_request: Option<Instant>,
-    /// The end of the pause for which the endpoint has asked.
-    paused_until: Option<Instant>,
 }
 
 /// Counts a request as in flight until this guard is dropped.
@@ -102,25 +102,20 @@ pub struct InFlight(Arc<Health>);
 
 impl Health {
     /// The health of a new endpoint of `cluster`. `improved` wakes the cluster's waiting calls.
-    pub fn new(
-        cluster: &ClusterName,
-        endpoint: EndpointName,
-        jitter: Arc<Jitter>,
-        improved: Arc<Notify>,
-    ) -> Arc<Self> {
+    pub fn new(cluster: &ClusterName, endpoint: EndpointName, improved: Arc<Notify>) -> Arc<Self> {
         let text = |text: &str| opentelemetry::Value::from(Arc::<str>::from(text));
         let labels = [
             KeyValue::new("cluster", text(cluster.as_str())),
             KeyValue::new("endpoint", text(endpoint.as_str())),
         ];
         let (check_now, state) = (Notify::new(), Mutex::default());
-        let health = Self { endpoint, labels, jitter, improved, check_now, state };
-        health.show(&health.lock());
+        let health = Self { endpoint, labels, improved, check_now, state };
+        health.show(&health.state.lock());
         Arc::new(health)
     }
 
     pub fn state(&self) -> State {
-        let mut state = self.lock().clone();
+        let mut state = self.state.lock().clone();
         // Health checks and lookups are exempt from a rate limit, so their success does not end it.
         state.last_error = state.last_error.take().or_else(|| Some(state.limit()?.2.clone()));
         state
@@ -129,7 +124,7 @@ impl Health {
     /// Whether a health check has recently found a standby. An endpoint that is active and was a
     /// standby a moment ago may be a load balancer in front of many nodes.
     pub fn was_standby(&self) -> bool {
-        self.lock().standby_at.is_some_and(|at| at.elapsed() < RECENTLY)
+        self.state.lock().standby_at.is_some_and(|at| at.elapsed() < RECENTLY)
     }
 
     /// Begins a request.
@@ -137,13 +132,12 @@ impl Health {
     /// # Errors
     /// If the endpoint must not be asked now. The error is the time from which it may be asked.
     pub fn begin(self: &Arc<Self>) -> Result<InFlight, Instant> {
-        let (mut state, now) = (self.lock(), Instant::now());
-        let trouble = &mut state.trouble;
-        if let Some(at) = trouble.next_request.max(trouble.paused_until).filter(|at| *at > now) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if let Some(at) = state.next_request.max(state.paused_until).filter(|at| *at > now) {
             return Err(at);
         }
-        if trouble.limits_requests() {
-            trouble.next_request = Some(now + self.jitter.around(INTERVAL));
+        if state.limits_requests() {
+            state.next_request = Some(now + jitter::around(INTERVAL));
         }
         state.in_flight += 1;
         state.requests += 1;
@@ -152,7 +146,7 @@ impl Health {
 
     /// A request was answered after `took`.
     pub fn answered(&self, took: Duration) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // A slow answer counts at once, and fades with the next ones.
         state.latency = Some(state.latency.map_or(took, |known| took.max((known * 7 + took) / 8)));
         state.limit = None;
@@ -161,22 +155,22 @@ impl Health {
 
     /// A test request was answered. A pause stays, because it may apply only to other requests.
     pub(super) fn works(&self) {
-        let mut state = self.lock();
-        let paused_until = state.trouble.paused_until;
+        let mut state = self.state.lock();
+        let paused_until = state.paused_until;
         self.recover(&mut state);
-        state.trouble.paused_until = paused_until;
+        state.paused_until = paused_until;
     }
 
     /// A request failed. If the endpoint cannot serve any request now, its circuit opens at once.
     pub fn failed(&self, fault: Fault, cannot_serve: bool) {
-        self.fail(&mut self.lock(), fault, cannot_serve, false);
+        self.fail(&mut self.state.lock(), fault, cannot_serve, false);
         self.check_now.notify_one();
     }
 
     /// The endpoint could not answer a request, but has not failed. It may have asked for a
     /// `pause`, because of a rate limit or an election.
     pub fn declined(&self, fault: Fault, pause: Option<Duration>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Fault::Declined { reason, pause: Some(pause), .. } = &fault
             && reason == RATE_LIMITED
         {
@@ -186,15 +180,15 @@ impl Health {
         state.last_error = Some(fault);
         if let Some(pause) = pause {
             state.latency = state.latency.max(Some(FAILURE_COST));
-            state.trouble.paused_until = Some(Instant::now() + self.jitter.around(pause));
-            state.trouble.next_request = None;
+            state.paused_until = Some(Instant::now() + jitter::around(pause));
+            state.next_request = None;
             self.check_now.notify_one();
         }
     }
 
     /// Records what a health check has found. Returns whether the node may serve requests.
     pub fn record_check(&self, result: Result<Checked, Fault>, took: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let role = result.as_ref().map_or(Role::Unknown, |checked| checked.role);
         let is_standby = matches!(role, Role::Standby | Role::PerformanceStandby);
         if is_standby {
@@ -224,12 +218,8 @@ impl Health {
             let took = if is_first { took / 4 } else { took };
             state.latency = Some(state.latency.map_or(took, |known| (known + 3 * took) / 4));
             // A node can pass health checks and still fail requests. The token test would repeat this.
-            let is_old = state.trouble.last.is_some_and(|at| at.elapsed() > 6 * DOWN);
-            if state.trouble.is_of_check || is_old {
-                let paused_until = state.trouble.paused_until;
-                state.trouble = Trouble { paused_until, ..Trouble::default() };
-            }
-            state.trouble.next_request = None;
+            state.failures.take_if(|it| it.is_of_check || it.last.elapsed() > 6 * DOWN);
+            state.next_request = None;
             if !state.is_open() {
                 state.last_error = None;
             }
@@ -246,7 +236,9 @@ impl Health {
         if state.role.problem().is_some() {
             state.role = Role::Unknown;
         }
-        if std::mem::take(&mut state.trouble).limits_requests() {
+        let was_limited = state.limits_requests();
+        (state.failures, state.paused_until, state.next_request) = (None, None, None);
+        if was_limited {
             self.show(state);
             self.improved.notify_waiters();
         }
@@ -255,13 +247,11 @@ impl Health {
     fn fail(&self, state: &mut State, fault: Fault, cannot_serve: bool, is_of_check: bool) {
         let now = Instant::now();
         let was_open = state.is_open();
-        let trouble = &mut state.trouble;
-        trouble.count = trouble.count.saturating_add(if cannot_serve { MAX_FAILURES } else { 1 });
-        trouble.since.get_or_insert(now);
-        trouble.last = Some(now);
-        trouble.is_of_check = is_of_check;
-        if trouble.count >= MAX_FAILURES && !was_open {
-            trouble.next_request = Some(now + self.jitter.around(INTERVAL));
+        let (count, first) = state.failures.map_or((0, now), |it| (it.count, it.first));
+        let count = count.saturating_add(if cannot_serve { MAX_FAILURES } else { 1 });
+        state.failures = Some(Failures { count, first, last: now, is_of_check });
+        if state.is_open() && !was_open {
+            state.next_request = Some(now + jitter::around(INTERVAL));
         }
         state.last_error = Some(fault);
         state.latency = state.latency.max(Some(FAILURE_COST));
@@ -272,23 +262,22 @@ impl Health {
         metrics::set(Metric::EndpointRole, f64::from(state.role as u8), &self.labels);
         metrics::set(Metric::CircuitOpen, f64::from(u8::from(state.is_open())), &self.labels);
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave the state half changed, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 // === impl State ===
 
 impl State {
-    pub const fn is_open(&self) -> bool {
-        self.trouble.count >= MAX_FAILURES
+    pub fn is_open(&self) -> bool {
+        self.failures.is_some_and(|it| it.count >= MAX_FAILURES)
+    }
+
+    fn limits_requests(&self) -> bool {
+        self.is_open() || self.paused_until.is_some()
     }
 
     /// Whether it does not work now, so that another Vault in `addr` may take its place.
     pub fn is_down(&self) -> bool {
-        self.is_open() && self.trouble.last.is_some_and(|at| at.elapsed() < DOWN)
+        self.is_open() && self.failures.is_some_and(|it| it.last.elapsed() < DOWN)
     }
 
     /// The rate limit, unless no request has met it for some time.
@@ -300,7 +289,7 @@ impl State {
     pub fn outage(&self) -> Option<(Duration, &Fault)> {
         let blocked =
             self.limit().filter(|(since, until, _)| *until > *since + BLOCKED).map(|it| it.0);
-        let since = self.trouble.since.filter(|_| self.is_open()).or(blocked)?;
+        let since = self.failures.map(|it| it.first).filter(|_| self.is_open()).or(blocked)?;
         Some((since.elapsed(), self.last_error.as_ref()?))
     }
 
@@ -310,16 +299,8 @@ impl State {
     }
 
     /// Whether the last health check was good, as far as there was one.
-    pub(super) const fn passes_checks(&self) -> bool {
-        !self.trouble.is_of_check
-    }
-}
-
-// === impl Trouble ===
-
-impl Trouble {
-    const fn limits_requests(&self) -> bool {
-        self.count >= MAX_FAILURES || self.paused_until.is_some()
+    pub(super) fn passes_checks(&self) -> bool {
+        self.failures.is_none_or(|it| !it.is_of_check)
     }
 }
 
@@ -327,7 +308,7 @@ impl Trouble {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.lock().in_flight -= 1;
+        self.0.state.lock().in_flight -= 1;
     }
 }
 
@@ -342,14 +323,16 @@ mod tests {
     impl State {
         /// The same with an open circuit.
         pub(in crate::vault) fn opened(self) -> Self {
-            Self { trouble: Trouble { count: MAX_FAILURES, ..Trouble::default() }, ..self }
+            let (first, last) = (Instant::now(), Instant::now());
+            let failures = Failures { count: MAX_FAILURES, first, last, is_of_check: false };
+            Self { failures: Some(failures), ..self }
         }
     }
 
     fn health() -> Arc<Health> {
         let endpoint = EndpointName::of(&http::Uri::from_static("https://vault:8200"));
         let cluster = ClusterName::try_new("test").unwrap();
-        Health::new(&cluster, endpoint, Arc::new(Jitter::off()), Arc::default())
+        Health::new(&cluster, endpoint, Arc::default())
     }
 
     fn fail(health: &Health, times: u32) {

@@ -35,7 +35,7 @@ use super::answer::Answer;
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::forwarding::{FORWARD, X_VAULT_INCONSISTENT, X_VAULT_INDEX};
-use super::request::Call;
+use super::request::{Call, Verb};
 use crate::causes::{causes, explain_io, find, innermost};
 use crate::config::values::port;
 use crate::telemetry::traces;
@@ -129,14 +129,10 @@ impl Http {
             let why = "the server expects https on this port; write https:// in addr";
             return Err(Fault::Tls(why.to_owned()));
         }
-        let answer = Answer {
-            status: head.status,
-            headers: head.headers,
-            body,
-            endpoint: self.endpoint.clone(),
-            is_from_active: false,
-        };
-        let is_useless = answer.fault(call.verb).is_some_and(|fault| !fault.is_refusal());
+        let answer = Answer::new(call.verb, head.status, head.headers, body, self.endpoint.clone());
+        // A standby answers health checks with an error status.
+        let is_useless =
+            call.verb != Verb::Health && answer.fault.as_ref().is_some_and(|it| !it.is_refusal());
         if (is_useless || answer.status.is_server_error())
             && let Some(connection) = connection.connection_metadata().as_ref()
         {

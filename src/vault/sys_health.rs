@@ -16,7 +16,7 @@ use super::error::Fault;
 use super::health::Health;
 use super::request::{Call, Verb};
 use super::role::{Checked, Role};
-use crate::clock::{Deadline, backoff};
+use crate::clock::{Deadline, backoff, jitter};
 
 /// Time between two checks of a healthy endpoint.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ pub(super) async fn run(health: Arc<Health>, transport: Transport) {
             _ => backoff(FIRST_RETRY, failures, LONGEST_RETRY),
         };
         tokio::select! {
-            () = sleep(health.jitter.around(pause)) => {}
+            () = sleep(jitter::around(pause)) => {}
             () = health.check_now.notified() => sleep(LEAST_INTERVAL).await,
         }
     }
@@ -73,7 +73,7 @@ pub(crate) fn read(answer: &Answer) -> Result<Checked, Fault> {
     let is_vaults = body["sealed"].is_boolean();
     if !is_vaults
         && status >= 500
-        && let Some(fault) = answer.fault(Verb::Read)
+        && let Some(fault) = answer.fault.clone()
     {
         return Err(fault);
     }
@@ -114,7 +114,7 @@ mod tests {
 
     fn role(status: u16, more: &str) -> Result<Role, Fault> {
         let body = format!(r#"{{"initialized":true,"sealed":false,"standby":false{more}}}"#);
-        read(&answer(status, &body)).map(|checked| checked.role)
+        read(&answer(Verb::Health, status, &body)).map(|checked| checked.role)
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
             (503, r#"{"initialized":true,"sealed":true,"standby":true}"#, Role::Sealed),
             (501, r#"{"initialized":false,"sealed":true,"standby":true}"#, Role::Uninitialised),
         ] {
-            assert_eq!(read(&answer(status, body)), Ok(role.into()), "{status}");
+            assert_eq!(read(&answer(Verb::Health, status, body)), Ok(role.into()), "{status}");
         }
     }
 
@@ -140,7 +140,7 @@ mod tests {
     fn only_the_standbys_of_vault_community_always_forward() {
         let forwards = |more: &str| {
             let body = format!(r#"{{"initialized":true,"sealed":false,"standby":true{more}}}"#);
-            read(&answer(429, &body)).unwrap().standbys_forward
+            read(&answer(Verb::Health, 429, &body)).unwrap().standbys_forward
         };
         assert!(forwards(r#","performance_standby":false,"version":"1.6.0""#));
         assert!(!forwards(r#","performance_standby":false,"version":"1.6.0+ent""#));
@@ -154,8 +154,12 @@ mod tests {
     #[test]
     fn a_blocked_health_check_counts_as_healthy() {
         for status in [200, 302, 403, 404] {
-            assert_eq!(read(&answer(status, "<html>")), Ok(Role::Unknown.into()), "{status}");
+            assert_eq!(
+                read(&answer(Verb::Health, status, "<html>")),
+                Ok(Role::Unknown.into()),
+                "{status}"
+            );
         }
-        assert!(read(&answer(502, "<html>")).is_err());
+        assert!(read(&answer(Verb::Health, 502, "<html>")).is_err());
     }
 }

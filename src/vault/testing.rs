@@ -13,7 +13,7 @@ use super::{
     Answer, AttemptError, Call, CallError, CallErrorKind, Cluster, Dispatch, EndpointName, Fault,
     Node, Verb,
 };
-use crate::clock::{Deadline, Jitter};
+use crate::clock::Deadline;
 use crate::config::settings::{
     AuthSettings, ClusterName, ClusterSettings, Login, SecretSource, TlsSettings,
 };
@@ -110,14 +110,9 @@ pub(crate) fn error(text: &str) -> String {
     serde_json::json!({ "errors": [text] }).to_string()
 }
 
-pub(crate) fn answer(status: u16, body: &str) -> Answer {
-    Answer {
-        status: StatusCode::from_u16(status).unwrap(),
-        headers: HeaderMap::new(),
-        body: serde_json::from_str(body).unwrap_or_else(|_| body.into()),
-        endpoint: endpoint(),
-        is_from_active: false,
-    }
+pub(crate) fn answer(verb: Verb, status: u16, body: &str) -> Answer {
+    let body = serde_json::from_str(body).unwrap_or_else(|_| body.into());
+    Answer::new(verb, StatusCode::from_u16(status).unwrap(), HeaderMap::new(), body, endpoint())
 }
 
 /// Settings of a cluster called `bao` in namespace `ops`.
@@ -164,10 +159,9 @@ pub(crate) fn cluster_of(
         let answering = Arc::clone(&answering);
         async move { answering.answer(call).await }
     }));
-    let jitter = Arc::new(Jitter::off());
     let none = ClusterSettings { addresses: Vec::new(), ..(*settings).clone() };
     let connect = Box::new(|_: &_, _: &_, _| unreachable!("there is no endpoint"));
-    let (endpoints, _) = Endpoints::start(&none, connect, jitter);
+    let (endpoints, _) = Endpoints::start(&none, connect);
     (Cluster::new(settings, dispatch, endpoints, Vec::new()), scripted)
 }
 
@@ -297,12 +291,12 @@ impl Scripted {
                 return fail(CallErrorKind::Unavailable, fault);
             }
         };
-        let mut answer = answer(status, &body);
+        let mut answer = answer(call.verb, status, &body);
         if let Some(date) = date {
             answer.headers.insert(http::header::DATE, http::HeaderValue::from_static(date));
         }
         answer.is_from_active = is_from_active;
-        match answer.fault(call.verb) {
+        match answer.fault.clone() {
             None => Ok(answer),
             Some(Fault::Refused(refusal)) if call.verb == Verb::Login && !is_from_active => {
                 fail(CallErrorKind::Unconfirmed, Fault::Stale(refusal))

@@ -74,6 +74,22 @@ async fn callers_spread_over_time_share_one_login_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cancelled_call_does_not_end_the_check_of_its_token() {
+    let (cluster, scripted, vault) = logged_in(3_600, true);
+    cluster.ready(soon()).await.unwrap();
+    pass(10).await;
+    vault.revoke_all();
+    let mut call = Box::pin(cluster.call(decrypt(soon())));
+    while scripted.count(Verb::LookupSelf) == 0 {
+        assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
+        tokio::time::advance(Duration::from_micros(100)).await;
+    }
+    drop(call);
+    pass(1).await;
+    assert_eq!(scripted.count(Verb::Login), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_token_of_a_login_is_revoked_at_the_end() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");

@@ -1,100 +1,107 @@
-//! Gets the token of a cluster, renews it, and replaces it.
+//! The token of a cluster.
 //!
-//! One task does this. Calls wait for a token, and report a token that Vault rejects. The task
-//! sends one lookup for all these reports and, if the token is invalid, one login.
+//! One task gets, renews and replaces it (`keeper`), and publishes a [`TokenState`]. Calls wait for a
+//! token there. `client` sends the requests about tokens, and `everywhere` tries the token at each
+//! endpoint.
 
-pub(super) mod everywhere;
+mod client;
+mod everywhere;
 mod keeper;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use secrecy::SecretString;
-use serde_json::Value;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
-use tracing::{Instrument as _, info_span};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::{Instrument as _, info, info_span};
 
+use self::client::Client;
+pub use self::client::{LOOKUP_SELF, Lease};
+use super::Dispatch;
+use super::auth::AuthError;
 use super::endpoints::Endpoints;
 use super::error::{CallError, CallErrorKind, Fault};
 use super::request::Call;
 use crate::clock::Deadline;
+use crate::config::settings::ClusterSettings;
 use crate::telemetry::findings::{Finding, Level};
-
-pub(super) use self::keeper::keep;
 
 /// How long after a login a standby may still not know the new token.
 const NEW: Duration = Duration::from_secs(3);
 
-/// Longer TTLs are reduced to this one (a hundred years), so that no sum overflows.
-const LONGEST_TTL: u64 = 100 * 366 * 24 * 3_600;
+/// The least time between two logins, two renewals, or two checks of a rejected token.
+const SPACING: Duration = Duration::from_secs(1);
 
-/// What the task in `keeper` knows about the token of a cluster.
+/// A token is short-lived if Vault rejects it so soon after its login.
+const SHORT_LIFE: Duration = Duration::from_secs(30);
+
+/// After so many short-lived tokens in a row, Vault probably rejects each token of this node.
+const MANY: u32 = 4;
+
+/// What is known about the token of a cluster. Each new token replaces all of it.
 #[derive(Clone, Debug, Default)]
 pub struct TokenState {
-    /// Whether Vault has accepted the token.
-    pub is_accepted: bool,
-    /// How long the token lives. `None` if Vault did not say.
-    pub lease: Option<Lease>,
+    /// `None` before the first login, and after Vault has rejected the token.
+    token: Option<Token>,
     /// For how many requests the token is valid, and how to change this. `None`: no limit.
     pub use_limit: Option<String>,
-    /// Why the last login or renewal failed. `None` after a successful one.
-    pub last_error: Option<String>,
-    /// Why the last login was refused, or why the next one will be. `None` after a successful one.
-    pub login_error: Option<String>,
-    /// Why the next login was not tested, or how long its secret ID works. `None` if it works for
-    /// ever, or if there is none.
-    pub next_login: Option<String>,
-    /// Whether [`Self::next_login`] is known.
-    pub is_next_login_known: bool,
-    token: Option<Token>,
-    /// When the token expires. `None` if it never expires, or if another program may renew it.
-    expires: Option<Instant>,
-    /// When the next login starts, if the last one was refused.
-    retry_at: Option<Instant>,
-    /// When the last check of a rejected token began.
-    checked: Option<Instant>,
+    /// Whether another token can follow this one.
+    pub next_login: NextLogin,
+    /// Whether renewals can no longer keep the token alive.
+    is_ending: bool,
+    /// Why the last renewal failed.
+    renewal_error: Option<String>,
+    /// Why the last login failed. If it was refused, also when the next one starts.
+    login_error: Option<(String, Option<Instant>)>,
+    /// Short-lived tokens in a row before this one.
+    short_lives: u32,
 }
 
-/// What Vault says about a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    learnt: Instant,
-    /// `None` if the token never expires, like a root token.
-    pub ttl: Option<Duration>,
-    /// The original TTL of the token. Renewals request it, because Vault's default may be longer.
-    original_ttl: Duration,
-    /// Whether a renewal gives the token its original TTL again.
-    pub renewable: bool,
-    /// It becomes invalid after so many uses. 0 means no limit. `None` if Vault did not say.
-    uses: Option<u64>,
+/// Whether another token can follow the present one. The texts are for an operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum NextLogin {
+    /// It was not tested yet.
+    #[default]
+    Unknown,
+    /// Nothing is known against it.
+    Works,
+    /// It cannot be tested, or its secret ID will expire.
+    Doubtful(String),
+    /// Each login uses up some of the secret ID.
+    Limited(String),
+    Fails(String),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Token {
     pub(super) value: Arc<SecretString>,
-    /// Identifies the token.
-    serial: u64,
-    /// When a login returned it. `None` if it has another source, or limited uses.
+    /// `None` if Vault did not say how long the token lives.
+    lease: Option<Lease>,
+    /// When a login returned it. `None` if it is from the configuration or a file.
     issued: Option<Instant>,
+    /// False for a token from the configuration or a file while Vault cannot check it.
+    is_accepted: bool,
 }
 
 /// Gives the token of a cluster to its calls.
 pub(super) struct Tokens {
+    pub(super) client: Client,
     endpoints: Arc<Endpoints>,
-    pub(super) published: watch::Receiver<TokenState>,
-    rejected: watch::Sender<u64>,
+    pub(super) state: watch::Sender<TokenState>,
     /// The last request that a policy has denied, without its data.
-    pub(super) denied: watch::Sender<Option<Call>>,
+    pub(super) denied: ArcSwapOption<Call>,
+    /// When the last check of a rejected token began. A check holds the lock.
+    checked: Mutex<Option<Instant>>,
 }
 
 // === impl TokenState ===
 
 impl TokenState {
     /// The token, unless it has expired.
-    fn token(&self) -> Option<&Token> {
-        let has_expired = self.expires.is_some_and(|expires| expires <= Instant::now());
-        self.token.as_ref().filter(|_| !has_expired)
+    pub(super) fn token(&self) -> Option<&Token> {
+        self.token.as_ref().filter(|token| !token.has_expired())
     }
 
     /// Whether calls have a token.
@@ -102,14 +109,41 @@ impl TokenState {
         self.token().is_some()
     }
 
-    /// Time until the token expires; `None` if it never expires, or if this is unknown.
-    pub fn remaining(&self) -> Option<Duration> {
-        self.lease?.remaining()
+    /// What Vault has said about the token.
+    pub fn lease(&self) -> Option<Lease> {
+        self.token.as_ref()?.lease
+    }
+
+    /// Why the last login was refused, or why the next one will be.
+    pub fn refusal(&self) -> Option<&str> {
+        match (&self.login_error, &self.next_login) {
+            (Some((why, Some(_))), _) | (_, NextLogin::Fails(why)) => Some(why),
+            _ => None,
+        }
+    }
+
+    /// Why the next login may not work.
+    pub fn doubt(&self) -> Option<&str> {
+        match &self.next_login {
+            NextLogin::Doubtful(why) | NextLogin::Limited(why) => Some(why),
+            _ => None,
+        }
+    }
+
+    /// Why the last login or renewal has failed, or why new tokens do not help.
+    pub fn last_error(&self) -> Option<&str> {
+        let is_young = self.token.as_ref().is_none_or(|it| it.is_younger_than(SHORT_LIFE));
+        let rejected = (is_young && self.short_lives >= MANY).then_some(
+            "Vault logs this node in, but then rejects the new token. Look at token_bound_cidrs, and \
+             whether a proxy is in between",
+        );
+        let login_error = self.login_error.as_ref().map(|(why, _)| why.as_str());
+        login_error.or(self.renewal_error.as_deref()).or(rejected)
     }
 
     /// Whether calls have a token, and whether the next login will work.
     pub(super) fn finding(&self, subject: String) -> Finding {
-        let (level, text) = match (self.has_token(), &self.login_error, &self.last_error) {
+        let (level, text) = match (self.has_token(), self.refusal(), self.last_error()) {
             (false, _, Some(error)) => (Level::Error, format!("no token, so calls fail: {error}")),
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
             (true, Some(error), _) => {
@@ -124,29 +158,14 @@ impl TokenState {
         };
         Finding::new(subject, level, text)
     }
-}
 
-// === impl Lease ===
-
-impl Lease {
-    /// Reads `auth` in the answer to a login or renewal, or `data` in that to a lookup.
-    fn read(token: &Value) -> Option<Self> {
-        let seconds =
-            |name: &str| Some(Duration::from_secs(token[name].as_u64()?.min(LONGEST_TTL)));
-        let ttl = seconds("lease_duration").or_else(|| seconds("ttl"))?;
-        let is_unlimited = ttl.is_zero() && token["expire_time"].is_null();
-        Some(Self {
-            learnt: Instant::now(),
-            ttl: (!is_unlimited).then_some(ttl),
-            original_ttl: seconds("creation_ttl").unwrap_or_default().max(ttl),
-            renewable: token["renewable"] == true,
-            uses: token["num_uses"].as_u64(),
-        })
+    fn needs_login(&self) -> bool {
+        self.token.is_none() || self.is_ending
     }
 
-    /// Time until the token expires. `None` if it never expires.
-    fn remaining(self) -> Option<Duration> {
-        self.ttl.map(|ttl| ttl.saturating_sub(self.learnt.elapsed()))
+    /// Whether `token` was neither replaced nor dropped.
+    fn holds(&self, token: &Token) -> bool {
+        self.token.as_ref().is_some_and(|it| Arc::ptr_eq(&it.value, &token.value))
     }
 }
 
@@ -155,13 +174,34 @@ impl Lease {
 impl Token {
     /// Whether the token is so new that a standby may not know it.
     pub(super) fn is_new(&self) -> bool {
-        self.issued.is_some_and(|at| at.elapsed() < NEW)
+        self.is_younger_than(NEW)
+    }
+
+    /// False for a token with limited uses: it may end at any age, and standbys forward its requests.
+    fn is_younger_than(&self, age: Duration) -> bool {
+        let is_limited = self.lease.and_then(Lease::limited_uses).is_some();
+        !is_limited && self.issued.is_some_and(|at| at.elapsed() < age)
+    }
+
+    /// Known only for the token of a login, because another program may renew other tokens.
+    fn has_expired(&self) -> bool {
+        self.issued.is_some() && self.lease.and_then(Lease::remaining) == Some(Duration::ZERO)
     }
 }
 
 // === impl Tokens ===
 
 impl Tokens {
+    /// There is no token until a task runs [`Self::keep`].
+    pub(super) fn new(
+        settings: Arc<ClusterSettings>,
+        dispatch: Dispatch,
+        endpoints: Arc<Endpoints>,
+    ) -> Self {
+        let (state, denied, checked) = Default::default();
+        Self { client: Client { settings, dispatch }, endpoints, state, denied, checked }
+    }
+
     /// Returns the token. If there is none, or if `must_be_accepted` and Vault has not accepted it yet,
     /// waits until `deadline`. Fails at once if the next login starts only after `deadline`.
     ///
@@ -173,40 +213,37 @@ impl Tokens {
         deadline: Deadline,
     ) -> Result<Token, CallError> {
         let token = |now: &TokenState| {
-            now.token().filter(|_| now.is_accepted || !must_be_accepted).cloned()
+            now.token().filter(|token| token.is_accepted || !must_be_accepted).cloned()
         };
-        if let Some(token) = token(&self.published.borrow()) {
+        if let Some(token) = token(&self.state.borrow()) {
             return Ok(token);
         }
-        let is_late = |now: &TokenState| now.retry_at.is_some_and(|at| at > deadline.instant());
-        let found = self.wait(deadline, |now| token(now).is_some() || is_late(now)).await;
-        found.and_then(|now| token(&now)).ok_or_else(|| self.missing())
+        let end = deadline.instant();
+        let is_late = |now: &TokenState| matches!(now.login_error, Some((_, Some(at))) if at > end);
+        let found = self.until(|now| token(now).is_some() || is_late(now));
+        let found = timeout_at(end, found).instrument(info_span!("wait for a token")).await;
+        found.ok().and_then(|now| token(&now)).ok_or_else(|| self.missing())
     }
 
-    /// Reports that Vault rejected `token`, and waits until the task has checked it. Returns
-    /// whether to repeat the call.
-    pub(super) async fn report_rejected(&self, token: &Token, deadline: Deadline) -> bool {
-        let is_replaced = |now: &TokenState| {
-            now.token.as_ref().is_none_or(|current| current.serial != token.serial)
-        };
-        if is_replaced(&self.published.borrow()) {
-            return true;
+    /// Drops `token`, which Vault has rejected for a request, if it is invalid. Calls that were rejected
+    /// at the same time share one lookup.
+    pub(super) async fn check(&self, token: &Token) {
+        let rejected = Instant::now();
+        let mut checked = self.checked.lock().await;
+        if !self.state.borrow().holds(token) || *checked >= Some(rejected) {
+            return;
         }
-        let reported = Instant::now();
-        self.rejected.send_replace(token.serial);
-        let is_checked = |now: &TokenState| now.checked.is_some_and(|at| at >= reported);
-        self.wait(deadline, |now| is_replaced(now) || is_checked(now)).await.is_some()
-    }
-
-    /// The token, unless it has expired.
-    pub(super) fn current(&self) -> Option<Token> {
-        self.published.borrow().token().cloned()
+        sleep_until(checked.map_or(rejected, |at| at + SPACING)).await;
+        *checked = Some(Instant::now());
+        if let Err(AuthError::DeadToken(_)) = self.client.look_up(&token.value).await {
+            self.drop_token(token);
+        }
     }
 
     /// The error of a call without a token.
     pub(super) fn missing(&self) -> CallError {
-        let now = self.published.borrow();
-        let why = now.last_error.clone().or_else(|| now.use_limit.clone());
+        let now = self.state.borrow().clone();
+        let why = now.last_error().or(now.use_limit.as_deref()).map(str::to_owned);
         let why = why.unwrap_or_else(|| {
             let errors = self.endpoints.errors(&Fault::Deadline);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
@@ -219,16 +256,17 @@ impl Tokens {
         CallError { cluster, kind: CallErrorKind::NoToken(why), attempts: Vec::new() }
     }
 
-    /// Waits until `is_it` holds. `None` when the deadline comes first.
-    async fn wait(
-        &self,
-        deadline: Deadline,
-        is_it: impl Fn(&TokenState) -> bool,
-    ) -> Option<TokenState> {
-        let mut published = self.published.clone();
-        let found = timeout_at(deadline.instant(), published.wait_for(|now| is_it(now)));
-        let found = found.instrument(info_span!("wait for a token")).await;
-        found.ok()?.ok().map(|now| now.clone())
+    /// Forgets `token`. Its metrics keep their values, for the alert about its expiry.
+    fn drop_token(&self, token: &Token) {
+        if self.state.send_if_modified(|now| now.holds(token) && now.token.take().is_some()) {
+            info!(cluster = %self.endpoints.cluster, "Vault no longer accepts the token.");
+        }
+    }
+
+    /// Waits until `is_it` holds, and returns that state.
+    async fn until(&self, is_it: impl Fn(&TokenState) -> bool) -> TokenState {
+        let mut state = self.state.subscribe();
+        state.wait_for(is_it).await.expect("`self` owns the sender").clone()
     }
 }
 

@@ -18,7 +18,6 @@ fn settings(server: &Server, endpoints: &[&str]) -> EtcdSettings {
     EtcdSettings {
         endpoints: endpoints.iter().map(|url| url.parse().unwrap()).collect(),
         tls: TlsSettings { ca_file: Some(file("ca.pem")), client: Some(client), server_name: None },
-        timeout: Duration::from_secs(10),
     }
 }
 
@@ -86,7 +85,6 @@ async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     let plain = |endpoints: &[&str]| EtcdSettings {
         endpoints: endpoints.iter().map(|url| url.parse().unwrap()).collect(),
         tls: TlsSettings::default(),
-        timeout: Duration::from_secs(10),
     };
     let mut etcd = Etcd::try_new(&plain(&[both[0], &down]))?;
     etcd.check_members().await?;

@@ -58,8 +58,7 @@ async fn row(
 fn check(name: &str, verb: Verb, reply: &Reply, (status, expected): (u16, Expect)) {
     println!("{name}: {reply}");
     assert_eq!(reply.status, status, "row `{name}`: {reply}");
-    let answer = answer_of(reply);
-    let fault = answer.fault(verb);
+    let fault = fault_of(reply, verb);
     let found = match fault.clone() {
         Some(Fault::TokenRejected) => Token,
         Some(Fault::CannotServe { .. }) => CannotServe,
@@ -78,14 +77,10 @@ fn check(name: &str, verb: Verb, reply: &Reply, (status, expected): (u16, Expect
     assert_eq!(found, expected, "row `{name}`: {reply}: {fault:?}");
 }
 
-fn answer_of(reply: &Reply) -> Answer {
-    Answer {
-        status: StatusCode::from_u16(reply.status).expect("the status is valid"),
-        headers: reply.headers.clone(),
-        body: reply.body.clone(),
-        endpoint: EndpointName::of(&Uri::from_static("https://127.0.0.1:8200")),
-        is_from_active: false,
-    }
+fn fault_of(reply: &Reply, verb: Verb) -> Option<Fault> {
+    let status = StatusCode::from_u16(reply.status).expect("the status is valid");
+    let endpoint = EndpointName::of(&Uri::from_static("https://127.0.0.1:8200"));
+    Answer::new(verb, status, reply.headers.clone(), reply.body.clone(), endpoint).fault
 }
 
 /// A client whose token has only the policy of a daemon with the key `kube`.
@@ -291,12 +286,9 @@ async fn answers_about_tokens_policies_mounts_and_limits() -> lab::Result {
     }
 
     // Rate limits, without and with the `Retry-After` header.
-    let pause = |reply: &Reply| {
-        let answer = answer_of(reply);
-        match answer.fault(Verb::Encrypt) {
-            Some(Fault::Declined { pause, .. }) => pause,
-            fault => panic!("a rate limit was classified as {fault:?}"),
-        }
+    let pause = |reply: &Reply| match fault_of(reply, Verb::Encrypt) {
+        Some(Fault::Declined { pause, .. }) => pause,
+        fault => panic!("a rate limit was classified as {fault:?}"),
     };
     let limit = json!({ "rate": 1.0, "interval": "20s", "path": "transit/" });
     root.set_rate_limit("lab", limit).await?;

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use vault_kms_proxy::clock::Jitter;
 use vault_kms_proxy::config::settings::{
     AuthSettings, ClusterName, ClusterSettings, KekName, KekSettings, TlsSettings,
 };
@@ -24,8 +23,7 @@ pub(crate) fn cluster_at(addresses: &[&str], ca: &Path, auth: AuthSettings) -> A
         allow_plaintext: false,
     };
     let tls = LoadedTls::read(&settings.tls).unwrap();
-    let jitter = Arc::new(Jitter::from_entropy());
-    Cluster::connect(Arc::new(settings), &tls, jitter)
+    Cluster::connect(Arc::new(settings), &tls)
 }
 
 /// A Transit key of this cluster.

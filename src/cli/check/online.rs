@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
-use super::Report;
-use crate::clock::{Deadline, Jitter};
+use super::report::Report;
+use crate::clock::Deadline;
 use crate::config::settings::{
     AuthSettings, ClusterSettings, KekSettings, KeyringSettings, Settings,
 };
@@ -16,11 +16,11 @@ use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{only_decrypts, why_unusable};
 use crate::secret::Plaintext;
 use crate::tls::LoadedTls;
-use crate::transit::http_key::HttpTransitKey;
-use crate::transit::{KeyMetadata, TransitKey};
+use crate::transit::{HttpTransitKey, KeyMetadata, TransitKey};
 use crate::vault::answer::NOT_VAULTS;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::role::Role;
+use crate::vault::token::{LOOKUP_SELF, NextLogin};
 use crate::vault::{Call, CallErrorKind, Cluster, Node, Verb, copies, sys_health};
 
 /// Warn about a shorter token TTL: the token could expire before an outage of Vault is repaired.
@@ -54,8 +54,7 @@ pub(super) async fn check(
         Ok(tls) => tls,
         Err(error) => return report.fail(error),
     };
-    let jitter = Arc::new(Jitter::from_entropy());
-    let cluster = Cluster::connect(Arc::clone(own), &tls, jitter);
+    let cluster = Cluster::connect(Arc::clone(own), &tls);
     let endpoints = Arc::clone(&cluster.endpoints);
     let _ = tokio::time::timeout(timeout, endpoints.looked_up()).await;
     for error in endpoints.unresolved() {
@@ -70,7 +69,7 @@ pub(super) async fn check(
         online.report.fail(copy);
     }
     if let Err(error) = online.cluster.ready(online.deadline()).await {
-        online.report.is_login_refused |= online.cluster.token_state().login_error.is_some();
+        online.report.is_login_refused |= online.cluster.token_state().refusal().is_some();
         // Without a token, the KEKs cannot be checked.
         return online.report.fail(match error.kind {
             CallErrorKind::NoToken(why) => format!("no token: {why}"),
@@ -104,7 +103,7 @@ impl Online<'_> {
         if let Some(problem) = role.problem() {
             self.report.fail(format_args!("{name}: {problem}"));
         } else if role == Role::Unknown {
-            let fault = answer.fault(Verb::Read).map(|fault| fault.to_string());
+            let fault = answer.fault.map(|fault| fault.to_string());
             let why = fault.unwrap_or_else(|| NOT_VAULTS.to_owned());
             self.report.fail(format_args!("{name}: {why}"));
         } else {
@@ -127,21 +126,21 @@ impl Online<'_> {
         // The secret ID is looked up after the login.
         let known = async {
             let is_login = matches!(self.cluster.settings.auth, AuthSettings::Login(_));
-            while is_login && !self.cluster.token_state().is_next_login_known {
+            while is_login && self.cluster.token_state().next_login == NextLogin::Unknown {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let _ = tokio::time::timeout(LOOKUP_PATIENCE, known).await;
-        if let Some(limit) = self.cluster.token_state().next_login {
-            self.report.warn(format_args!("{limit}; a restarted daemon has to log in again"));
-        }
         let state = self.cluster.token_state();
+        if let Some(doubt) = state.doubt() {
+            self.report.warn(format_args!("{doubt}; a restarted daemon has to log in again"));
+        }
         let auth = &self.cluster.settings.auth;
         let method = auth.title();
-        if let Some(limit) = state.use_limit {
+        if let Some(limit) = &state.use_limit {
             return self.report.fail(format_args!("{method}: {limit}"));
         }
-        let Some(lease) = state.lease else {
+        let Some(lease) = state.lease() else {
             return self.report.warn(format_args!(
                 "{method}: the token's ttl is unknown; grant read on auth/token/lookup-self"
             ));
@@ -169,8 +168,7 @@ impl Online<'_> {
     /// Vault. Prints nothing if the token may not look itself up.
     async fn show_role(&mut self) {
         let namespace = self.cluster.settings.auth_namespace.clone();
-        let path = "/v1/auth/token/lookup-self";
-        let Ok(answer) = self.send(path, namespace.as_deref(), None).await else { return };
+        let Ok(answer) = self.send(LOOKUP_SELF, namespace.as_deref(), None).await else { return };
         let token = &answer["data"];
         let policies = token["policies"].as_array().into_iter().flatten();
         let policies: Vec<&str> = policies.filter_map(Value::as_str).collect();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Check, Report};
+use super::report::Report;
 use crate::cli::{print, running};
 use crate::config::change::{differences, forbidden};
 use crate::config::load::{self, Sources};
@@ -11,17 +11,22 @@ use crate::config::settings::Settings;
 use crate::daemon::statusz::{DaemonStatus, Running};
 use crate::text::one_line;
 
-/// How long the daemon may take for its status. It reads all keys before.
+/// How long the daemon may take to answer. For its status, it reads all keys.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports what a reload would change. It is a failure if the daemon would reject the reload, if it
-/// lacks a variable of this shell, or if the daemon of `--running` does not answer.
+/// lacks a variable of this shell, or if the daemon at `url` does not answer.
 ///
-/// Without `--running`, asks the daemon at its loopback address in `settings`. If none answers,
+/// Without `url`, asks the daemon at its loopback address in `settings`. If none answers,
 /// or if that daemon uses another configuration file, reports nothing.
-pub(super) fn compare(report: &mut Report, check: &Check, sources: &Sources, settings: &Settings) {
-    if let Some(url) = &check.running {
-        return match running::fetch(url, "/configz", check.timeout) {
+pub(super) fn compare(
+    report: &mut Report,
+    url: Option<&str>,
+    sources: &Sources,
+    settings: &Settings,
+) {
+    if let Some(url) = url {
+        return match running::fetch(url, "/configz", TIMEOUT) {
             Ok(running) => compare_with(report, &running, sources),
             Err(why) => {
                 report.fail(format_args!("cannot read the running configuration from {url}: {why}"))

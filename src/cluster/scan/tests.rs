@@ -51,7 +51,7 @@ impl Source for Store {
     }
 }
 
-async fn run(store: &mut Store) -> Result<(Tally, Revision), ScanError> {
+async fn run(store: &mut Store) -> Result<(Tally, Revision), EtcdError> {
     scan(store, &Tally::default()).await
 }
 
@@ -75,7 +75,7 @@ async fn starts_again_after_at_most_three_compactions() {
     let mut store = Store::new(2_501, 100);
     store.compacted_at = vec![1, 3, 5, 7];
     let error = run(&mut store).await.unwrap_err();
-    assert!(matches!(error, ScanError::TooSlow), "{error}");
+    assert!(matches!(error, EtcdError::Compacted), "{error}");
     assert_eq!(store.pages, 8);
 }
 
@@ -89,7 +89,7 @@ async fn reads_smaller_pages_when_objects_are_large() {
 
     let mut store = Store::new(1, 40 << 20);
     let error = run(&mut store).await.unwrap_err();
-    assert!(matches!(&error, ScanError::Etcd(EtcdError::TooLarge)), "{error}");
+    assert!(matches!(&error, EtcdError::TooLarge), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,5 +110,5 @@ async fn fails_when_etcd_returns_fewer_objects_than_reported() {
 #[tokio::test(start_paused = true)]
 async fn an_empty_etcd_is_an_error() {
     let error = run(&mut Store::new(0, 100)).await.unwrap_err();
-    assert!(matches!(error, ScanError::Empty), "{error}");
+    assert!(matches!(error, EtcdError::Empty), "{error}");
 }

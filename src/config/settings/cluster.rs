@@ -72,6 +72,11 @@ const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";
 // === impl ClusterSettings ===
 
 impl ClusterSettings {
+    /// The HTTP proxy for `address`, if there is one.
+    pub fn proxy(&self, address: &Uri) -> Option<&Intercept> {
+        self.proxies.0.iter().find(|(proxied, _)| proxied == address).map(|(_, proxy)| proxy)
+    }
+
     /// The key of the client certificate, if that is the login.
     pub fn login_key(&self) -> Option<&Path> {
         let is_login = matches!(&self.auth, AuthSettings::Login(login) if login.method == "cert");
@@ -258,15 +263,6 @@ fn is_excepted(no_proxy: &str, address: &Uri) -> bool {
         is_port && !is_domain && (entry == "*" || matcher.intercept(address).is_none())
     };
     no_proxy.split(',').map(str::trim).filter(|entry| !entry.is_empty()).any(is_it)
-}
-
-// === impl ClusterSettings ===
-
-impl ClusterSettings {
-    /// The HTTP proxy for `address`, if there is one.
-    pub fn proxy(&self, address: &Uri) -> Option<&Intercept> {
-        self.proxies.0.iter().find(|(proxied, _)| proxied == address).map(|(_, proxy)| proxy)
-    }
 }
 
 // === impl Proxies ===

@@ -12,7 +12,7 @@ fn parses_a_kms_v1_value() {
     let value = kms(b"k8s:enc:kms:v1:vault:\x00\x0ckube:v1:QQ==object");
     assert_eq!((value.provider, value.api), ("vault", Api::V1));
     assert_eq!(value.body.as_ref().unwrap().ciphertext, b"kube:v1:QQ==");
-    let origin = Origin { kek: Some("kube"), version: Some(1), local_key: None };
+    let origin = Origin { kek: Some("kube"), version: Some(1), is_local: false };
     assert_eq!(value.origin(), Some(origin));
 }
 
@@ -34,7 +34,7 @@ fn parses_a_kms_v2_value() {
         ("kube-2026:v3:0123456789abcdef", &b"kube-2026:v3:AAEC"[..])
     );
     assert_eq!(annotations, [("kek.vault-kms-proxy.io".to_owned(), b"kube-2026".to_vec())].into());
-    let origin = Origin { kek: Some("kube-2026"), version: Some(3), local_key: None };
+    let origin = Origin { kek: Some("kube-2026"), version: Some(3), is_local: false };
     assert_eq!(value.origin(), Some(origin));
 }
 

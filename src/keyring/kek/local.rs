@@ -28,7 +28,7 @@ impl Kek {
         caller: &EncryptFor,
         deadline: Deadline,
     ) -> Result<Option<Encrypted>, KeyringError> {
-        if self.state().local_keys.outage.is_none() {
+        if self.state.lock().local_keys.outage.is_none() {
             return Ok(None);
         }
         let version = match self.reported_version(caller) {
@@ -42,7 +42,7 @@ impl Kek {
         };
         let not_ready = |why| KeyringError::NotReady { kek: self.name().clone(), why };
         let known = {
-            let state = &mut *self.state();
+            let state = &mut *self.state.lock();
             let keys = &state.local_keys;
             if let Some(why) = keys.why_not(version) {
                 if state.read_denied && *caller == EncryptFor::V1 && keys.of(version).is_none() {
@@ -78,11 +78,11 @@ impl Kek {
         let damaged = || {
             KeyringError::Unreadable("the ciphertext was damaged after it was written".to_owned())
         };
-        let is_protected = !is_test && self.state().local_keys.outage.is_some();
+        let is_protected = !is_test && self.state.lock().local_keys.outage.is_some();
         if is_protected {
             // After a restart, Vault is asked first.
             self.prepared(Deadline::after(deadline.remaining() / 2)).await;
-            let keys = &self.state().local_keys;
+            let keys = &self.state.lock().local_keys;
             let is_it = |(known, _): &(&Known, _)| known.key.fingerprint == fingerprint;
             if let Some((known, _)) = keys.usable().find(is_it) {
                 return known.key.open(ciphertext).ok_or_else(damaged);
@@ -95,7 +95,7 @@ impl Kek {
         };
         let key = LocalKey::unwrap(&key, fingerprint).ok_or_else(damaged)?;
         if is_protected {
-            self.state().local_keys.learn(&key, &ciphertext.wrapped, None);
+            self.state.lock().local_keys.learn(&key, &ciphertext.wrapped, None);
         }
         key.open(ciphertext).ok_or_else(damaged)
     }
@@ -106,7 +106,7 @@ impl Kek {
 impl Kek {
     /// Tests whether Vault still decrypts the local keys.
     pub(super) async fn test_local_keys(&self) {
-        let due = self.state().local_keys.due();
+        let due = self.state.lock().local_keys.due();
         join_all(due.iter().map(|known| self.test_local_key(known))).await;
     }
 
@@ -114,7 +114,7 @@ impl Kek {
         let (patience, deadline) = (SELF_TEST_TIMEOUT / 2, Deadline::after(SELF_TEST_TIMEOUT));
         let (wrapped, version) = (&known.wrapped, known.version);
         let answer = self.decrypt_by_active_node(wrapped, version, patience, deadline).await;
-        let has_passed = self.state().local_keys.answered(known, &answer);
+        let has_passed = self.state.lock().local_keys.answered(known, &answer);
         if has_passed && version.is_some() && version == self.status_version().ok() {
             self.note_success(version); // no other self-test is needed
         }
@@ -123,7 +123,7 @@ impl Kek {
     /// Erases the local keys whose time is over, and derives those of new versions.
     pub(super) async fn update_local_keys(&self) {
         {
-            let state = &mut *self.state();
+            let state = &mut *self.state.lock();
             state.local_keys.has_loss = state.history.known.fault.is_some();
             state.local_keys.forget();
             let is_silent = state.read_error.as_ref().is_some_and(TransitError::is_outage);
@@ -137,16 +137,16 @@ impl Kek {
             if let Err(error) = self.derive_if_missing(version).await
                 && error.refusal().is_some()
             {
-                self.state().local_keys.stop_waiting(Some(version));
+                self.state.lock().local_keys.stop_waiting(Some(version));
                 refused = Some(error.to_string());
             }
         }
-        self.state().local_keys.refused = refused;
+        self.state.lock().local_keys.refused = refused;
     }
 
     /// Derives the local key of `version`, and encrypts it with Vault.
     async fn derive_if_missing(&self, version: KeyVersion) -> Result<(), KeyringError> {
-        let verdict = self.state().local_keys.of(version).map(|known| known.verdict);
+        let verdict = self.state.lock().local_keys.of(version).map(|known| known.verdict);
         if verdict.is_some_and(|verdict| verdict != Verdict::Lost) {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl Kek {
         let hmac = self.transit.hmac(&hmac_input(version.created), version.number, deadline).await;
         let key = LocalKey::derive(&hmac.map_err(|error| self.transit_error(error))?);
         let (wrapped, _) = self.encrypt_with(Some(version), &key.wrap(), deadline).await?;
-        self.state().local_keys.learn(&key, &wrapped, Some(version));
+        self.state.lock().local_keys.learn(&key, &wrapped, Some(version));
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use super::{
     ASK_OTHERS_AFTER, Kek, READ_TIMEOUT, RETRY, SELF_TEST_BACKOFF, SELF_TEST_PERIOD,
     SELF_TEST_TIMEOUT,
 };
-use crate::clock::{Deadline, backoff};
+use crate::clock::{Deadline, backoff, jitter};
 use crate::config::settings::KekSettings;
 use crate::keyring::history::{CONFIRM_AFTER, Comparison};
 use crate::keyring::{EncryptFor, KeyringError};
@@ -40,7 +40,7 @@ impl Kek {
     /// KEK own the task together, and it ends when the last of them is dropped. So calls that began
     /// before a reload can still wait for a read.
     pub(in crate::keyring) fn upkeep(self: &Arc<Self>) -> Arc<OwnedTask> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(running) = state.upkeep.upgrade() {
             return running;
         }
@@ -61,7 +61,7 @@ impl Kek {
             self.reads.send_modify(|reads| reads.finished = reads.started);
             self.update_local_keys().await;
             self.reads.send_modify(|reads| reads.is_prepared = true);
-            let until_test = self.state().local_keys.until_test();
+            let until_test = self.state.lock().local_keys.until_test();
             let pause = self.until_next_read(failures).min(until_test).max(READ_GAP);
             tokio::select! {
                 () = sleep(pause) => {}
@@ -71,17 +71,17 @@ impl Kek {
     }
 
     fn until_next_read(&self, failures: u32) -> Duration {
-        let (history, refresh) = (&self.state().history, self.rotation.refresh);
+        let (history, refresh) = (&self.state.lock().history, self.rotation.refresh);
         match history.suspected {
             Some((_, since)) if failures == 0 => {
                 (since + CONFIRM_AFTER).saturating_duration_since(Instant::now())
             }
-            _ if failures == 0 => self.jitter.around(refresh),
+            _ if failures == 0 => jitter::around(refresh),
             _ => {
                 let is_unread = history.metadata.is_none();
                 let longest = if is_unread { UNREAD_BACKOFF.min(refresh) } else { refresh };
                 // Without jitter, all daemons would retry at the same time after an outage.
-                self.jitter.half(backoff(FIRST_BACKOFF, failures, longest))
+                jitter::half(backoff(FIRST_BACKOFF, failures, longest))
             }
         }
     }
@@ -90,7 +90,7 @@ impl Kek {
     async fn read_metadata(&self) -> bool {
         use Refusal::{KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied};
         let (asked, deadline) = (Instant::now(), Deadline::after(READ_TIMEOUT));
-        let is_unread = self.state().history.metadata.is_none();
+        let is_unread = self.state.lock().history.metadata.is_none();
         let patience = if is_unread { ASK_OTHERS_AFTER } else { READ_TIMEOUT / 2 };
         let mut node = Node::Active;
         let mut result = self.transit.read(node, Deadline::after(patience)).await;
@@ -115,7 +115,7 @@ impl Kek {
         let [kek] = self.label();
         metrics::add(Metric::MetadataReads, 1, &[kek, KeyValue::new("result", outcome)]);
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let was_lost = state.history.known.fault.is_some();
         let (listed, error) = match result {
             Ok(listed) => (listed, None),
@@ -150,13 +150,13 @@ impl Kek {
         metadata: &KeyMetadata,
         deadline: Deadline,
     ) -> Result<bool, TransitError> {
-        if metadata.is_external() && !self.state().is_authenticated {
+        if metadata.is_external() && !self.state.lock().is_authenticated {
             self.test_authentication(deadline).await?;
-            self.state().is_authenticated = true;
+            self.state.lock().is_authenticated = true;
         }
         let found = self.transit.cluster_id();
         let (before, sample) = {
-            let history = &self.state().history;
+            let history = &self.state.lock().history;
             (history.known.cluster_id.clone(), history.sample.clone())
         };
         let is_elsewhere = metadata.is_external() || before.is_some() && before != found;
@@ -185,7 +185,7 @@ impl Kek {
                 },
             }
         }
-        self.state().history.known.cluster_id = found.or(before);
+        self.state.lock().history.known.cluster_id = found.or(before);
         Ok(true)
     }
 
@@ -228,16 +228,11 @@ impl Kek {
         Some(has("update") && !has("create") && !has("root"))
     }
 
-    /// Waits until the first attempt to read the key has succeeded or failed.
-    async fn first_read(&self, deadline: Deadline) {
-        self.wait_for_read(0, deadline).await;
-    }
-
     /// Waits until the key was read. If no Vault node has answered, or only a standby, reads the
     /// key again until `deadline`.
     pub(super) async fn read_once(&self, deadline: Deadline) {
-        self.first_read(deadline).await;
-        while self.state().is_unread() && deadline.remaining() >= 2 * RETRY {
+        self.wait_for_read(0, deadline).await;
+        while self.state.lock().is_unread() && deadline.remaining() >= 2 * RETRY {
             sleep(RETRY).await;
             self.read_again(deadline).await;
         }
@@ -275,7 +270,7 @@ impl Kek {
     ) -> Result<(), KeyringError> {
         loop {
             self.read_once(deadline).await;
-            let suspected = self.state().history.suspected;
+            let suspected = self.state.lock().history.suspected;
             match suspected {
                 None => {}
                 Some((Comparison::Restored { lost: version }, _)) => {
@@ -289,7 +284,7 @@ impl Kek {
                 false => self.version_for(&EncryptFor::V1).map(drop),
             };
             let is_refused =
-                self.state().read_error.as_ref().is_some_and(|it| it.refusal().is_some());
+                self.state.lock().read_error.as_ref().is_some_and(|it| it.refusal().is_some());
             if result.is_ok() || is_refused || deadline.remaining() < 2 * RETRY {
                 return result;
             }
@@ -306,11 +301,11 @@ impl Kek {
             let is_good = self.test(Deadline::after(SELF_TEST_TIMEOUT)).await.is_ok();
             failures = if is_good { 0 } else { failures + 1 };
             let mut wait = match failures {
-                0 => self.jitter.around(period),
-                _ => self.jitter.half(backoff(FIRST_BACKOFF, failures, SELF_TEST_BACKOFF)),
+                0 => jitter::around(period),
+                _ => jitter::half(backoff(FIRST_BACKOFF, failures, SELF_TEST_BACKOFF)),
             };
             while timeout(wait, self.test_now.notified()).await.is_err() {
-                let age = self.state().last_success.map_or(period, |at| at.elapsed());
+                let age = self.state.lock().last_success.map_or(period, |at| at.elapsed());
                 if failures > 0 || age >= period {
                     break;
                 }
@@ -324,7 +319,7 @@ impl Kek {
         let value = Plaintext::new(TEST_VALUE.to_vec());
         let result = self.encrypt(&value, &EncryptFor::V1, deadline).await;
         let (sample, _) = result.inspect_err(|error| self.note_failure(error))?;
-        let known = &mut self.state().history.sample;
+        let known = &mut self.state.lock().history.sample;
         if known.as_ref().is_none_or(|known| known.version() < sample.version()) {
             *known = Some(sample);
         }

@@ -1,9 +1,9 @@
 //! Logs failed calls, but not each of them, so that thousands of them do not fill the log.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The time between two log lines.
@@ -37,7 +37,7 @@ impl FailedCalls {
 
     /// Logs or counts a call that failed with `error`.
     pub fn add(&self, error: &str) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if let Some((time, count)) = &mut *last
             && time.elapsed() < PERIOD
         {

@@ -60,7 +60,7 @@ fn every_metric_appears_under_its_prometheus_name() {
                 instruments.add(row.metric, -1, &labels);
             }
             Kind::Histogram(_) => instruments.record(row.metric, 0.3, &labels),
-            Kind::Gauge => instruments.set(row.metric, 7.0, &labels),
+            Kind::Gauge => instruments.record(row.metric, 7.0, &labels),
         }
     }
     let text = instruments.render(|_| true);
@@ -102,9 +102,9 @@ fn durations_have_buckets_from_100_us_to_5_s() {
 fn series_of_removed_parts_are_left_out() {
     let instruments = Instruments::new();
     let labels = |endpoint| [KeyValue::new("endpoint", endpoint), KeyValue::new("cluster", "a")];
-    instruments.set(Metric::CircuitOpen, 1.0, &labels("https://old"));
-    instruments.set(Metric::CircuitOpen, 0.0, &labels("https://new"));
-    instruments.set(Metric::KeyLost, 0.0, &[KeyValue::new("kek", "old")]);
+    instruments.record(Metric::CircuitOpen, 1.0, &labels("https://old"));
+    instruments.record(Metric::CircuitOpen, 0.0, &labels("https://new"));
+    instruments.record(Metric::KeyLost, 0.0, &[KeyValue::new("kek", "old")]);
     instruments.add(Metric::Reloads, 1, &[KeyValue::new("result", "ok")]);
     let text = instruments.render(|part| part == "cluster=a,endpoint=https://new");
     let series: Vec<_> = text.lines().filter(|line| line.starts_with("vault_")).collect();

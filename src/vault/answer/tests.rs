@@ -31,12 +31,12 @@ fn word(fault: Option<&super::Fault>) -> Expect {
 }
 
 fn fault_of(verb: Verb, status: u16, body: &str) -> Option<super::Fault> {
-    answer(status, body).fault(verb)
+    answer(verb, status, body).fault
 }
 
 /// The pause before the next request to the endpoint.
 fn pause(answer: &Answer) -> Option<Duration> {
-    match answer.fault(Decrypt) {
+    match answer.fault.clone() {
         Some(super::Fault::Declined { pause, .. }) => pause,
         fault => panic!("{answer:?}: {fault:?}"),
     }
@@ -128,6 +128,9 @@ fn every_row_of_the_answer_table_holds() {
         ("wrong mount of a login, or not known yet", Login, 403, "permission denied", Stale),
         ("not renewable", RenewSelf, 400, "lease is not renewable", Final),
         ("batch token", RenewSelf, 400, "batch tokens cannot be renewed", Final),
+        ("sealed, wrapped", RenewSelf, 500, "failed to renew entry: Vault is sealed", Eject),
+        ("election, wrapped", RenewSelf, 500, "failed to renew entry: leadership lost", Other),
+        ("token, wrapped", Decrypt, 403, "1 error occurred: permission denied: bad token", Token),
         ("request timeout", Decrypt, 408, "", Other),
         ("another 4xx", Decrypt, 418, "", Final),
     ];
@@ -174,7 +177,8 @@ fn retry_after_is_honoured_within_reason() {
     for (value, seconds) in [("7", 7), ("86400", 30), ("soon", 1), ("", 1), ("-1", 1)] {
         let mut headers = HeaderMap::new();
         headers.insert(header::RETRY_AFTER, value.parse().unwrap());
-        let answer = Answer { headers, ..answer(429, &quota) };
+        let Answer { status, body, endpoint, .. } = answer(Decrypt, 429, &quota);
+        let answer = Answer::new(Decrypt, status, headers, body, endpoint);
         assert_eq!(pause(&answer), Some(Duration::from_secs(seconds)), "{value}");
     }
 }
@@ -182,7 +186,7 @@ fn retry_after_is_honoured_within_reason() {
 #[test]
 fn an_election_is_tried_again_after_a_quarter_of_a_second() {
     for (status, text) in [(500, LEADERLESS), (500, ACTIVE_LOST), (307, "")] {
-        let pause = pause(&answer(status, &error(text)));
+        let pause = pause(&answer(Decrypt, status, &error(text)));
         assert_eq!(pause, Some(Duration::from_millis(250)), "{status} {text}");
     }
 }

@@ -22,8 +22,10 @@ async fn a_login_names_role_and_secret_at_its_mount_and_nothing_else() {
     assert_eq!(seen[0].token, None);
     assert_eq!(seen[0].body, format!(r#"{{"role_id":"{ROLE_ID}","secret_id":"{SECRET_ID}"}}"#));
     let state = cluster.token_state();
-    assert!(state.has_token() && state.is_accepted && state.lease.unwrap().renewable);
-    assert!(state.remaining().is_some_and(|left| left > Duration::from_secs(3_590)));
+    assert!(state.has_token() && state.lease().unwrap().renewable);
+    assert!(
+        state.lease().unwrap().remaining().is_some_and(|left| left > Duration::from_secs(3_590))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +68,7 @@ async fn a_locked_role_is_tried_until_it_is_unlocked() {
         testing::login("t", 3_600, true)
     });
     pass(60).await;
-    let before = cluster.token_state().login_error.unwrap();
+    let before = cluster.token_state().refusal().unwrap().to_owned();
     let command = "`vault write -f sys/locked-users/$(vault read -field=accessor \
                    sys/auth/approle)/unlock/ROLE_ID` unlocks it";
     assert!(before.contains(command), "{before}");

@@ -8,7 +8,6 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::clock::Jitter;
 use crate::config::settings::{ClusterName, ClusterSettings, TlsSettings};
 use crate::vault::error::CallErrorKind;
 use crate::vault::forwarding::X_VAULT_INDEX;
@@ -114,7 +113,7 @@ impl Scripted {
             let index = url.host().unwrap().rsplit('.').next().unwrap().parse().unwrap();
             transport(index, Arc::clone(&script), Arc::clone(&asking), Arc::clone(&saying))
         });
-        let (endpoints, _) = Endpoints::start(&settings, connect, Arc::new(Jitter::off()));
+        let (endpoints, _) = Endpoints::start(&settings, connect);
         let is_checked = |endpoint: &Arc<Endpoint>| endpoint.health.state().is_checked;
         while !endpoints.current().iter().all(is_checked) {
             tokio::task::yield_now().await;
@@ -165,14 +164,10 @@ impl Scripted {
     }
 }
 
-fn answer(index: u8, status: u16, body: String, headers: HeaderMap) -> Answer {
-    Answer {
-        status: StatusCode::from_u16(status).unwrap(),
-        headers,
-        body: serde_json::from_str(&body).unwrap_or_default(),
-        endpoint: EndpointName::of(&name(index).parse().unwrap()),
-        is_from_active: false,
-    }
+fn answer(index: u8, verb: Verb, status: u16, body: &str, headers: HeaderMap) -> Answer {
+    let (status, body) = (StatusCode::from_u16(status).unwrap(), serde_json::from_str(body));
+    let endpoint = EndpointName::of(&name(index).parse().unwrap());
+    Answer::new(verb, status, headers, body.unwrap_or_default(), endpoint)
 }
 
 fn transport(
@@ -202,11 +197,11 @@ fn transport(
                 let body =
                     format!(r#"{{"initialized":true,"sealed":{sealed},"standby":{standby}}}"#);
                 let body = if role == Role::Unknown { String::new() } else { body };
-                return Ok(answer(index, GOOD, body, HeaderMap::new()));
+                return Ok(answer(index, call.verb, GOOD, &body, HeaderMap::new()));
             }
             let mut headers = HeaderMap::new();
             headers.extend(call.forward.clone().map(|index| (X_VAULT_INDEX, index)));
-            let say = |status| Ok(answer(index, status, body(status), headers));
+            let say = |status| Ok(answer(index, call.verb, status, &body(status), headers));
             let work = async {
                 match does {
                     Does::Says(status) => say(status),

@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
-use super::{NEW, Token, TokenState};
-use crate::clock::Deadline;
-use crate::vault::endpoints::{Endpoint, Endpoints};
+use super::{LOOKUP_SELF, NEW, Token, Tokens};
+use crate::clock::{Deadline, jitter};
+use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
 use crate::vault::request::{Call, Verb};
 use crate::vault::role::Role;
@@ -30,67 +29,55 @@ const REJECTS: &str = "rejects the token, which another address accepts. Look at
 const SILENT: &str =
     "answers health checks, but no requests. Look at its log, audit devices and storage";
 
-/// Tests the token that is `published`, until the task is dropped.
-pub(in crate::vault) async fn test(
-    endpoints: Arc<Endpoints>,
-    mut published: watch::Receiver<TokenState>,
-    namespace: Option<String>,
-) {
-    let mut known = Vec::new();
-    loop {
-        let is_accepted = |now: &TokenState| now.token().is_some() && now.is_accepted;
-        let Ok(now) = published.wait_for(is_accepted).await.map(|now| now.clone()) else { return };
-        let (current, cluster_id) = (endpoints.current(), endpoints.cluster_id());
-        // Another Vault has other tokens, and so has a copy.
-        let is_useful = |endpoint: &&Arc<Endpoint>| {
-            let state = endpoint.health.state();
-            let is_same = state.cluster_id.is_none() || state.cluster_id == cluster_id;
-            state.passes_checks() && is_same && !endpoints.has_copy()
-        };
-        let tested: Vec<_> = current.iter().filter(is_useful).collect();
-        // Each lookup would use up a token with limited uses.
-        let may_test = tested.len() > 1 && now.use_limit.is_none();
-        let mut found = Vec::new();
-        if let Some(token) = now.token().filter(|_| may_test) {
-            if token.is_new() {
-                sleep(NEW).await; // a standby may not know the token yet
-            }
-            let results = tested.iter().map(|it| look_up(it, token, namespace.clone()));
-            let results = join_all(results).await;
-            let roles: Vec<_> = tested.iter().map(|it| it.health.state().role).collect();
-            found = problems(&roles, &results);
-            for ((endpoint, result), problem) in tested.iter().zip(&results).zip(&found) {
-                match problem {
-                    Some(why) => {
-                        endpoint.health.failed(Fault::Unreachable((*why).to_owned()), true)
+// === impl Tokens ===
+
+impl Tokens {
+    /// Tests the token until the task is dropped.
+    pub(in crate::vault) async fn test(self: Arc<Self>) {
+        let (endpoints, mut known) = (&self.endpoints, Vec::new());
+        loop {
+            let now = self.until(|now| now.token().is_some_and(|token| token.is_accepted)).await;
+            let Some(token) = now.token() else { continue };
+            let (current, cluster_id) = (endpoints.current(), endpoints.cluster_id());
+            // Another Vault has other tokens, and so has a copy.
+            let is_useful = |endpoint: &&Arc<Endpoint>| {
+                let state = endpoint.health.state();
+                let is_same = state.cluster_id.is_none() || state.cluster_id == cluster_id;
+                state.passes_checks() && is_same && !endpoints.has_copy()
+            };
+            let tested: Vec<_> = current.iter().filter(is_useful).collect();
+            let mut found = Vec::new();
+            // Each lookup would use up a token with limited uses.
+            if tested.len() > 1 && now.use_limit.is_none() {
+                if token.is_new() {
+                    sleep(NEW).await; // a standby may not know the token yet
+                }
+                let results = join_all(tested.iter().map(|it| self.try_at(it, token))).await;
+                let roles: Vec<_> = tested.iter().map(|it| it.health.state().role).collect();
+                found = problems(&roles, &results);
+                for ((endpoint, result), problem) in tested.iter().zip(&results).zip(&found) {
+                    if let Some(why) = *problem {
+                        endpoint.health.failed(Fault::Unreachable(why.to_owned()), true);
+                    } else if result.is_ok() {
+                        endpoint.health.works();
                     }
-                    None if result.is_ok() => endpoint.health.works(),
-                    None => {}
                 }
             }
+            // The node may only be restarting.
+            let pause = if found == known { jitter::around(INTERVAL) } else { TIMEOUT };
+            known = found;
+            let _ = timeout(pause, self.until(|now| !now.holds(token))).await;
         }
-        // The node may only be restarting.
-        let pause = if found == known { endpoints.jitter.around(INTERVAL) } else { TIMEOUT };
-        known = found;
-        let serial = now.token().map(|token| token.serial);
-        let is_new = |now: &TokenState| now.token().map(|token| token.serial) != serial;
-        let _ = timeout(pause, published.wait_for(is_new)).await;
     }
-}
 
-/// Asks an endpoint about the token. A refusal because of the policy shows that it accepts the token.
-async fn look_up(
-    endpoint: &Endpoint,
-    token: &Token,
-    namespace: Option<String>,
-) -> Result<(), Fault> {
-    let token = Some(Arc::clone(&token.value));
-    let path = "/v1/auth/token/lookup-self";
-    let call = Call::new(Verb::LookupSelf, path, Deadline::after(TIMEOUT));
-    let call = Call { namespace, token, ..call };
-    match endpoint.transport.clone().oneshot(call).await?.fault(Verb::LookupSelf) {
-        None | Some(Fault::Refused(_)) => Ok(()),
-        Some(fault) => Err(fault),
+    /// Asks an endpoint about the token. A refusal because of the policy shows that it accepts the token.
+    async fn try_at(&self, endpoint: &Endpoint, token: &Token) -> Result<(), Fault> {
+        let call = self.client.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(&token.value));
+        let call = Call { deadline: Deadline::after(TIMEOUT), ..call };
+        match endpoint.transport.clone().oneshot(call).await?.fault {
+            None | Some(Fault::Refused(_)) => Ok(()),
+            Some(fault) => Err(fault),
+        }
     }
 }
 

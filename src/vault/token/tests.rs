@@ -69,7 +69,7 @@ async fn a_panic_of_the_keeper_is_followed_by_a_login() {
     cluster.ready(soon()).await.unwrap();
     pass(62).await;
     assert_eq!((scripted.count(Verb::RenewSelf), scripted.count(Verb::Login)), (1, 2));
-    assert!(cluster.token_state().is_accepted);
+    assert!(cluster.token_state().has_token());
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,10 +82,10 @@ async fn an_outage_during_renewal_keeps_the_token_and_the_renewal_is_repeated() 
     assert!((2..=4).contains(&tries), "{tries}");
     let state = cluster.token_state();
     assert!(state.has_token());
-    assert!(state.last_error.unwrap().starts_with("renewal failed"));
+    assert!(state.last_error().unwrap().starts_with("renewal failed"));
     vault.down.store(false, Ordering::Relaxed);
     pass(4).await;
-    assert_eq!(cluster.token_state().last_error, None);
+    assert_eq!(cluster.token_state().last_error(), None);
     assert_eq!(scripted.count(Verb::Login), 1);
 }
 
@@ -119,12 +119,12 @@ async fn the_next_login_is_tested_without_a_login() {
         secret_id.store(status, Ordering::Relaxed);
         pass(300).await;
         let state = cluster.token_state();
-        assert!(state.has_token() && state.last_error.is_none(), "{status}: {state:?}");
-        match (&state.login_error, error) {
+        assert!(state.has_token() && state.last_error().is_none(), "{status}: {state:?}");
+        match (state.refusal(), error) {
             (Some(found), Some(expected)) => assert!(found.contains(expected), "{found}"),
-            (found, expected) => assert_eq!(found.as_deref(), expected, "{status}"),
+            (found, expected) => assert_eq!(found, expected, "{status}"),
         }
-        assert_eq!(state.next_login.as_deref(), next_login, "{status}");
+        assert_eq!(state.doubt(), next_login, "{status}");
     }
     assert_eq!(scripted.count(Verb::Login), 1);
     let lookup = scripted.seen().into_iter().find(|seen| seen.verb == Verb::Read).unwrap();
@@ -147,14 +147,14 @@ async fn a_secret_id_for_one_login_causes_no_error() {
     cluster.ready(soon()).await.unwrap();
     pass(900).await;
     let state = cluster.token_state();
-    assert_eq!(state.login_error, None);
+    assert_eq!(state.refusal(), None);
     let next_login = "next login not tested: the last one used up the secret ID";
-    assert_eq!(state.next_login.as_deref(), Some(next_login));
+    assert_eq!(state.doubt(), Some(next_login));
 
     // Vault does not know the next one.
     std::fs::write(&file, "0d1f2e3a-aaaa-bbbb-cccc-000000000000").unwrap();
     pass(6).await;
-    assert!(cluster.token_state().login_error.is_some());
+    assert!(cluster.token_state().refusal().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,14 +163,14 @@ async fn a_root_token_is_left_alone() {
     cluster.ready(soon()).await.unwrap();
     pass(40 * 86_400).await; // longer than the default max TTL of other tokens
     assert_eq!(scripted.seen().len(), 1);
-    assert_eq!(cluster.token_state().lease.unwrap().ttl, None);
+    assert_eq!(cluster.token_state().lease().unwrap().ttl, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_absurd_ttl_overflows_nothing() {
     let (cluster, _) = testing::cluster(app_role(), |_| testing::login("t", u64::MAX, true));
     cluster.ready(soon()).await.unwrap();
-    assert!(cluster.token_state().remaining().is_some());
+    assert!(cluster.token_state().lease().unwrap().remaining().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,7 +252,7 @@ async fn the_reason_stays_while_every_new_token_is_rejected() {
     is_accepted.store(true, Ordering::Relaxed);
     pass(70).await;
     cluster.call(decrypt(soon())).await.unwrap();
-    assert_eq!(cluster.token_state().last_error, None);
+    assert_eq!(cluster.token_state().last_error(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,7 +262,7 @@ async fn a_token_that_may_not_look_at_itself_is_used_all_the_same() {
         _ => ok(r#"{"data":{}}"#),
     });
     cluster.call(decrypt(soon())).await.unwrap();
-    assert_eq!(cluster.token_state().lease, None);
+    assert_eq!(cluster.token_state().lease(), None);
     pass(86_400).await;
     assert_eq!(scripted.seen().len(), 2);
 }

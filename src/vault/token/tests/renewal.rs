@@ -20,7 +20,7 @@ async fn after_a_long_outage_a_token_is_renewed_when_the_secret_id_is_used_up() 
     pass(80).await;
     vault.down.store(false, Ordering::Relaxed);
     pass(8).await;
-    assert_eq!(cluster.token_state().last_error, None);
+    assert_eq!(cluster.token_state().renewal_error, None);
     pass(600).await;
     serves_with_the_first(&cluster, &scripted).await;
     let logins = scripted.count(Verb::Login);
@@ -43,7 +43,7 @@ async fn renewals_are_repeated_during_the_long_pause_after_a_rejected_login() {
     pass(600).await;
     serves_with_the_first(&cluster, &scripted).await;
     assert!(renewals.load(Ordering::Relaxed) > 9);
-    let why = cluster.token_state().login_error.unwrap();
+    let why = cluster.token_state().refusal().unwrap().to_owned();
     assert!(why.contains("invalid role or secret ID"), "{why}");
     assert_eq!(scripted.count(Verb::Login), 2, "no role is locked out");
 }
@@ -93,7 +93,7 @@ async fn a_configured_token_is_renewed_though_vault_refused_it_once() {
     cluster.ready(soon()).await.unwrap();
     pass(80).await;
     assert_eq!(scripted.count(Verb::RenewSelf), 2);
-    assert!(cluster.token_state().lease.unwrap().renewable);
+    assert!(cluster.token_state().lease().unwrap().renewable);
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,7 +108,7 @@ async fn a_rejected_renewal_shows_that_a_configured_token_is_dead() {
     pass(62).await;
     let state = cluster.token_state();
     assert!(!state.has_token());
-    let why = state.last_error.unwrap();
+    let why = state.last_error().unwrap();
     assert!(why.contains("put another into the configuration"), "{why}");
     assert_eq!(scripted.count(Verb::RenewSelf), 1);
 }
@@ -162,4 +162,17 @@ async fn calls_that_are_refused_all_the_time_do_not_put_the_login_off_when_renew
     refused_calls(&cluster, 90).await;
     assert!(scripted.count(Verb::RenewSelf) > 1);
     assert_eq!(scripted.count(Verb::Login), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_login_is_still_tested_after_a_long_outage() {
+    let (cluster, scripted, vault) = logged_in(90, true);
+    cluster.ready(soon()).await.unwrap();
+    vault.down.store(true, Ordering::Relaxed);
+    pass(80).await;
+    vault.down.store(false, Ordering::Relaxed);
+    pass(30).await;
+    let tests = scripted.count(Verb::Read);
+    pass(600).await;
+    assert!(scripted.count(Verb::Read) > tests);
 }

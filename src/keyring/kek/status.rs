@@ -1,71 +1,117 @@
-//! The state of a KEK for an operator.
+//! What works: for kube-apiserver, and for an operator.
+//!
+//! Calls, self-tests and reads of the key record their results in the [`State`]. [`Kek::status`] says
+//! from it whether Encrypt works now; `/readyz`, the command `status` and the metrics repeat that.
+//! [`Kek::finding`] says whether Vault still has what was encrypted earlier. Neither sends a request.
 
 use std::time::Duration;
 
 use super::{Kek, RESCUE, SUSPECTED, State};
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
-use crate::keyring::KeyringError;
 use crate::keyring::outage::Verdict;
-use crate::keyring::rotation::{only_decrypts, usable_versions};
+use crate::keyring::rotation::{KeyVersion, only_decrypts, usable_versions};
+use crate::keyring::{KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::rounded;
 use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{KeyMetadata, Refusal};
+use crate::transit::{KeyMetadata, Refusal, TransitError};
+
+const READ_DENIED: &str = "the token may not read the key. KMS v1 encrypts with Vault's newest version, \
+    KMS v2 does not work. `vault-kms-proxy check --online` shows the missing rule";
 
 // === impl Kek ===
 
 impl Kek {
-    /// The state of this KEK.
+    /// The KMS v2 Status. It is `ok` if a local key can encrypt. Otherwise, an Encrypt must have been
+    /// verified within `grace`, and nothing but an outage may have failed since.
+    ///
+    /// # Errors
+    /// When no version may encrypt, the key was never read, or it was replaced.
+    pub(in crate::keyring) fn status(&self, grace: Duration) -> Result<StatusReport, KeyringError> {
+        let version = self.status_version()?;
+        let state = self.state.lock();
+        let key_id = self.current_key_id(&state, version);
+        let ok = || Ok(StatusReport { healthz: "ok".to_owned(), key_id: key_id.clone() });
+        if state.local_keys.encrypts(version).is_some() {
+            return ok();
+        }
+
+        let (why, is_outage) = self.obstacle(&state, version);
+        let since = match state.last_success.filter(|_| is_outage).map(|at| at.elapsed()) {
+            Some(age) if age < grace => return ok(),
+            Some(age) => format!("not usable for {} s: ", age.as_secs()),
+            None => String::new(),
+        };
+        let name = format!("KEK `{}`: ", self.name());
+        Ok(StatusReport {
+            healthz: format!("{name}{since}{}", why.trim_start_matches(&name)),
+            key_id,
+        })
+    }
+
+    /// Why Encrypt may fail, and whether that is only because Vault has not answered.
+    fn obstacle(&self, state: &State, version: KeyVersion) -> (String, bool) {
+        let no_local_key =
+            state.local_keys.why_not(version).filter(|_| self.reads.borrow().is_prepared);
+        match (&state.test_error, &state.read_error, no_local_key) {
+            (Some(error), ..) => (error.to_string(), error.is_outage()),
+            (None, Some(error), _) if state.history.metadata.is_none() => {
+                (self.why_unread(state), error.refusal().is_none())
+            }
+            // Vault works, but must not take the place of a local key.
+            (None, None, Some(why)) => (format!("no local key: {why}"), false),
+            (None, ..) => ("no request has used it yet".to_owned(), true),
+        }
+    }
+
+    /// The state of the key in Vault.
     pub(in crate::keyring) fn finding(&self) -> Finding {
         let active = self.active_version();
-        let state = self.state();
-        let key_id = |version| self.current_key_id(&state, version).as_str().to_owned();
-        let active = active.map(key_id);
-        let is_starting = state.history.metadata.is_none() && self.transit.trouble().is_none();
-        let needed = self.describe_needed(&state);
-        let (level, text) = match (active, state.history.lost_version(), &state.read_error) {
-            _ if state.history.suspected.is_some() => (Level::Pending, SUSPECTED.to_owned()),
-            (Err(error @ KeyringError::Replaced { .. }), ..) => {
+        let state = self.state.lock();
+        let finding = |level, text| Finding::new(format!("kek {}", self.name()), level, text);
+
+        // A loss comes first, because it is urgent.
+        if state.history.suspected.is_some() {
+            return finding(Level::Pending, SUSPECTED.to_owned());
+        }
+        let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
+        let lost = state.history.lost_version().map(|KeyVersion { number, .. }| {
+            format!("Vault was restored from an older state: version v{number} is lost. {RESCUE}")
+        });
+        let loss = lost.or_else(|| self.describe_needed(&state));
+        if let (Ok(key_id), Some(loss)) = (&key_id, &loss) {
+            return finding(Level::Error, format!("{key_id}; {loss}"));
+        }
+
+        let key = state.history.metadata.as_ref();
+        let (level, text) = match (key_id, &state.read_error) {
+            (Err(error @ KeyringError::Replaced { .. }), _) => {
                 // The subject already names the KEK.
                 let text = error.to_string();
                 (Level::Error, text.split_once(": ").map_or("", |(_, text)| text).to_owned())
             }
-            (Ok(key_id), Some(version), _) => (
-                Level::Error,
-                format!(
-                    "{key_id}; Vault was restored from an older state: version v{} is lost. \
-                     {RESCUE}",
-                    version.number
-                ),
-            ),
-            (Ok(key_id), None, _) if needed.is_some() => {
-                (Level::Error, format!("{key_id}; {}", needed.unwrap_or_default()))
-            }
-            _ if state.read_denied => (
-                Level::Error,
-                "the token may not read the key. KMS v1 encrypts with Vault's newest version, KMS \
-                 v2 does not work. `vault-kms-proxy check --online` shows the missing rule"
-                    .to_owned(),
-            ),
-            (Ok(key_id), None, Some(error)) => {
+            _ if state.read_denied => (Level::Error, READ_DENIED.to_owned()),
+            (Ok(key_id), None) => (Level::Ok, key_id),
+            (Ok(key_id), Some(error)) => {
                 (Level::Warning, format!("{key_id}; its metadata cannot be read: {error}"))
             }
-            (Ok(key_id), None, None) => (Level::Ok, key_id),
-            (Err(_), ..) if state.history.metadata.as_ref().is_some_and(only_decrypts) => {
+            (Err(_), _) if key.is_some_and(only_decrypts) => {
                 (Level::Ok, "only decrypts".to_owned())
             }
-            (Err(KeyringError::NotReady { why, .. }), _, None) if is_starting => {
-                (Level::Pending, why)
+            (Err(KeyringError::NotReady { why, .. }), error) => {
+                let is_starting =
+                    key.is_none() && error.is_none() && self.transit.trouble().is_none();
+                (if is_starting { Level::Pending } else { Level::Error }, why)
             }
-            (Err(KeyringError::NotReady { why, .. }), ..) => (Level::Error, why),
-            (Err(error), ..) => (Level::Error, error.to_string()),
+            (Err(error), _) => (Level::Error, error.to_string()),
         };
-        let finding = Finding::new(format!("kek {}", self.name()), level, text);
-        if state.is_outage() {
-            return finding.because_of(format!("cluster {}", self.settings.cluster));
+        let is_outage = state.test_error.as_ref().is_some_and(KeyringError::is_outage)
+            || state.read_error.as_ref().is_some_and(TransitError::is_outage);
+        match is_outage && loss.is_none() {
+            true => finding(level, text).because_of(format!("cluster {}", self.settings.cluster)),
+            false => finding(level, text),
         }
-        finding
     }
 
     /// The state of the outage protection; `None` if it is off. Also updates the metric that shows
@@ -73,7 +119,7 @@ impl Kek {
     #[allow(clippy::cast_precision_loss)] // seconds since 1970 are exact in an f64
     pub(in crate::keyring) fn outage_finding(&self) -> Option<Finding> {
         let active = self.status_version().ok();
-        let state = self.state();
+        let state = self.state.lock();
         let outage = state.local_keys.outage.as_ref()?;
         let (key, keys) = (state.history.metadata.as_ref(), &state.local_keys);
         let only_decrypts = key.is_some_and(only_decrypts);
@@ -142,7 +188,7 @@ impl Kek {
 
     /// The versions that Vault no longer decrypts, and what is still possible.
     pub fn archived(&self) -> Option<String> {
-        let archived = self.describe_archived(&self.state(), false)?;
+        let archived = self.describe_archived(&self.state.lock(), false)?;
         Some(format!("{archived}. Nothing has to be done, unless an object or a backup needs it"))
     }
 
@@ -177,7 +223,7 @@ impl Kek {
     /// The newest version, if it does not encrypt yet, and the time until it does.
     pub fn next_version(&self) -> Option<(u32, Duration)> {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
-        let state = self.state();
+        let state = self.state.lock();
         let newest = usable_versions(state.history.metadata.as_ref()?).pop()?;
         let is_next = self.settings.pinned_version.is_none()
             && state.history.known.active.is_some_and(|active| active < newest.number);

@@ -1,0 +1,176 @@
+//! Requests about tokens: login, lookup, renewal and revocation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use secrecy::SecretString;
+use serde_json::Value;
+use tokio::time::Instant;
+use tower::ServiceExt as _;
+
+use crate::clock::Deadline;
+use crate::config::settings::ClusterSettings;
+use crate::vault::auth::AuthError;
+use crate::vault::{Answer, Call, CallError, CallErrorKind, Dispatch, Node, Refusal, Verb};
+
+/// How long a login, lookup or renewal may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a revocation or a test may take.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Longer TTLs are reduced to this one (a hundred years), so that no sum overflows.
+const LONGEST_TTL: u64 = 100 * 366 * 24 * 3_600;
+
+pub const LOOKUP_SELF: &str = "/v1/auth/token/lookup-self";
+
+type Secret = Arc<SecretString>;
+
+#[derive(Clone)]
+pub(in crate::vault) struct Client {
+    pub(super) settings: Arc<ClusterSettings>,
+    pub(super) dispatch: Dispatch,
+}
+
+/// What Vault says about a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    pub(super) learnt: Instant,
+    /// `None` if the token never expires, like a root token.
+    pub ttl: Option<Duration>,
+    /// The original TTL of the token. Renewals request it, because Vault's default may be longer.
+    pub(super) original_ttl: Duration,
+    /// Whether a renewal gives the token its original TTL again.
+    pub renewable: bool,
+    /// It becomes invalid after so many uses. 0 means no limit. `None` if Vault did not say.
+    uses: Option<u64>,
+}
+
+// === impl Client ===
+
+impl Client {
+    /// Logs in. Returns the token, its lease, and the name of its AppRole.
+    pub(super) async fn log_in(
+        &self,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Secret, Lease, Option<String>), AuthError> {
+        let answer = self.send(self.call(Verb::Login, path, Some(body), None)).await;
+        let answer = answer.map_err(|error| AuthError::of_login(&self.settings.auth, error))?;
+        let auth = &answer.body["auth"];
+        let token = auth["client_token"].as_str().filter(|token| !token.is_empty());
+        let (Some(token), Some(mut lease)) = (token, Lease::read(auth)) else {
+            return Err(AuthError::Other(format!(
+                "{} answered the login without a token; if Vault requires MFA for it, exempt the \
+                 auth mount",
+                answer.endpoint
+            )));
+        };
+        let token = Arc::new(SecretString::from(token));
+        // Vault before 1.10 reports the number of uses only in a lookup.
+        if lease.uses.is_none()
+            && let Ok(Some(found)) = self.look_up(&token).await
+        {
+            lease.uses = found.uses;
+        }
+        Ok((token, lease, auth["metadata"]["role_name"].as_str().map(str::to_owned)))
+    }
+
+    /// Asks Vault about a token. Returns `None` if the token is valid, but may not look itself up.
+    pub(super) async fn look_up(&self, token: &Secret) -> Result<Option<Lease>, AuthError> {
+        let call = self.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(token));
+        match self.send(call).await {
+            Ok(answer) => Ok(Lease::read(&answer.body["data"])),
+            Err(error) => match error.kind {
+                CallErrorKind::TokenRejected => Err(AuthError::dead_token(&self.settings.auth)),
+                CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. } => Ok(None),
+                _ => Err(AuthError::Unavailable(error)),
+            },
+        }
+    }
+
+    /// Renews a token. The new lease is not renewable if the token is near its maximum TTL.
+    pub(super) async fn renew(&self, token: &Secret, lease: Lease) -> Result<Lease, CallError> {
+        let body = format!("{{\"increment\":{}}}", lease.original_ttl.as_secs()).into();
+        let path = "/v1/auth/token/renew-self";
+        let answer = self.send(self.call(Verb::RenewSelf, path, Some(body), Some(token))).await?;
+        let unchanged = Lease { renewable: false, ..lease };
+        let renewed = Lease::read(&answer.body["auth"]).unwrap_or(unchanged);
+        // A slightly shorter TTL is normal: Vault rounds down, and some time has passed.
+        let is_capped = renewed.ttl.is_some_and(|ttl| ttl < lease.original_ttl * 9 / 10);
+        let renewable = renewed.renewable && !is_capped;
+        Ok(Lease { renewable, original_ttl: lease.original_ttl, ..renewed })
+    }
+
+    /// Revokes a token. If this fails, the token expires later.
+    pub(in crate::vault) async fn revoke(self, token: Secret) {
+        let path = "/v1/auth/token/revoke-self";
+        let _ = self.send(self.call(Verb::Read, path, Some("{}".into()), Some(&token))).await;
+    }
+
+    /// Looks up the secret ID in the `body` of a login. A standby may not know a new one.
+    pub(super) async fn look_up_secret_id(
+        &self,
+        path: &str,
+        body: Bytes,
+        token: &Secret,
+    ) -> Result<Answer, CallError> {
+        let call = self.call(Verb::Read, path, Some(body), Some(token));
+        self.send(Call { node: Node::Active, ..call }).await
+    }
+
+    /// Whether the policies of `token` allow a request. Without its data, Vault then calls it invalid.
+    pub(super) async fn allows(&self, token: &Secret, call: &Call) -> Option<bool> {
+        let (token, deadline) = (Some(Arc::clone(token)), Deadline::after(SHORT_TIMEOUT));
+        match self.send(Call { token, deadline, ..call.clone() }).await {
+            Err(error) if error.is_denial() => Some(false),
+            Ok(_) | Err(CallError { kind: CallErrorKind::Refused { .. }, .. }) => Some(true),
+            Err(_) => None,
+        }
+    }
+
+    pub(super) fn call(
+        &self,
+        verb: Verb,
+        path: &str,
+        body: Option<Bytes>,
+        token: Option<&Secret>,
+    ) -> Call {
+        let deadline = Deadline::after(if verb == Verb::Read { SHORT_TIMEOUT } else { TIMEOUT });
+        let namespace = self.settings.auth_namespace.clone();
+        Call { namespace, body, token: token.cloned(), ..Call::new(verb, path, deadline) }
+    }
+
+    async fn send(&self, call: Call) -> Result<Answer, CallError> {
+        self.dispatch.clone().oneshot(call).await
+    }
+}
+
+// === impl Lease ===
+
+impl Lease {
+    /// Reads `auth` in the answer to a login or renewal, or `data` in that to a lookup.
+    fn read(token: &Value) -> Option<Self> {
+        let seconds =
+            |name: &str| Some(Duration::from_secs(token[name].as_u64()?.min(LONGEST_TTL)));
+        let ttl = seconds("lease_duration").or_else(|| seconds("ttl"))?;
+        let is_unlimited = ttl.is_zero() && token["expire_time"].is_null();
+        Some(Self {
+            learnt: Instant::now(),
+            ttl: (!is_unlimited).then_some(ttl),
+            original_ttl: seconds("creation_ttl").unwrap_or_default().max(ttl),
+            renewable: token["renewable"] == true,
+            uses: token["num_uses"].as_u64(),
+        })
+    }
+
+    /// Time until the token expires. `None` if it never expires.
+    pub fn remaining(self) -> Option<Duration> {
+        self.ttl.map(|ttl| ttl.saturating_sub(self.learnt.elapsed()))
+    }
+
+    pub(super) fn limited_uses(self) -> Option<u64> {
+        self.uses.filter(|uses| *uses > 0)
+    }
+}
