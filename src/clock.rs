@@ -75,11 +75,6 @@ impl Deadline {
     pub fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
-
-    /// Whether no time is left.
-    pub fn has_passed(self) -> bool {
-        self.remaining().is_zero()
-    }
 }
 
 // === impl UnixSeconds ===
@@ -142,7 +137,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!(deadline.remaining(), Duration::from_secs(1));
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert!(deadline.has_passed());
+        assert_eq!(deadline.remaining(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]

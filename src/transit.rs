@@ -189,7 +189,7 @@ impl VaultCiphertext {
 // === impl TransitError ===
 
 impl TransitError {
-    /// Whether no endpoint could answer in time, or too many requests were waiting already.
+    /// Whether no endpoint could answer in time, there was no token, or too many requests were waiting.
     pub const fn is_outage(&self) -> bool {
         matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::Crowded(_))
     }

@@ -115,7 +115,7 @@ impl LineQueue {
 
     /// Waits until all lines in the queue are written, or until `deadline`.
     pub(super) async fn flush(&self, deadline: Deadline) {
-        while self.counts.waiting.load(Ordering::Acquire) > 0 && !deadline.has_passed() {
+        while self.counts.waiting.load(Ordering::Acquire) > 0 && !deadline.remaining().is_zero() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -138,6 +138,7 @@ impl Answer {
         let answer = Self { status, headers, body, endpoint, fault: None, is_from_active: false };
         // Without Vault's JSON form, a success comes from something else, such as a maintenance page.
         let is_done = match verb {
+            Verb::Health if answer.body["sealed"].is_boolean() => true, // the status is the role
             _ if !status.is_success() => {
                 matches!(status.as_u16(), 400 | 500)
                     && answer.body["data"]["batch_results"].is_array()

@@ -312,7 +312,7 @@ impl Progress<'_> {
         }
         self.next_start = Instant::now();
         self.attempts[index].failed = Some((fault, self.next_start + pause));
-        if is_over || self.call.deadline.has_passed() {
+        if is_over || self.call.deadline.remaining().is_zero() {
             return Some(Err(self.error()));
         }
         self.needs_active = is_rejection && !is_of_hsm || self.call.node == Node::Active;

@@ -130,7 +130,7 @@ impl Http {
             return Err(Fault::Tls(why.to_owned()));
         }
         let answer = Answer::new(call.verb, head.status, head.headers, body, self.endpoint.clone());
-        // A standby answers health checks with an error status.
+        // A proxy may block only the health checks.
         let is_useless =
             call.verb != Verb::Health && answer.fault.as_ref().is_some_and(|it| !it.is_refusal());
         if (is_useless || answer.status.is_server_error())

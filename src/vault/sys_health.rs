@@ -71,10 +71,7 @@ pub(crate) fn read(answer: &Answer) -> Result<Checked, Fault> {
     let (status, body) = (answer.status.as_u16(), &answer.body);
     let is = |name: &str| body[name] == true;
     let is_vaults = body["sealed"].is_boolean();
-    if !is_vaults
-        && status >= 500
-        && let Some(fault) = answer.fault.clone()
-    {
+    if let Some(fault) = answer.fault.clone().filter(|_| status >= 500) {
         return Err(fault);
     }
     let role = match status {

@@ -53,7 +53,7 @@ pub struct TokenState {
     is_ending: bool,
     /// Why the last renewal failed.
     renewal_error: Option<String>,
-    /// Why the last login failed. If it was refused, also when the next one starts.
+    /// Why the last login failed. Only if it was refused, also the earliest time of the next one.
     login_error: Option<(String, Option<Instant>)>,
     /// Short-lived tokens in a row before this one.
     short_lives: u32,
@@ -132,7 +132,7 @@ impl TokenState {
 
     /// Why the last login or renewal has failed, or why new tokens do not help.
     pub fn last_error(&self) -> Option<&str> {
-        let is_young = self.token.as_ref().is_none_or(|it| it.is_younger_than(SHORT_LIFE));
+        let is_young = self.token.as_ref().is_none_or(|it| it.is_fresh(SHORT_LIFE));
         let rejected = (is_young && self.short_lives >= MANY).then_some(
             "Vault logs this node in, but then rejects the new token. Look at token_bound_cidrs, and \
              whether a proxy is in between",
@@ -174,11 +174,12 @@ impl TokenState {
 impl Token {
     /// Whether the token is so new that a standby may not know it.
     pub(super) fn is_new(&self) -> bool {
-        self.is_younger_than(NEW)
+        self.is_fresh(NEW)
     }
 
-    /// False for a token with limited uses: it may end at any age, and standbys forward its requests.
-    fn is_younger_than(&self, age: Duration) -> bool {
+    /// Whether its login was less than `age` ago, so that a rejection is surprising. It never is for a token
+    /// with limited uses.
+    fn is_fresh(&self, age: Duration) -> bool {
         let is_limited = self.lease.and_then(Lease::limited_uses).is_some();
         !is_limited && self.issued.is_some_and(|at| at.elapsed() < age)
     }
@@ -232,6 +233,9 @@ impl Tokens {
         let mut checked = self.checked.lock().await;
         if !self.state.borrow().holds(token) || *checked >= Some(rejected) {
             return;
+        }
+        if !self.state.borrow().has_token() {
+            return self.drop_token(token); // it has expired
         }
         sleep_until(checked.map_or(rejected, |at| at + SPACING)).await;
         *checked = Some(Instant::now());

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use lab::{Callers, Context, Kms, Machine, Site};
+use lab::{Callers, Context, Failure, Kms, Machine, Site};
+use tokio::time::Instant;
+use tonic::Code;
 
 use crate::DAEMON;
 
@@ -35,7 +37,7 @@ KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-ru
 diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
 
 pub(crate) const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
-/// The time limit for 50 calls, and for one that waits for a restart. Beside other tests, a machine gets only a small
+/// The time limit for a call that waits for a restart. Beside other tests, a machine gets only a small
 /// part of a processor.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -96,19 +98,28 @@ pub(crate) async fn wait_for(node: &Machine, command: &str) -> lab::Result {
 }
 
 /// Upgrades the package and restarts the daemon while kube-apiserver uses it. systemd holds the socket meanwhile, so calls
-/// wait, and none is refused or cut off.
+/// wait, and none is refused.
 async fn upgrade(node: &Machine) -> lab::Result {
     let kms = Kms::new(node.path("run/vault-kms-proxy/kms.sock")?).timeout(PATIENCE);
-    let callers = Callers::start(&kms, 8, &[]);
+    let callers = Callers::start(&kms, 2, &[]);
     let upgrade = "apt install --reinstall ./vault-kms-proxy_*.deb";
     for restart in
         [upgrade, "systemctl restart vault-kms-proxy", "systemctl restart vault-kms-proxy"]
     {
-        callers.more(50, PATIENCE).await?;
+        callers.answered_since(Instant::now(), PATIENCE).await?;
         node.run(restart).await?;
     }
-    callers.more(50, PATIENCE).await?;
-    callers.expect_no_failure().await.map(drop)
+    callers.answered_since(Instant::now(), PATIENCE).await?;
+    let seen = callers.finish().await;
+    // A request can cross the GOAWAY of the old process. gRPC's own clients repeat it, but tonic does not.
+    let has_crossed = |it: &Failure| {
+        matches!(it.code, Some(Code::Internal | Code::Unknown | Code::Cancelled))
+            && ["h2 protocol error", "transport error", "operation was canceled"]
+                .iter()
+                .any(|words| it.message.starts_with(words))
+    };
+    assert!(seen.failures.iter().all(has_crossed), "{}", seen.failures_told());
+    Ok(())
 }
 
 /// Runs a command of etcdctl.

@@ -266,7 +266,7 @@ async fn answers_about_tokens_policies_mounts_and_limits() -> lab::Result {
             Verb::Health,
             health,
             Value::Null,
-            (400, Final),
+            (400, BadRequest("unavailable in namespaces")),
         )
         .await?;
         let limited = daemon.in_namespace("nowhere");

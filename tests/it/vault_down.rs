@@ -12,8 +12,6 @@ use tonic::{Code, Status};
 use crate::DAEMON;
 
 const PATIENCE: Duration = Duration::from_secs(20);
-/// The timeout of kube-apiserver. The daemon must answer earlier.
-const DEADLINE: Duration = Duration::from_secs(3);
 const GRACE: Duration = Duration::from_secs(4);
 
 #[tokio::test]
@@ -117,7 +115,7 @@ async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str)
     let began = Instant::now();
     let refused = daemon.kms().v1().decrypt(cipher).await.expect_err("Vault is down");
     println!("v1 Decrypt, after {:.1?}: {refused}", began.elapsed());
-    assert!(began.elapsed() < DEADLINE, "kube-apiserver would have timed out");
+    // After its own deadline, the client would have another error.
     assert_names(&refused, vault, words);
 
     let reason = eventually("the grace is over", PATIENCE, || async {

@@ -24,7 +24,7 @@ const READ_DENIED: &str = "the token may not read the key. KMS v1 encrypts with 
 
 impl Kek {
     /// The KMS v2 Status. It is `ok` if a local key can encrypt. Otherwise, an Encrypt must have been
-    /// verified within `grace`, and nothing but an outage may have failed since.
+    /// verified within `grace`, and the latest failure since then, if any, must be an outage.
     ///
     /// # Errors
     /// When no version may encrypt, the key was never read, or it was replaced.
@@ -50,7 +50,7 @@ impl Kek {
         })
     }
 
-    /// Why Encrypt may fail, and whether that is only because Vault has not answered.
+    /// Why Encrypt may fail, and whether `grace` applies: it does unless Vault has refused something.
     fn obstacle(&self, state: &State, version: KeyVersion) -> (String, bool) {
         let no_local_key =
             state.local_keys.why_not(version).filter(|_| self.reads.borrow().is_prepared);

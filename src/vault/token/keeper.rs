@@ -1,7 +1,7 @@
 //! The life of a token: get one, keep it as long as it lasts, replace it.
 //!
-//! [`Tokens::replace_each`] decides when the daemon logs in. [`Tokens::renew`] runs beside it, so the old
-//! token lives on while logins fail. They know of each other only through the published [`TokenState`].
+//! Begin at [`Tokens::replace_each`], which has every reason for a login. [`Tokens::renew`] runs beside it,
+//! so the old token lives on while logins fail. They share only the published [`TokenState`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Tokens {
 
             // Somebody may have revoked two tokens, so the pause grows from the third one on.
             let is_rejected = !self.state.borrow().holds(&login.token);
-            let is_short = is_rejected && login.token.is_younger_than(SHORT_LIFE);
+            let is_short = is_rejected && login.token.is_fresh(SHORT_LIFE);
             short_lives = if is_short { short_lives + 1 } else { 0 };
             self.state.send_modify(|now| now.short_lives = short_lives);
             let spacing = backoff(SPACING, short_lives.saturating_sub(1), LONGEST_SPACING);
@@ -219,8 +219,8 @@ impl Tokens {
             let (credentials, digest) = self.credentials().await;
             let pause = backoff(AFTER_DENIAL[0], tries + 1, AFTER_DENIAL[1]);
             let next_login = self.state.borrow().next_login.clone();
-            let is_needed = next_login == NextLogin::Unknown && self.denied.load().is_some();
-            if digest != tested || test_at <= Instant::now() || is_needed {
+            let is_urgent = next_login == NextLogin::Unknown && self.denied.load().is_some();
+            if digest != tested || test_at <= Instant::now() || is_urgent {
                 let is_unused = digest != login.digest;
                 let found = self.test_login(login, credentials, is_unused, next_login).await;
                 self.state.send_modify(|now| now.next_login = found);
@@ -249,12 +249,13 @@ impl Tokens {
 
     /// The last request that was denied, if `token` is still not allowed to send it.
     async fn denial(&self, token: &Token) -> Option<Arc<Call>> {
-        let denied = self.denied.swap(None)?;
+        let denied = self.denied.load_full()?;
         let lasts = denied.deadline.instant().elapsed() < DENIAL_LASTS
             && self.client.allows(&token.value, &denied).await == Some(false);
-        lasts.then_some(denied).inspect(|denied| {
-            self.denied.compare_and_swap(&None::<Arc<Call>>, Some(Arc::clone(denied)));
-        })
+        if !lasts {
+            self.denied.compare_and_swap(&denied, None); // a newer one stays
+        }
+        lasts.then_some(denied)
     }
 
     /// Finds out whether a login with `credentials` would work. `before` is the last result. This sends
