@@ -12,7 +12,7 @@ use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::envelope::Ciphertext;
 use super::history::{History, KeyRecord};
@@ -414,6 +414,36 @@ impl Kek {
             }
         }
         decrypted
+    }
+
+    /// Waits until the key was read. If no Vault node has answered, or only a standby, reads the
+    /// key again until `deadline`.
+    async fn read_once(&self, deadline: Deadline) {
+        self.wait_for_read(0, deadline).await;
+        while self.state.lock().is_unread() && deadline.remaining() >= 2 * RETRY {
+            sleep(RETRY).await;
+            self.read_again(deadline).await;
+        }
+    }
+
+    /// Triggers a read of the metadata, and waits until it ends.
+    pub(super) async fn read_again(&self, deadline: Deadline) {
+        let started = self.reads.borrow().started;
+        self.read_now.notify_one();
+        self.wait_for_read(started, deadline).await;
+    }
+
+    /// Waits until the first tests of the local keys have ended, and missing ones were derived.
+    pub async fn prepared(&self, deadline: Deadline) {
+        let mut reads = self.reads.subscribe();
+        let _ = timeout_at(deadline.instant(), reads.wait_for(|reads| reads.is_prepared)).await;
+    }
+
+    /// Waits until more than `earlier` reads have finished.
+    async fn wait_for_read(&self, earlier: u64, deadline: Deadline) {
+        let mut reads = self.reads.subscribe();
+        let done = reads.wait_for(|reads| reads.finished > earlier);
+        let _ = timeout_at(deadline.instant(), done).await;
     }
 
     pub(super) fn transit_error(&self, source: TransitError) -> KeyringError {

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use secrecy::SecretString;
+use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{Instrument as _, info, info_span};
 
 use self::client::Client;
-pub use self::client::{LOOKUP_SELF, Lease};
+pub use self::client::LOOKUP_SELF;
 use super::Dispatch;
 use super::auth::AuthError;
 use super::endpoints::Endpoints;
@@ -39,6 +40,9 @@ const SHORT_LIFE: Duration = Duration::from_secs(30);
 
 /// After so many short-lived tokens in a row, Vault probably rejects each token of this node.
 const MANY: u32 = 4;
+
+/// Longer TTLs are reduced to this one (a hundred years), so that no sum overflows.
+const LONGEST_TTL: u64 = 100 * 366 * 24 * 3_600;
 
 /// What is known about the token of a cluster. Each new token replaces all of it.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +87,20 @@ pub(super) struct Token {
     issued: Option<Instant>,
     /// False for a token from the configuration or a file while Vault cannot check it.
     is_accepted: bool,
+}
+
+/// What Vault says about a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    learnt: Instant,
+    /// `None` if the token never expires, like a root token.
+    pub ttl: Option<Duration>,
+    /// The original TTL of the token. Renewals request it, because Vault's default may be longer.
+    original_ttl: Duration,
+    /// Whether a renewal gives the token its original TTL again.
+    pub renewable: bool,
+    /// It becomes invalid after so many uses. 0 means no limit. `None` if Vault did not say.
+    uses: Option<u64>,
 }
 
 /// Gives the token of a cluster to its calls.
@@ -187,6 +205,34 @@ impl Token {
     /// Known only for the token of a login, because another program may renew other tokens.
     fn has_expired(&self) -> bool {
         self.issued.is_some() && self.lease.and_then(Lease::remaining) == Some(Duration::ZERO)
+    }
+}
+
+// === impl Lease ===
+
+impl Lease {
+    /// Reads `auth` in the answer to a login or renewal, or `data` in that to a lookup.
+    fn read(token: &Value) -> Option<Self> {
+        let seconds =
+            |name: &str| Some(Duration::from_secs(token[name].as_u64()?.min(LONGEST_TTL)));
+        let ttl = seconds("lease_duration").or_else(|| seconds("ttl"))?;
+        let is_unlimited = ttl.is_zero() && token["expire_time"].is_null();
+        Some(Self {
+            learnt: Instant::now(),
+            ttl: (!is_unlimited).then_some(ttl),
+            original_ttl: seconds("creation_ttl").unwrap_or_default().max(ttl),
+            renewable: token["renewable"] == true,
+            uses: token["num_uses"].as_u64(),
+        })
+    }
+
+    /// Time until the token expires. `None` if it never expires.
+    pub fn remaining(self) -> Option<Duration> {
+        self.ttl.map(|ttl| ttl.saturating_sub(self.learnt.elapsed()))
+    }
+
+    fn limited_uses(self) -> Option<u64> {
+        self.uses.filter(|uses| *uses > 0)
     }
 }
 

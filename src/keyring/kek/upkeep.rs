@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future;
 use opentelemetry::KeyValue;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     ASK_OTHERS_AFTER, Kek, READ_TIMEOUT, RETRY, SELF_TEST_BACKOFF, SELF_TEST_PERIOD,
@@ -226,36 +226,6 @@ impl Kek {
             self.transit.encrypt_capabilities(Deadline::after(READ_TIMEOUT)).await.ok()?;
         let has = |capability| granted.iter().any(|it| it == capability);
         Some(has("update") && !has("create") && !has("root"))
-    }
-
-    /// Waits until the key was read. If no Vault node has answered, or only a standby, reads the
-    /// key again until `deadline`.
-    pub(super) async fn read_once(&self, deadline: Deadline) {
-        self.wait_for_read(0, deadline).await;
-        while self.state.lock().is_unread() && deadline.remaining() >= 2 * RETRY {
-            sleep(RETRY).await;
-            self.read_again(deadline).await;
-        }
-    }
-
-    /// Triggers a read of the metadata, and waits until it ends.
-    pub(in crate::keyring) async fn read_again(&self, deadline: Deadline) {
-        let started = self.reads.borrow().started;
-        self.read_now.notify_one();
-        self.wait_for_read(started, deadline).await;
-    }
-
-    /// Waits until the first tests of the local keys have ended, and missing ones were derived.
-    pub async fn prepared(&self, deadline: Deadline) {
-        let mut reads = self.reads.subscribe();
-        let _ = timeout_at(deadline.instant(), reads.wait_for(|reads| reads.is_prepared)).await;
-    }
-
-    /// Waits until more than `earlier` reads have finished.
-    async fn wait_for_read(&self, earlier: u64, deadline: Deadline) {
-        let mut reads = self.reads.subscribe();
-        let done = reads.wait_for(|reads| reads.finished > earlier);
-        let _ = timeout_at(deadline.instant(), done).await;
     }
 
     /// Waits until the key can be used. With `test`, the key also has to encrypt and decrypt a

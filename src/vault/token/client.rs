@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use secrecy::SecretString;
-use serde_json::Value;
-use tokio::time::Instant;
 use tower::ServiceExt as _;
 
+use super::Lease;
 use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
 use crate::vault::auth::AuthError;
@@ -20,9 +19,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a revocation or a test may take.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longer TTLs are reduced to this one (a hundred years), so that no sum overflows.
-const LONGEST_TTL: u64 = 100 * 366 * 24 * 3_600;
-
 pub const LOOKUP_SELF: &str = "/v1/auth/token/lookup-self";
 
 type Secret = Arc<SecretString>;
@@ -31,20 +27,6 @@ type Secret = Arc<SecretString>;
 pub(in crate::vault) struct Client {
     pub(super) settings: Arc<ClusterSettings>,
     pub(super) dispatch: Dispatch,
-}
-
-/// What Vault says about a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    pub(super) learnt: Instant,
-    /// `None` if the token never expires, like a root token.
-    pub ttl: Option<Duration>,
-    /// The original TTL of the token. Renewals request it, because Vault's default may be longer.
-    pub(super) original_ttl: Duration,
-    /// Whether a renewal gives the token its original TTL again.
-    pub renewable: bool,
-    /// It becomes invalid after so many uses. 0 means no limit. `None` if Vault did not say.
-    uses: Option<u64>,
 }
 
 // === impl Client ===
@@ -144,33 +126,5 @@ impl Client {
 
     async fn send(&self, call: Call) -> Result<Answer, CallError> {
         self.dispatch.clone().oneshot(call).await
-    }
-}
-
-// === impl Lease ===
-
-impl Lease {
-    /// Reads `auth` in the answer to a login or renewal, or `data` in that to a lookup.
-    fn read(token: &Value) -> Option<Self> {
-        let seconds =
-            |name: &str| Some(Duration::from_secs(token[name].as_u64()?.min(LONGEST_TTL)));
-        let ttl = seconds("lease_duration").or_else(|| seconds("ttl"))?;
-        let is_unlimited = ttl.is_zero() && token["expire_time"].is_null();
-        Some(Self {
-            learnt: Instant::now(),
-            ttl: (!is_unlimited).then_some(ttl),
-            original_ttl: seconds("creation_ttl").unwrap_or_default().max(ttl),
-            renewable: token["renewable"] == true,
-            uses: token["num_uses"].as_u64(),
-        })
-    }
-
-    /// Time until the token expires. `None` if it never expires.
-    pub fn remaining(self) -> Option<Duration> {
-        self.ttl.map(|ttl| ttl.saturating_sub(self.learnt.elapsed()))
-    }
-
-    pub(super) fn limited_uses(self) -> Option<u64> {
-        self.uses.filter(|uses| *uses > 0)
     }
 }
