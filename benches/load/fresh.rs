@@ -32,8 +32,8 @@ pub(crate) struct Memory {
     pub(crate) loaded_kib: u64,
 }
 
-/// Returns the given binary, or builds one with the release profile. The bench profile has no
-/// link-time optimisation.
+/// Returns the given binary, or builds one with the release profile. The one that `cargo bench` builds
+/// has the features of the test dependencies.
 pub(crate) async fn shipped(given: Option<PathBuf>) -> Result<(PathBuf, &'static str)> {
     if let Some(given) = given {
         return Ok((given, "--daemon"));

@@ -22,7 +22,7 @@
 //! bench. Calls that fail or exceed kube-apiserver's 3 s are counted.
 //!
 //! The measured daemon is built with `cargo build --release` when the bench starts, because the
-//! bench profile has no link-time optimisation.
+//! one that `cargo bench` builds has the features of the test dependencies.
 //!
 //! The last columns show the processor time per call, in microseconds, of this process, of the
 //! daemon and of all OpenBao nodes; the total load of the cores; and the number of calls per
