@@ -36,7 +36,11 @@ kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterCo
 KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-run --config kubeadm.yaml >/dev/null
 diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
 
+pub(crate) const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
+                                  --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
+
 pub(crate) const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
+
 /// The time limit for a call that waits for a restart. Beside other tests, a machine gets only a small
 /// part of a processor.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -124,9 +128,7 @@ async fn upgrade(node: &Machine) -> lab::Result {
 
 /// Runs a command of etcdctl.
 pub(crate) async fn etcdctl(node: &Machine, command: &str) -> lab::Result<String> {
-    let etcdctl = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl --cacert=ca.crt \
-                   --cert=server.crt --key=server.key";
-    node.run(&format!("{etcdctl} {command}")).await
+    node.run(&format!("{ETCDCTL} {command}")).await
 }
 
 /// The values of all Secrets in etcd.

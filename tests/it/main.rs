@@ -55,6 +55,7 @@ mod vault_answers;
 mod vault_down;
 mod vault_side;
 // Tests start in the order of their names. These need most of the processors, so they come after those with deadlines.
+// `control_plane` starts early, because it takes longest and waits most of the time.
 mod with_kubelet;
 mod with_kubernetes {
     mod reencrypt;
