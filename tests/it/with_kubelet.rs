@@ -28,6 +28,7 @@ async fn member(node: &Machine, name: &str) -> lab::Result<String> {
 
 #[tokio::test]
 async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result {
+    let _places = lab::network::take_all_places().await?;
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;
         let (one, two) = (site.boot(1).await?, site.boot(2).await?);

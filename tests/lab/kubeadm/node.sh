@@ -25,6 +25,9 @@ if [ $$ != 1 ]; then
             cat "$cgroup/../cpuset.cpus" >"$cgroup/cpuset.cpus"
             cat "$cgroup/../cpuset.mems" >"$cgroup/cpuset.mems"
         fi
+        # By default, the whole machine would get as much of a busy processor as one thread outside.
+        [ ! -e "$cgroup/cpu.shares" ] || echo 4096 >"$cgroup/cpu.shares"
+        [ ! -e "$cgroup/cpu.weight" ] || echo 400 >"$cgroup/cpu.weight"
         echo $$ >"$cgroup/cgroup.procs"
     done <<<"$(cat /proc/self/cgroup)" # read at once, because each move changes the file
     exec 9</proc/self/ns/net
@@ -59,6 +62,7 @@ if [ "$is_new" ]; then
     rm -rf "$root"/etc/systemd/system/* "$root"/etc/{fstab,resolv.conf} # what this machine starts, mounts and asks
     touch "$root/etc/resolv.conf"
     rm -f "$root/var/lib/man-db/auto-update" # otherwise, each apt takes half a minute to index the man pages
+    rm -rf "$root"/var/lib/apt/lists/* # otherwise, each apt reads them all
     tr -d - </proc/sys/kernel/random/uuid >"$root/etc/machine-id"
     echo "$name" >"$root/etc/hostname"
     { echo '127.0.0.1 localhost' && cat "$disk/hosts"; } >"$root/etc/hosts"

@@ -34,7 +34,7 @@ pub struct Machine {
 /// package of the daemon.
 #[derive(Debug)]
 pub struct Site {
-    /// The nodes of Vault.
+    /// Vault, with one node.
     pub vault: Cluster,
     proxies: Vec<FaultProxy>,
     package: PathBuf,
@@ -185,11 +185,12 @@ impl Site {
     /// Starts Vault, and packs this binary.
     pub async fn start(binary: impl Into<PathBuf>) -> Result<Self> {
         let (folder, binary) = (tempfile::tempdir()?, std::path::absolute(binary.into())?);
-        let vault = Cluster::start().await?;
+        // One node has all three addresses. Three would take the processors that the machines need.
+        let vault = Cluster::builder().nodes(1).audit(false).start().await?;
         let mut proxies = Vec::new();
-        for (n, node) in vault.nodes().iter().enumerate() {
-            let address = format!("10.9.0.{}:8200", n + 1).parse()?;
-            proxies.push(FaultProxy::start_at(address, node.authority()).await?);
+        for n in 1..=3 {
+            let address = format!("10.9.0.{n}:8200").parse()?;
+            proxies.push(FaultProxy::start_at(address, vault.node(0).authority()).await?);
         }
         let mut command = Command::new(install::workspace().join(".ci/package"));
         command.arg("deb").env("BINARY", binary).env("OUT", folder.path());

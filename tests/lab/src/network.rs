@@ -7,7 +7,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::process::{Process, temporary_folder};
 use crate::{Result, fail, install};
@@ -26,7 +26,15 @@ for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && exec "$@""#;
 const LIMIT: Duration = Duration::from_secs(3_600);
 
 /// How many tests with kube-apiservers run at the same time, however many processors there are.
-static PLACES: Semaphore = Semaphore::const_new(4);
+const PLACES: u32 = 4;
+
+static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
+
+/// Keeps the tests of [`with_kubernetes`] waiting until the result is dropped. Beside them, three machines get so
+/// little of two processors that their kube-apiservers do not answer for minutes.
+pub async fn take_all_places() -> Result<SemaphorePermit<'static>> {
+    Ok(FREE_PLACES.acquire_many(PLACES).await?)
+}
 
 /// Runs a test that needs real kube-apiservers: starts only this test again, in a network of its own.
 ///
@@ -57,7 +65,7 @@ async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: &'static str) -> Res
     }
 
     // Nodes of kubeadm wait most of the time.
-    let _place = if needs == "kubeadm" { None } else { Some(PLACES.acquire().await?) };
+    let _place = if needs == "kubeadm" { None } else { Some(FREE_PLACES.acquire().await?) };
     let folder = temporary_folder("lab-test-")?;
     let command = command_in_namespace(needs, ["--exact", name, "--nocapture"])?;
     let process = Process::spawn(name, command, &folder.path().join("log"))?;
