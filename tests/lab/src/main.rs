@@ -118,7 +118,7 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         daemon: Option<PathBuf>,
     },
-    /// Starts control-plane nodes of kubeadm and a Vault cluster, says how to enter the nodes, and ends them at Ctrl-C.
+    /// Starts control-plane nodes of kubeadm and one Vault node, says how to enter the nodes, and ends them at Ctrl-C.
     ///
     /// Needs root. The package of the daemon is in `/root` of each node: try it there as README says.
     Kubeadm {
