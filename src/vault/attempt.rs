@@ -114,7 +114,8 @@ impl Attempt {
     /// Records in the health of the endpoint how the attempt ended.
     fn update_health(&self, fault: Option<&Fault>, took: Duration) {
         let health = &self.endpoint.health;
-        let is_forwarded = self.call.forward.is_some();
+        // A login is not hedged. If its failure did not count, every login could choose the same broken endpoint.
+        let is_forwarded = self.call.forward.is_some() && self.call.verb != Verb::Login;
         let Some(fault) = fault.filter(|fault| !fault.is_refusal()) else {
             return health.answered(took);
         };
@@ -143,7 +144,8 @@ impl Attempt {
             Some(index) => self.call.forward == Some(index),
             None => health.state().standbys_forward,
         };
-        if would_forward {
+        let is_login = self.call.verb == Verb::Login;
+        if would_forward || is_login && self.call.forward.is_some() {
             return true;
         }
         // A single address may be a load balancer that leads to different nodes.
@@ -156,7 +158,10 @@ impl Attempt {
             // Check again soon. The next regular check may be ten seconds away.
             health.check_now.notify_one();
         }
-        is_good && health.state().role == Role::Active
+        // The login had no index, for example because the previous health check failed. The next one will have it.
+        let state = health.state();
+        let can_forward_next_login = is_login && state.forwards_on_request;
+        is_good && state.role == Role::Active && !can_forward_next_login
     }
 }
 

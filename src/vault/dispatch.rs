@@ -7,6 +7,8 @@
 //!   endpoints are all slow still answers.
 //! - A standby that lacks recent data ("is behind") may reject a valid request. Such a rejection is
 //!   final only if the active node sends it.
+//! - A rejected login counts towards Vault's lockout, so it cannot simply be repeated on the active
+//!   node. Instead, the first attempt already asks a standby to forward it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use http::HeaderValue;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
@@ -23,6 +26,7 @@ use super::attempt::Attempt;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
+use super::forwarding;
 use super::health::{InFlight, State};
 use super::request::{Call, Node, Verb};
 use super::role::Role;
@@ -231,6 +235,10 @@ impl Progress<'_> {
             let writer = self.dispatcher.endpoints.writer();
             candidates.retain(|(_, it)| writer.as_ref().is_some_and(|one| Arc::ptr_eq(it, one)));
         }
+        if self.call.verb == Verb::Login {
+            // The first health check tells whether and how this endpoint can forward the login.
+            candidates.retain(|(health, _)| health.is_checked);
+        }
         let prefers_active = self.needs_active || self.call.verb.writes();
         sort(&mut candidates, prefers_active);
         candidates
@@ -250,6 +258,9 @@ impl Progress<'_> {
                 call.deadline = call.deadline.min(Deadline::after(CONFIRMATION_TIMEOUT));
             }
         }
+        if call.verb == Verb::Login {
+            call.forward = call.forward.or_else(|| self.index_for_login(&endpoint));
+        }
         let endpoints = Arc::clone(&self.dispatcher.endpoints);
         let number = index + 1;
         let attempt = Attempt { endpoints, endpoint: Arc::clone(&endpoint), call, number, reason };
@@ -258,6 +269,21 @@ impl Progress<'_> {
         self.attempts.push(Started { endpoint, began, failed: None });
         self.is_hedge = true;
         self.next_start = began + self.hedge_delay;
+    }
+
+    /// The index that makes `endpoint` forward a login to the active node, if it supports that.
+    ///
+    /// The index is derived from the health check, because before the first login there is no Transit
+    /// response to read it from. If the endpoint rejects that index, the login is sent without it.
+    fn index_for_login(&self, endpoint: &Arc<Endpoint>) -> Option<HeaderValue> {
+        let health = endpoint.health.state();
+        let was_rejected = self
+            .failures(endpoint)
+            .any(|(fault, _)| matches!(fault, Fault::Declined { status: 400, .. }));
+        if !health.forwards_on_request || was_rejected {
+            return None;
+        }
+        forwarding::highest_index_of(health.cluster_id?)
     }
 
     /// Processes the end of an attempt. Returns the result of the call if it is now decided.

@@ -25,6 +25,9 @@ pub(super) const X_VAULT_INCONSISTENT: HeaderName = HeaderName::from_static("x-v
 /// The value of [`X_VAULT_INCONSISTENT`]. Without it, the standby would reject the request.
 pub(super) const FORWARD: HeaderValue = HeaderValue::from_static("forward-active-node");
 
+/// The first release of OpenBao that understands these headers, as its major and minor number.
+pub(super) const FIRST_RELEASE: (u32, u32) = (2, 7);
+
 /// The index that makes the standbys of a cluster forward a request.
 #[derive(Debug, Default)]
 pub(super) struct Forwarding(ArcSwapOption<HeaderValue>);
@@ -55,7 +58,12 @@ impl Forwarding {
 fn highest_index(seen: &HeaderValue) -> Option<HeaderValue> {
     let index: Index = serde_json::from_slice(&STANDARD.decode(seen).ok()?).ok()?;
     index.value.parse::<u64>().ok()?;
-    let highest = Index { value: i64::MAX.to_string(), ..index };
+    highest_index_of(index.cluster)
+}
+
+/// The highest index of the OpenBao cluster that reports this `cluster_id` in `sys/health`.
+pub(super) fn highest_index_of(cluster_id: String) -> Option<HeaderValue> {
+    let highest = Index { cluster: cluster_id, value: i64::MAX.to_string() };
     HeaderValue::from_str(&STANDARD.encode(serde_json::to_vec(&highest).ok()?)).ok()
 }
 

@@ -64,6 +64,8 @@ pub struct State {
     pub cluster_id: Option<String>,
     /// Whether standbys forward every request, so that each answer comes from the active node.
     pub standbys_forward: bool,
+    /// See [`Checked::forwards_on_request`].
+    pub forwards_on_request: bool,
     /// Whether a health check has ended, successfully or not.
     pub is_checked: bool,
     /// When a health check last found a standby.
@@ -205,6 +207,7 @@ impl Health {
         let fault = match result {
             Ok(checked) => {
                 state.standbys_forward = checked.standbys_forward;
+                state.forwards_on_request = checked.forwards_on_request;
                 state.cluster_id = checked.cluster_id.or_else(|| state.cluster_id.take());
                 role.problem().map(|problem| Fault::Unreachable(problem.to_owned()))
             }

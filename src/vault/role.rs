@@ -30,6 +30,9 @@ pub struct Checked {
     pub cluster_id: Option<String>,
     /// Whether the standbys forward every request to the active node, as in Vault Community.
     pub standbys_forward: bool,
+    /// Whether a standby forwards a request that has the header of `forwarding.rs`, as in OpenBao 2.7
+    /// and later.
+    pub forwards_on_request: bool,
 }
 
 // === impl Role ===

@@ -13,6 +13,7 @@ use tower::ServiceExt as _;
 use super::Transport;
 use super::answer::Answer;
 use super::error::Fault;
+use super::forwarding;
 use super::health::Health;
 use super::request::{Call, Verb};
 use super::role::{Checked, Role};
@@ -95,7 +96,16 @@ pub(crate) fn read(answer: &Answer) -> Result<Checked, Fault> {
     let is_enterprise = body["enterprise"].as_bool().unwrap_or(is_other);
     let standbys_forward = body["performance_standby"] == false && !is_enterprise;
     let cluster_id = body["cluster_id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned);
-    Ok(Checked { role, cluster_id, standbys_forward })
+    // Every release of HashiCorp Vault reports `performance_standby`. Recent releases of OpenBao do not.
+    let is_openbao = body["performance_standby"].is_null();
+    let forwards_on_request = is_openbao && major_minor(version) >= Some(forwarding::FIRST_RELEASE);
+    Ok(Checked { role, cluster_id, standbys_forward, forwards_on_request })
+}
+
+/// The major and minor number of a version such as `2.7.2`.
+fn major_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 #[cfg(test)]
@@ -112,6 +122,22 @@ mod tests {
     fn role(status: u16, more: &str) -> Result<Role, Fault> {
         let body = format!(r#"{{"initialized":true,"sealed":false,"standby":false{more}}}"#);
         read(&answer(Verb::Health, status, &body)).map(|checked| checked.role)
+    }
+
+    #[test]
+    fn only_openbao_2_7_and_later_forwards_on_request() {
+        for (fields, expected) in [
+            (r#""version":"2.7.2""#, true),
+            (r#""version":"2.10.0""#, true),
+            (r#""version":"3.0.0-beta1""#, true),
+            (r#""version":"2.6.1""#, false),
+            (r#""version":"""#, false),
+            (r#""version":"2.7.0","performance_standby":false"#, false),
+        ] {
+            let body = format!(r#"{{"initialized":true,"sealed":false,{fields}}}"#);
+            let checked = read(&answer(Verb::Health, 200, &body)).unwrap();
+            assert_eq!(checked.forwards_on_request, expected, "{fields}");
+        }
     }
 
     #[test]

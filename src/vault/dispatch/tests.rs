@@ -36,6 +36,10 @@ enum Does {
     Freezes,
     /// Answers `STALE`. If asked to forward the request to the active node, answers `GOOD`.
     IsBehind,
+    /// Rejects a request that has an index, and responds with `GOOD` to all others.
+    RejectsIndex,
+    /// Responds with `GOOD`, and identifies itself as OpenBao 2.7 in health checks.
+    ReportsOpenBao,
 }
 
 const GOOD: u16 = 200;
@@ -46,6 +50,7 @@ const NO_LEADER: u16 = 500;
 const GATEWAY: u16 = 502;
 const HSM: u16 = 507;
 const SEALED: u16 = 503;
+const UNKNOWN_INDEX: &str = "failed to decode X-Vault-Index";
 
 type Script = Arc<dyn Fn(u8, usize) -> Does + Send + Sync>;
 
@@ -154,6 +159,19 @@ impl Scripted {
         self.dispatcher.endpoints.forwarding.learn(&headers);
     }
 
+    /// Records health checks that identify OpenBao 2.7, as they do before the first login.
+    fn reports_openbao(&self) {
+        for endpoint in self.dispatcher.endpoints.current().iter() {
+            let checked = Checked {
+                role: endpoint.health.state().role,
+                cluster_id: Some("c".to_owned()),
+                forwards_on_request: true,
+                ..Checked::default()
+            };
+            endpoint.health.record_check(Ok(checked), ms(1));
+        }
+    }
+
     /// Makes the dispatcher treat the cluster as Vault Community, whose standbys always forward.
     fn is_vault(&self) {
         for endpoint in self.dispatcher.endpoints.current().iter() {
@@ -194,8 +212,10 @@ fn transport(
                 let is_sealed = matches!(does, Does::Says(SEALED));
                 let role = if is_sealed { Role::Sealed } else { role };
                 let (sealed, standby) = (is_sealed, role == Role::Standby);
-                let body =
-                    format!(r#"{{"initialized":true,"sealed":{sealed},"standby":{standby}}}"#);
+                let version = if matches!(does, Does::ReportsOpenBao) { "2.7.2" } else { "" };
+                let body = format!(
+                    r#"{{"initialized":true,"sealed":{sealed},"standby":{standby},"version":"{version}"}}"#
+                );
                 let body = if role == Role::Unknown { String::new() } else { body };
                 return Ok(answer(index, call.verb, GOOD, &body, HeaderMap::new()));
             }
@@ -222,6 +242,10 @@ fn transport(
                     Does::Breaks => Err(Fault::Connection("connection reset".into())),
                     Does::Freezes => std::future::pending().await,
                     Does::IsBehind => say(if call.forward.is_some() { GOOD } else { STALE }),
+                    Does::RejectsIndex if call.forward.is_some() => {
+                        Ok(answer(index, call.verb, 400, &error(UNKNOWN_INDEX), HeaderMap::new()))
+                    }
+                    Does::RejectsIndex | Does::ReportsOpenBao => say(GOOD),
                 }
             };
             let deadline = call.deadline.instant();
@@ -496,6 +520,53 @@ async fn a_login_goes_to_the_active_node() {
     let vault = Scripted::with_roles(&roles, |_, _| Does::Says(GOOD)).await;
     vault.send(call_of(Verb::Login, Node::Any)).await.unwrap();
     assert_eq!(vault.asked(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_is_asked_to_forward_the_first_login() {
+    let vault = Scripted::with_roles(&[Role::Standby], |_, _| Does::IsBehind).await;
+    vault.reports_openbao();
+    vault.send(call_of(Verb::Login, Node::Any)).await.unwrap();
+    assert_eq!(vault.asked(), [0]);
+}
+
+/// After an unconfirmed rejection, the login is repeated, which would count towards Vault's lockout.
+#[tokio::test(start_paused = true)]
+async fn the_rejection_of_a_forwarded_login_is_final() {
+    let vault = Scripted::with_roles(&[Role::Standby], |_, _| Does::Says(STALE)).await;
+    vault.reports_openbao();
+    let error = vault.send(call_of(Verb::Login, Node::Any)).await.unwrap_err();
+    assert!(matches!(error.kind, CallErrorKind::Refused { .. }), "{error}");
+    assert_eq!(vault.asked(), [0]);
+}
+
+/// Behind a load balancer, the login may have reached a standby and the health check the active node.
+#[tokio::test(start_paused = true)]
+async fn the_rejection_of_a_login_without_index_is_not_final() {
+    let vault =
+        Scripted::with_roles(&[Role::Active], |_, earlier_requests| match earlier_requests {
+            0 => Does::Says(STALE),
+            _ => Does::ReportsOpenBao,
+        })
+        .await;
+    let error = vault.send(call_of(Verb::Login, Node::Any)).await.unwrap_err();
+    assert_eq!(error.kind, CallErrorKind::Unconfirmed, "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_that_times_out_counts_against_its_endpoint() {
+    let vault = Scripted::with_roles(&[Role::Active], |_, _| Does::Freezes).await;
+    vault.reports_openbao();
+    vault.send(call_of(Verb::Login, Node::Any)).await.unwrap_err();
+    assert_eq!(vault.endpoint(0).health.state().last_error, Some(Fault::Deadline));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_is_repeated_without_an_index_that_was_rejected() {
+    let vault = Scripted::with_roles(&[Role::Active], |_, _| Does::RejectsIndex).await;
+    vault.reports_openbao();
+    vault.send(call_of(Verb::Login, Node::Any)).await.unwrap();
+    assert_eq!(vault.asked(), [0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
