@@ -258,10 +258,18 @@ mod tests {
         assert_eq!(found(0o755, 0o777, &link), Some(inner.clone()));
         assert_eq!(found(0o777, 0o755, &file), Some(folder.clone()));
         assert_eq!(found(0o755, 0o1777, &file), None, "this user owns the file");
-        if rustix::process::geteuid().is_root() {
-            std::os::unix::fs::chown(&file, Some(65_534), None).unwrap();
-            assert_eq!(found(0o755, 0o1777, &file), Some(inner));
-        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn another_users_file_in_a_sticky_directory_is_replaceable() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path().canonicalize().unwrap();
+        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o1777)).unwrap();
+        let file = directory.join("file");
+        std::fs::write(&file, "").unwrap();
+        std::os::unix::fs::chown(&file, Some(65_534), None).unwrap();
+        assert_eq!(replaceable_in(&file), Some(directory));
     }
 
     #[test]

@@ -1,9 +1,16 @@
 name: test
 
-on: [push, pull_request]
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call: # from release.yml
 
 permissions:
   contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in release.yml. A new release can add clippy warnings.
 
 jobs:
   test:
@@ -17,8 +24,10 @@ jobs:
         with:
           path: ~/.cache/vault-kms-proxy # a kube-apiserver
           key: ${{ hashFiles('tests/lab/src/install.rs', 'tests/lab/kube-apiserver/main.go') }}
-      # Some tests need a network namespace.
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      # Some tests need user namespaces.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
-        env:
-          VAULT_KMS_PROXY_LAB_REQUIRE: kube-apiserver # those with kubeadm need root, and those with Vault micromamba
+      # This skips two phases: `vault` needs micromamba, and `kubeadm` needs that and Debian 12.
+      - run: .ci/run full lint default apiserver
+      # Some of these tests need root.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run full system

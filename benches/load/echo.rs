@@ -102,7 +102,7 @@ impl Echo {
 }
 
 async fn wait_until_up(socket: &Path) -> Result<Kms> {
-    let kms = Kms::new(socket);
+    let kms = Kms::new(socket).with_apiserver_deadline();
     eventually("the echo server answers", Duration::from_secs(10), || async {
         kms.v2().status().await?;
         Ok(Some(()))

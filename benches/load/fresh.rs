@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lab::{Config, Context, Daemon, Result, fail};
+use lab::{Config, Context, Daemon, PATIENCE, Result, fail};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -12,9 +12,6 @@ use crate::side::{Side, Sides, Verb};
 
 /// The number of first calls per caller.
 const FIRST: usize = 20;
-
-/// The time limit for a daemon to answer.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The first calls to one target.
 pub(crate) struct Cold {
@@ -99,7 +96,7 @@ pub(crate) async fn cold(
     for _ in 0..times {
         direct.add(&sides.direct()?).await?;
         let (daemon, _) = start(binary, config).await?;
-        proxy.add(&sides.v1(daemon.kms())).await?;
+        proxy.add(&sides.v1(daemon.kms().with_apiserver_deadline())).await?;
         daemon.stop().await?;
     }
     Ok([direct, proxy])
@@ -118,7 +115,7 @@ pub(crate) async fn memory(
     let span = Duration::from_secs_f64(seconds);
     sleep(span).await;
     let idle_kib = daemon.footprint()?.resident_kib;
-    let side = sides.v1(daemon.kms());
+    let side = sides.v1(daemon.kms().with_apiserver_deadline());
     let load = async {
         measure::warm_up(&side, Verb::Decrypt, callers).await?;
         Measured::new().slice(&side, Verb::Decrypt, callers, span).await

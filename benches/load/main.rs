@@ -150,7 +150,10 @@ impl Bench {
         daemon.wait_ready(Duration::from_secs(15)).await?;
         let sides = Sides::prepare(&cluster, OBJECTS.max(options.storm)).await?;
         let direct = sides.direct()?;
-        let proxies = [sides.v1(daemon.kms()), sides.v2(daemon.kms().fresh()).await?];
+        let proxies = [
+            sides.v1(daemon.kms().with_apiserver_deadline()),
+            sides.v2(daemon.kms().with_apiserver_deadline().fresh()).await?,
+        ];
         let baseline = match &options.baseline {
             Some(socket) => Some(baseline(&cluster, socket, direct.len()).await?),
             None => None,
@@ -227,13 +230,16 @@ impl Bench {
         let config = config.with("outage", json!({ "enabled": true }));
         let daemon = Daemon::start(&self.binary, config).await?;
         daemon.wait_ready(Duration::from_secs(15)).await?;
-        let side = self.sides.v1(daemon.kms()).store(count).await?;
+        let side = self.sides.v1(daemon.kms().with_apiserver_deadline()).store(count).await?;
         Ok((daemon, side))
     }
 
     async fn status(&self, goals: &mut Goals) -> Result {
         let echo = echo::Echo::start().await?;
-        let mut sides = vec![("echo", echo.kms.clone()), ("proxy", self.daemon.kms())];
+        let mut sides = vec![
+            ("echo", echo.kms.clone()),
+            ("proxy", self.daemon.kms().with_apiserver_deadline()),
+        ];
         if let Some((kms, both)) = &self.baseline {
             sides.extend(both.iter().find(|side| !side.is_v1()).map(|_| ("base", kms.clone())));
         }
@@ -258,7 +264,7 @@ impl Bench {
             let config = self.config.clone().with("traces", traces);
             let daemon = Daemon::start(&self.binary, config).await?;
             daemon.wait_ready(Duration::from_secs(15)).await?;
-            let mut side = self.sides.v1(daemon.kms());
+            let mut side = self.sides.v1(daemon.kms().with_apiserver_deadline());
             side.name = name;
             sides.push(side);
             traced.push(daemon);
@@ -326,7 +332,7 @@ async fn baseline(cluster: &Cluster, socket: &Path, objects: usize) -> Result<(K
     println!("  export VAULT_CACERT={}", cluster.ca_file().display());
     println!("  export VAULT_TOKEN={token}");
     println!("Waiting for it to answer ...");
-    let kms = Kms::new(socket);
+    let kms = Kms::new(socket).with_apiserver_deadline();
     let sides = eventually("the baseline answers", Duration::from_secs(300), || async {
         let asked = kms.fresh();
         Side::others(&asked, [1, 1]).await?;

@@ -1,4 +1,4 @@
-# `promtool test rules alerts_test.yaml` runs these tests. So does `cargo test`.
+# `promtool test rules alerts_test.yaml` runs these tests. So does `.ci/run`.
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 

@@ -424,21 +424,28 @@ mod tests {
         assert!(names(&Records::read(folder.path(), None).unwrap()).is_empty());
     }
 
+    /// Whether `directory` is rejected as writable by others when it has this mode.
+    fn is_rejected(directory: &Path, mode: u32) -> bool {
+        std::fs::set_permissions(directory, PermissionsExt::from_mode(mode)).unwrap();
+        take(directory).is_err_and(|error| error.to_string() == "another user can write to it")
+    }
+
     #[test]
     fn a_folder_that_others_can_write_is_not_used() {
         let folder = tempfile::tempdir().unwrap();
-        let is_rejected = |mode| {
-            std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(mode)).unwrap();
-            take(folder.path()).is_err_and(|e| e.to_string() == "another user can write to it")
-        };
-        assert!(is_rejected(0o777) && is_rejected(0o1777));
-        assert!(!is_rejected(0o775), "the daemon's own group");
-        if rustix::process::geteuid().is_root() {
-            chown(folder.path(), None, Some(65_534)).unwrap();
-            assert!(is_rejected(0o775) && !is_rejected(0o755), "another group");
-            chown(folder.path(), Some(65_534), None).unwrap();
-            assert!(is_rejected(0o700), "another user");
-        }
+        assert!(is_rejected(folder.path(), 0o777) && is_rejected(folder.path(), 0o1777));
+        assert!(!is_rejected(folder.path(), 0o775), "the daemon's own group");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_directory_of_another_user_or_group_is_not_used() {
+        let directory = tempfile::tempdir().unwrap();
+        chown(directory.path(), None, Some(65_534)).unwrap();
+        assert!(is_rejected(directory.path(), 0o775), "another group");
+        assert!(!is_rejected(directory.path(), 0o755), "another group that cannot write");
+        chown(directory.path(), Some(65_534), None).unwrap();
+        assert!(is_rejected(directory.path(), 0o700), "another user");
     }
 
     #[test]

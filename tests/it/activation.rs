@@ -1,15 +1,12 @@
-//! A socket that the daemon inherits, and its notifications for systemd. `control_plane` has the same with a real systemd.
+//! A socket that the daemon inherits, and its notifications for systemd. `kubeadm` has the same with a real systemd.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
-use std::time::Duration;
 
-use lab::{Config, Daemon, DaemonBuilder, Kms, eventually};
+use lab::{Config, Daemon, DaemonBuilder, Kms, PATIENCE, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A daemon whose Vault is unreachable.
 fn without_vault() -> DaemonBuilder {

@@ -1,15 +1,12 @@
 //! Addresses of another Vault than the one that has the key: in `addr` beside the right ones, and
 //! instead of them.
 
-use std::time::Duration;
-
-use lab::{Cluster, Config, Daemon, DevNode, RELOADED, eventually};
+use lab::{Cluster, Config, Daemon, DevNode, PATIENCE, RELOADED, eventually};
 use serde_json::json;
-use tokio::process::Command;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const DEK: [u8; 32] = [7; 32];
 
 /// Two independent servers, each with a key `kube` that was created in the same second, and a
@@ -56,8 +53,7 @@ async fn an_address_of_another_vault_is_named_and_gets_no_calls() -> lab::Result
         assert_eq!(v1.decrypt(&v1.encrypt(&DEK).await?).await?, DEK);
     }
     let file = daemon.config_file();
-    let check = Command::new(DAEMON).args(["check", "--online", "--config"]).arg(file).output();
-    let check = String::from_utf8_lossy(&check.await?.stdout).into_owned();
+    let check = cli(["check", "--online", "--config"]).arg(file).run().await?.stdout;
     assert!(check.contains("belongs to another Vault cluster than the first address"), "{check}");
 
     // Without the right Vault, a call fails. It must not use the other key.
@@ -111,12 +107,12 @@ async fn only_the_first_of_two_copies_encrypts() -> lab::Result {
     let reader = Daemon::start(DAEMON, both.token(original.root_token())).await?;
 
     let file = daemon.config_file();
-    let check = Command::new(DAEMON).args(["check", "--online", "--config"]).arg(file).output();
+    let check = async { cli(["check", "--online", "--config"]).arg(file).run().await };
     let found = daemon.wait_readyz("one is a copy of the other", 2 * PATIENCE);
     let (check, found) = tokio::join!(check, found);
     found?;
     reader.wait_readyz("one is a copy of the other", PATIENCE).await?;
-    let output = String::from_utf8_lossy(&check?.stdout).into_owned();
+    let output = check?.stdout;
     assert!(output.contains("one is a copy of the other"), "{output}");
 
     for vault in [&original, &copy] {

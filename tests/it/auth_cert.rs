@@ -2,15 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
-use std::time::Duration;
 
-use lab::{Authority, Cluster, Config, Daemon, Identity, Validity, policy_for};
+use lab::{Authority, Cluster, Config, Daemon, Identity, PATIENCE, Validity, policy_for};
 use serde_json::{Value, json};
 
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, replace};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const DEK: [u8; 32] = [7; 32];
 const ACCEPTED: &str = "Vault has accepted the token.";
 const CHANGED: &str = "New connections use them";
@@ -80,13 +78,9 @@ impl Bao {
         let file = self.folder.path().join("checked.yaml");
         replace(&file, &config.to_string())?;
         let arguments = format!("check --online --timeout 5s --config {} {more}", file.display());
-        let output = tokio::task::spawn_blocking(move || {
-            Command::new(DAEMON).args(arguments.split_whitespace()).env_clear().output()
-        });
-        let output = output.await??;
-        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{printed}");
-        Ok(printed)
+        let output = cli(arguments.split_whitespace()).run().await?;
+        assert_eq!(output.code, code, "{output}");
+        Ok(output.stdout)
     }
 }
 
@@ -100,7 +94,7 @@ async fn check_round_trip(daemon: &Daemon) -> lab::Result {
 async fn force_login(bao: &Bao, daemon: &Daemon) -> lab::Result {
     let mark = daemon.log_mark();
     bao.cluster.admin().revoke_prefix(LOGIN).await?;
-    let _ = daemon.kms().v1().encrypt(&DEK).await;
+    let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
     daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
     check_round_trip(daemon).await
 }
@@ -245,13 +239,9 @@ impl Nodes {
         let config = self.config().with("admin", json!({ "listen": "off" }));
         let file = self.bao.folder.path().join("checked.yaml");
         replace(&file, &config.to_string())?;
-        let mut command = tokio::process::Command::new(DAEMON);
-        command.args(["check", "--online", "--config"]).arg(file).env_clear();
-        let output = command.output().await?;
-        let report = String::from_utf8_lossy(&output.stdout).into_owned();
-        println!("{report}");
-        assert!(matches!(output.status.code(), Some(0 | 2)), "{report}");
-        Ok(output.status.success())
+        let output = cli(["check", "--online", "--config"]).arg(file).run().await?;
+        assert!(matches!(output.code, 0 | 2), "{output}");
+        Ok(output.code == 0)
     }
 }
 

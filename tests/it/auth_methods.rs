@@ -4,15 +4,14 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FakeTokenReview, TokenIssuer, policy_for};
+use lab::{Config, Daemon, DevNode, FakeTokenReview, PATIENCE, TokenIssuer, policy_for};
 use serde_json::{Value, json};
 
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, write_private};
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const DEK: [u8; 32] = [7; 32];
 const ACCEPTED: &str = "Vault has accepted the token.";
 
@@ -69,16 +68,10 @@ impl Bao {
     async fn check(&self, config: &Config, code: i32) -> lab::Result<String> {
         let file = self.at("checked.yaml");
         write_private(&file, &config.to_string())?;
-        let file = file.display().to_string();
-        let output = tokio::task::spawn_blocking(move || {
-            let arguments = ["check", "--online", "--timeout", "5s", "--config", &file];
-            Command::new(DAEMON).args(arguments).env_clear().output()
-        });
-        let output = output.await??;
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8_lossy(&printed).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{printed}");
-        Ok(printed)
+        let output =
+            cli(["check", "--online", "--timeout", "5s", "--config"]).arg(file).run().await?;
+        assert_eq!(output.code, code, "{output}");
+        Ok(output.to_string())
     }
 }
 
@@ -174,7 +167,7 @@ async fn a_jwt_file_is_read_again_at_each_login() -> lab::Result {
     volume.replace(&svid("spiffe://example.org/other", 300)?)?;
     let mark = daemon.log_mark();
     bao.node.admin().revoke_prefix("auth/spire/jwt/login").await?;
-    daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+    daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     daemon.wait_for_log_after(mark, "JWT login refused", PATIENCE).await?;
     volume.replace(&good)?;
     daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
@@ -227,7 +220,7 @@ async fn kubernetes_login_uses_the_current_service_account_token() -> lab::Resul
     apiserver.accept(&second, "kube-system", "kms");
     let mark = daemon.log_mark();
     bao.node.admin().revoke_prefix("auth/kubernetes/login").await?;
-    daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+    daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     daemon.wait_for_log_after(mark, "Kubernetes login refused", PATIENCE).await?;
     volume.replace(&second)?;
     daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
@@ -273,10 +266,8 @@ async fn userpass_login_does_not_repeat_a_wrong_password() -> lab::Result {
 }
 
 #[tokio::test]
-async fn login_and_key_can_be_in_different_namespaces() -> lab::Result {
-    if !lab::has_openbao("namespaces")? {
-        return Ok(());
-    }
+async fn login_and_key_can_be_in_different_namespaces_on_openbao() -> lab::Result {
+    lab::require_openbao("namespaces")?;
     let bao = Bao::start().await?;
     let admin = bao.node.admin();
     admin.create_namespace("platform").await?;

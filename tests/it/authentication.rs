@@ -3,18 +3,19 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lab::{Callers, Config, Daemon, DevNode, FaultProxy, Kms, eventually, policy_for};
+use lab::{Callers, Config, Daemon, DevNode, FaultProxy, Kms, PATIENCE, eventually, policy_for};
 use serde_json::json;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, replace};
 
+mod load_balancer;
 mod renewal;
 
-const PATIENCE: Duration = Duration::from_secs(15);
 const DEK: [u8; 32] = [7; 32];
 const LOGIN: &str = "auth/approle/login";
 const LOOKUP: &str = "auth/token/lookup-self";
@@ -84,7 +85,7 @@ async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
     let bao = Bao::start("4s", "12s").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
     daemon.wait_ready(PATIENCE).await?;
-    let callers = Callers::start(&daemon.kms(), 8, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     let began = Instant::now();
     // The first token ends after 12 s at the latest, so the daemon must get and renew a second one.
     let what = "the second token was renewed";
@@ -113,7 +114,7 @@ async fn a_revoked_token_causes_one_login_and_no_failed_call() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
     daemon.wait_ready(PATIENCE).await?;
-    let callers = Callers::start(&daemon.kms(), 64, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 64, &[]);
     callers.more(500, PATIENCE).await?;
     assert_eq!(bao.logins(), 1);
 
@@ -202,7 +203,7 @@ async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
     daemon.wait_readyz("policy", PATIENCE).await?;
     bao.node.admin().write(role, json!({ "token_policies": ["kms"] })).await?;
-    daemon.wait_ready(4 * PATIENCE).await?;
+    daemon.wait_ready(PATIENCE).await?;
     wait_for_success(&daemon.kms()).await
 }
 
@@ -222,8 +223,8 @@ async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
         let daemon = Daemon::start(DAEMON, bao.config().await?.keys(&["kube", "other"])).await?;
         wait_for_success(&daemon.kms()).await?;
         admin.write(role, change).await?;
-        let callers = Callers::start(&daemon.kms(), 1, &[]);
-        daemon.wait_for_log("Another login has not helped", 4 * PATIENCE).await?;
+        let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 1, &[]);
+        daemon.wait_for_log("Another login has not helped", PATIENCE).await?;
         callers.more(20, PATIENCE).await?;
         callers.expect_no_failure().await.map(drop)
     };
@@ -255,7 +256,7 @@ async fn a_client_that_a_rate_limit_blocks_says_so() -> lab::Result {
     admin.set_rate_limit("lab", limit).await?;
     // Health checks succeed meanwhile.
     for _ in 0..3 {
-        let error = daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+        let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
         assert!(error.message().contains("limits our rate"), "{error}");
     }
     daemon.wait_readyz("limits our rate", PATIENCE).await.map(drop)
@@ -273,7 +274,7 @@ async fn a_replaced_token_file_takes_effect() -> lab::Result {
     daemon.wait_ready(PATIENCE).await?;
 
     // The file is replaced first, then the old token is revoked.
-    let callers = Callers::start(&daemon.kms(), 8, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     let mark = daemon.log_mark();
     replace(&bao.token_file(), &tokens[1])?;
     daemon.wait_for_log_after(mark, "Vault has accepted the token.", PATIENCE).await?;
@@ -337,7 +338,7 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
 
     daemon.write_config(config.token(&bao.token().await?))?;
     daemon.sighup()?;
-    wait_for_success(&daemon.kms()).await?;
+    wait_for_success(&daemon.kms().with_apiserver_deadline()).await?;
     assert!(!daemon.log().contains(&token), "the log contains a token");
     Ok(())
 }
@@ -397,10 +398,8 @@ async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
 }
 
 #[tokio::test]
-async fn the_login_uses_the_configured_mount_and_namespace() -> lab::Result {
-    if !lab::has_openbao("namespaces")? {
-        return Ok(());
-    }
+async fn the_login_uses_the_configured_mount_and_namespace_on_openbao() -> lab::Result {
+    lab::require_openbao("namespaces")?;
     let node = DevNode::start().await?;
     node.admin().create_namespace("platform").await?;
     let admin = node.admin().in_namespace("platform").transit("kms/transit");
@@ -475,9 +474,8 @@ async fn wrong_secret_ids_do_not_lock_out_other_nodes() -> lab::Result {
         let daemon = Daemon::start(DAEMON, &wrong).await?;
         daemon.wait_for_log("invalid role or secret ID", PATIENCE).await?;
         let file = daemon.config_file();
-        let mut check = Command::new(DAEMON);
-        let check = check.args(["check", "--online", "--config"]).arg(file).output().await?;
-        assert!(!check.status.success());
+        let check = cli(["check", "--online", "--config"]).arg(file).run().await?;
+        assert_ne!(check.code, 0);
     }
     assert_eq!(bao.logins(), 4);
     Daemon::start(DAEMON, &config).await?.wait_ready(PATIENCE).await?;

@@ -2,29 +2,24 @@
 //! rotated, archived, trimmed, and brought back in another Vault.
 
 use std::path::Path;
-use std::time::Duration;
 
 use lab::apiserver::sample;
-use lab::{Daemon, DevNode, Etcd};
+use lab::{Daemon, DevNode, Etcd, PATIENCE};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-use tokio::process::Command;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const KEY: &str = "kube";
 /// The number of objects with KMS v1, and with KMS v2.
 const OBJECTS: usize = 300;
 
 /// Lets the daemon verify the snapshot. Returns the exit code and the output.
 async fn verify(daemon: &Daemon, snapshot: &Path, more: &[&str]) -> lab::Result<(i32, String)> {
-    let mut command = Command::new(DAEMON);
-    command.args(["census", "--verify", "--snapshot"]).arg(snapshot);
-    let output = command.arg("--socket").arg(daemon.socket()).args(more).output().await?;
-    let text = String::from_utf8(output.stdout)? + &String::from_utf8(output.stderr)?;
-    println!("{text}");
-    Ok((output.status.code().unwrap_or(-1), text))
+    let mut command = cli(["census", "--verify", "--snapshot"]);
+    command.arg(snapshot).arg("--socket").arg(daemon.socket()).args(more);
+    Ok(command.run().await?.code_and_text())
 }
 
 /// Does what `etcdctl snapshot save` does: copies the database, and appends its hash.
@@ -32,8 +27,8 @@ async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
     let revision = format!("at revision {}\n", etcd.client().revision().await?);
     lab::eventually("etcd has written its database", PATIENCE, || async {
         copy(etcd, file)?;
-        let census = Command::new(DAEMON).args(["census", "--snapshot"]).arg(file).output().await?;
-        Ok(String::from_utf8(census.stdout)?.contains(&revision).then_some(()))
+        let census = cli(["census", "--snapshot"]).arg(file).run().await?;
+        Ok(census.stdout.contains(&revision).then_some(()))
     })
     .await
 }
@@ -46,6 +41,7 @@ fn copy(etcd: &Etcd, file: &Path) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
     let (bao, etcd) = (DevNode::start().await?, Etcd::start().await?);
     let admin = bao.admin();

@@ -3,14 +3,12 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lab::{Daemon, DevNode, Kms};
+use lab::{Daemon, DevNode, Kms, PATIENCE};
 use serde_json::json;
-use std::time::Duration;
 use tonic::{Code, Status};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(15);
 const DEK: [u8; 32] = [7; 32];
 
 /// A daemon with two KEKs, and its OpenBao.

@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use lab::{Answer, Config, Context, Daemon, DevNode, FakeVault, FaultProxy, Validity, policy_for};
+use lab::{
+    Answer, Config, Context, Daemon, DevNode, FakeVault, FaultProxy, PATIENCE, Validity, policy_for,
+};
 use serde_json::json;
 use tonic::{Code, Status};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(40);
 const DEK: [u8; 32] = [7; 32];
 
 /// A fault, and the error that must report it.
@@ -82,7 +83,7 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
 
     proxy.refuse().await?;
     lab::eventually("calls report the refused connection", PATIENCE, || async {
-        let refused = daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+        let refused = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
         Ok(refused.message().contains("refused").then_some(refused))
     })
     .await
@@ -198,7 +199,7 @@ async fn a_configuration_error_is_reported_with_a_remedy() -> lab::Result {
             words: &["not ready", "rsa-2048", "aes256-gcm96"],
         },
     ];
-    let has_namespaces = lab::has_openbao("namespaces")?;
+    let has_namespaces = !lab::install::is_vault()?;
     let cases = cases.into_iter().filter(|case| has_namespaces || case.what != "wrong namespace");
     check_all(cases).await?;
     let typo = bao.admin().request("GET", "transit/keys/typo", &json!(null)).await?;
@@ -280,7 +281,9 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 /// The systemd unit allows 512 MiB. When the kernel ends the daemon, its local keys are lost.
 #[tokio::test]
 async fn a_huge_answer_needs_little_memory() -> lab::Result {
-    for size in [1 << 19, 8 << 20] {
+    // Each error proves that the daemon received the response. It parses the first one, which is just below its
+    // limit, and stops reading the second one.
+    for (size, error) in [(1 << 19, "is not Vault's"), (8 << 20, "length limit exceeded")] {
         let vault = FakeVault::start().await?;
         vault.on("auth/", Answer::json(200, json!({ "data": { "ttl": 0 } })));
         let item = r#"{"":0},"#; // in memory, it is a hundred times larger
@@ -288,8 +291,14 @@ async fn a_huge_answer_needs_little_memory() -> lab::Result {
         vault.on("transit/", Answer::raw(200, format!(r#"{{"data":[{items}0]}}"#)));
         let config = Config::new().keys(&["kube"]).token("t").addresses(&[vault.address()]);
         let daemon = Daemon::start(DAEMON, config).await?;
-        daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
-        assert!(vault.requests() > 0);
+        let kms = daemon.kms().with_apiserver_deadline().v1();
+        lab::eventually(&format!("Encrypt fails with {error:?}"), PATIENCE, || async {
+            match kms.encrypt(&DEK).await.unwrap_err() {
+                refused if refused.message().contains(error) => Ok(Some(())),
+                refused => Err(refused.into()),
+            }
+        })
+        .await?;
         let peak = daemon.footprint()?.peak_kib >> 10;
         println!("an answer of {} KiB: {peak} MiB", size >> 10);
         assert!(peak < 256, "{peak} MiB");
@@ -325,7 +334,8 @@ impl Case<'_> {
     async fn check(self) -> lab::Result {
         let Self { what, config, code, words } = self;
         let daemon = Daemon::start(DAEMON, &config).await?;
-        let (v1, v2) = (daemon.kms().v1(), daemon.kms().v2());
+        let kms = daemon.kms().with_apiserver_deadline();
+        let (v1, v2) = (kms.v1(), kms.v2());
         let fits = |refused: &Status| {
             refused.code() == code && words.iter().all(|w| has(refused.message(), w))
         };

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lab::{Cluster as Nodes, Daemon, DevNode, FaultProxy, Kms, RELOADED};
+use lab::{Cluster as Nodes, Daemon, DevNode, FaultProxy, Kms, PATIENCE, RELOADED};
 use secrecy::SecretString;
 use serde_json::json;
 use tonic::Code;
@@ -17,7 +17,6 @@ use vault_kms_proxy::transit::{HttpTransitKey, Node, Refusal, TransitKey as _, V
 use crate::DAEMON;
 use crate::vault_side::{cluster_at, key_in};
 
-const PATIENCE: Duration = Duration::from_secs(40);
 const KEY: &str = "kube";
 
 fn soon() -> Deadline {

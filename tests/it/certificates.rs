@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use lab::{Authority, Config, Daemon, FakeVault, Identity, Validity};
@@ -11,6 +10,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 use vault_kms_proxy::clock::node_time;
 
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, write_private};
 
 const HERE: &[&str] = &["127.0.0.1"];
@@ -28,12 +28,7 @@ fn config(folder: &Path, address: &str, trusted: impl AsRef<[u8]>) -> lab::Resul
 async fn check(folder: &Path, config: &Config) -> lab::Result<String> {
     let file = folder.join("checked.yaml");
     write_private(&file, &config.to_string())?;
-    let output = tokio::task::spawn_blocking(move || {
-        let mut command = Command::new(DAEMON);
-        command.args(["check", "--online", "--timeout", "1s", "--config"]).arg(file);
-        command.env_clear().output()
-    });
-    Ok(String::from_utf8_lossy(&output.await??.stdout).into_owned())
+    Ok(cli(["check", "--online", "--timeout", "1s", "--config"]).arg(file).run().await?.stdout)
 }
 
 #[tokio::test]

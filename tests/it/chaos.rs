@@ -1,35 +1,22 @@
-//! Faults while kube-apiserver makes calls. Each test has its own cluster.
+//! Faults while callers use the daemon with kube-apiserver's deadline.
 
 use lab::chaos::{Group, play_short};
 
 use crate::DAEMON;
 
+/// The groups run one at a time. Each has a three-node cluster under load, and several of them at once would
+/// starve each other's elections on two cores. `cargo run --bin lab -- chaos --only NAME` runs a single fault.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn network_faults_of_one_node_fail_no_call() -> lab::Result {
-    play_short(DAEMON, Group::Network).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faults_of_one_node_fail_no_call() -> lab::Result {
-    play_short(DAEMON, Group::Nodes).await
+async fn no_call_fails_while_a_vault_node_can_serve() -> lab::Result {
+    let mut failures = Vec::new();
+    for group in [Group::Network, Group::Nodes, Group::Trust, Group::Balanced, Group::Crowd] {
+        failures.extend(play_short(DAEMON, group).await.err());
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_is_reported_in_time_and_calls_recover() -> lab::Result {
     play_short(DAEMON, Group::Outage).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changed_tokens_certificates_and_keys_fail_no_call() -> lab::Result {
-    play_short(DAEMON, Group::Trust).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_load_balancer_or_blocked_health_checks_fail_no_call() -> lab::Result {
-    play_short(DAEMON, Group::Balanced).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_callers_cause_little_load_and_no_failed_call() -> lab::Result {
-    play_short(DAEMON, Group::Crowd).await
 }

@@ -1,51 +1,18 @@
 //! The output and exit codes of `check` and `--help`.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, policy_for};
+use lab::{Config, Daemon, DevNode, PATIENCE, policy_for};
 use serde_json::json;
 
+use crate::support::{Output, Run as _, cli};
 use crate::{DAEMON, write_private};
 
-const PATIENCE: Duration = Duration::from_secs(15);
-
-/// The exit code and the output of a command.
-struct CommandOutput {
-    code: i32,
-    out: String,
-    err: String,
-}
-
-/// Runs a subcommand, and prints its arguments and output.
-async fn run<A: AsRef<str>>(arguments: &[A]) -> lab::Result<CommandOutput> {
-    run_with(arguments, None).await
-}
-
-/// The same with an environment variable.
-async fn run_with<A: AsRef<str>>(
-    arguments: &[A],
-    variable: Option<(&'static str, String)>,
-) -> lab::Result<CommandOutput> {
-    let arguments: Vec<String> = arguments.iter().map(|a| a.as_ref().to_owned()).collect();
-    println!("$ vault-kms-proxy {}", arguments.join(" "));
-    let output = tokio::task::spawn_blocking(move || {
-        let mut command = Command::new(DAEMON);
-        command.args(arguments).env_clear().envs(variable).output()
-    });
-    let output = output.await??;
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    let (out, err) = (text(output.stdout), text(output.stderr));
-    let code = output.status.code().unwrap_or(-1);
-    println!("{out}{err}(exit code {code})\n");
-    Ok(CommandOutput { code, out, err })
-}
-
 /// Writes a configuration into `folder` and runs `check --online` on it.
-async fn check_online(folder: &Path, config: impl ToString) -> lab::Result<CommandOutput> {
+async fn check_online(folder: &Path, config: impl ToString) -> lab::Result<Output> {
     let file = write(folder, config)?;
-    run(&["check", "--config", &file, "--online"]).await
+    cli(["check", "--config", &file, "--online"]).run().await
 }
 
 fn write(folder: &Path, config: impl ToString) -> lab::Result<String> {
@@ -64,13 +31,13 @@ fn assert_contains(text: &str, parts: &[&str]) {
 #[tokio::test]
 async fn usage_errors_exit_with_64_and_help_has_examples() -> lab::Result {
     for bad in [&["chekc"][..], &["serve", "--confg", "x"], &["probe"], &[]] {
-        let ran = run(bad).await?;
+        let ran = cli(bad).run().await?;
         assert_eq!(ran.code, 64, "{bad:?}");
-        assert_contains(&ran.err, &["Usage: vault-kms-proxy"]);
+        assert_contains(&ran.stderr, &["Usage: vault-kms-proxy"]);
     }
-    assert_contains(&run(&["chekc"]).await?.err, &["a similar subcommand exists: 'check'"]);
+    assert_contains(&cli(["chekc"]).run().await?.stderr, &["a similar subcommand exists: 'check'"]);
     assert_contains(
-        &run(&["serve", "--confg", "x"]).await?.err,
+        &cli(["serve", "--confg", "x"]).run().await?.stderr,
         &["a similar argument exists: '--config'"],
     );
 
@@ -83,10 +50,10 @@ async fn usage_errors_exit_with_64_and_help_has_examples() -> lab::Result {
         (&["serve", "--help"], &["vault-kms-proxy serve --config", "SIGHUP", "Environment"]),
         (&["check", "--help"], &["vault-kms-proxy check --config", "--online", "Exit codes"]),
     ] {
-        let ran = run(command).await?;
-        assert_eq!((ran.code, ran.err.as_str()), (0, ""));
-        assert_contains(&ran.out, parts);
-        assert_contains(&ran.out, &["Examples:\n"]);
+        let ran = cli(command).run().await?;
+        assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
+        assert_contains(&ran.stdout, parts);
+        assert_contains(&ran.stdout, &["Examples:\n"]);
     }
     Ok(())
 }
@@ -110,9 +77,9 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let policy = policy_for(&["kube"]);
 
     let ran = check_online(folder, &config).await?;
-    assert_eq!((ran.code, ran.err.as_str()), (0, ""));
+    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &[
             "no error, no warning. Encrypts with kube; decrypts with kube, old.",
             "\ncluster default\n",
@@ -127,13 +94,17 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
             "\nAll checks passed.\n",
         ],
     );
-    assert!(!ran.out.contains("warn") || ran.out.matches("warn").count() == 1, "{}", ran.out);
+    assert!(
+        !ran.stdout.contains("warn") || ran.stdout.matches("warn").count() == 1,
+        "{}",
+        ran.stdout
+    );
 
     let creating = policy.replacen("\"update\"", "\"create\", \"update\"", 1);
     let ran = check_online(folder, with_policy(&creating, "24h").await?).await?;
     assert_eq!(ran.code, 0);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &["  warn the policy grants create on transit/encrypt/kube", "grant update only"],
     );
 
@@ -142,7 +113,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let ran = check_online(folder, with_policy(&without_decrypt, "24h").await?).await?;
     assert_eq!(ran.code, 1);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &[
             "  FAIL the policy lacks: path \"transit/decrypt/kube\" { capabilities = [\"update\"] }\n",
         ],
@@ -150,14 +121,14 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
     let ran = check_online(folder, with_policy(&policy, "5m").await?).await?;
     assert_eq!(ran.code, 0);
-    assert_contains(&ran.out, &["  warn token file: the token has a ttl of ", "raise the ttl"]);
+    assert_contains(&ran.stdout, &["  warn token file: the token has a ttl of ", "raise the ttl"]);
 
     let root = config.clone().token(bao.root_token());
     let ran = check_online(folder, &root).await?;
     assert_eq!(ran.code, 0);
-    assert_contains(&ran.out, &["  warn token: the token never expires; is it a root token?"]);
+    assert_contains(&ran.stdout, &["  warn token: the token never expires; is it a root token?"]);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &[
             ":5:8: warning: token: the configuration file contains a secret",
             "  warn the policy grants create on transit/encrypt/kube",
@@ -168,7 +139,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let ran = check_online(folder, root.clone().keys(&["typo", "derived"])).await?;
     assert_eq!(ran.code, 1);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &["  FAIL key `transit/typo`: no such key in Transit.", "  FAIL the key is derived"],
     );
     let typo = bao.admin().request("GET", "transit/keys/typo", &json!(null)).await?;
@@ -181,18 +152,18 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     assert_eq!(ran.code, 1);
     let wrong = format!("  FAIL {}: TLS: its certificate is not signed by", bao.address());
     let no_token = format!("  FAIL no token: {}: TLS: ", bao.address());
-    assert_contains(&ran.out, &[&wrong, &no_token]);
+    assert_contains(&ran.stdout, &[&wrong, &no_token]);
 
     let ca = config.clone().with("vaultCACert", folder.join("none.pem").display().to_string());
     let ran = check_online(folder, &ca).await?;
     assert_ne!(ran.code, 0);
-    assert_contains(&(ran.out + &ran.err), &["none.pem"]);
+    assert_contains(&(ran.stdout + &ran.stderr), &["none.pem"]);
 
     bao.seal().await?;
     let ran = check_online(folder, &config).await?;
     assert_eq!(ran.code, 1);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &[&format!("  FAIL {}: is sealed; unseal it\n", bao.address()), "FAIL no token: "],
     );
     Ok(())
@@ -209,17 +180,17 @@ async fn check_online_reports_what_the_daemon_knows() -> lab::Result {
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(PATIENCE).await?;
     let file = daemon.config_file().display().to_string();
-    let ran = run(&["check", "--online", "--config", &file]).await?;
-    assert_contains(&ran.out, &["  ok   it reports no problem\n"]);
+    let ran = cli(["check", "--online", "--config", &file]).run().await?;
+    assert_contains(&ran.stdout, &["  ok   it reports no problem\n"]);
     bao.admin().delete_key("kube").await?;
     // Creation times are in whole seconds, and the new key must have another one.
     tokio::time::sleep(Duration::from_secs(1)).await;
     bao.admin().create_key("kube").await?;
-    daemon.wait_readyz("replaced", 2 * PATIENCE).await?;
-    let ran = run(&["check", "--online", "--config", &file]).await?;
-    assert_eq!(ran.code, 1, "{}", ran.out);
+    daemon.wait_readyz("replaced", PATIENCE).await?;
+    let ran = cli(["check", "--online", "--config", &file]).run().await?;
+    assert_eq!(ran.code, 1, "{}", ran.stdout);
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &["  FAIL kek kube: the Transit key transit/kube was deleted or replaced"],
     );
     Ok(())
@@ -235,20 +206,20 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
     let authority = bao.ca_file().display().to_string();
     let check = async |file: &str| {
         let variable = ("VAULT_CACERT", authority.clone());
-        run_with(&["check", "--online", "--config", file], Some(variable)).await
+        cli(["check", "--online", "--config", file]).envs([variable]).run().await
     };
     let warning =
         "environment variable VAULT_CACERT: warning: vaultCACert: the daemon does not get";
 
     let ran = check(&write(bao.folder(), &config)?).await?;
     assert_eq!(ran.code, 0, "no daemon runs");
-    assert_contains(&ran.out, &[warning, "\nNo check failed. Warnings: 1.\n"]);
+    assert_contains(&ran.stdout, &[warning, "\nNo check failed. Warnings: 1.\n"]);
 
     let daemon = Daemon::start(DAEMON, &config).await?;
     let ran = check(&daemon.config_file().display().to_string()).await?;
     assert_eq!(ran.code, 1, "the daemon lacks it");
     assert_contains(
-        &ran.out,
+        &ran.stdout,
         &[
             warning,
             "  FAIL vaultCACert: the running daemon does not have this value of VAULT_CACERT\n",
@@ -280,7 +251,7 @@ async fn a_refused_login_has_its_own_exit_code() -> lab::Result {
         }
         let ran = check_online(bao.folder(), &expired).await?;
         assert_eq!(ran.code, 2);
-        assert_contains(&ran.out, &["  FAIL no token: ", why]);
+        assert_contains(&ran.stdout, &["  FAIL no token: ", why]);
     }
     bao.kill();
     assert_eq!(check_online(bao.folder(), &config).await?.code, 1, "Vault is down");
@@ -301,7 +272,7 @@ async fn check_accepts_an_rsa_key_that_only_decrypts() -> lab::Result {
     ] {
         let ran = check_online(bao.folder(), config.clone().keys(&keys)).await?;
         assert_eq!(ran.code, code, "{keys:?}");
-        assert_contains(&ran.out, &[expected]);
+        assert_contains(&ran.stdout, &[expected]);
     }
     Ok(())
 }

@@ -3,47 +3,37 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 
-use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-fn command(arguments: &[&str]) -> Command {
-    let mut command = Command::new(DAEMON);
-    command.args(arguments).env_clear().env("PATH", "/usr/bin:/bin");
-    command
-}
-
-fn text(output: &Output) -> String {
-    let both = [&output.stdout[..], &output.stderr].concat();
-    String::from_utf8_lossy(&both).into_owned()
-}
-
-#[test]
-fn the_environment_can_replace_the_file() -> std::io::Result<()> {
+#[tokio::test]
+async fn the_environment_can_replace_the_file() -> lab::Result {
     let token = tempfile::NamedTempFile::new()?;
-    let output = command(&["check"])
+    let output = cli(["check"])
         .env("VAULT_KMS_PROXY_KEY_NAMES", "[kube]")
         .env("VAULT_ADDR", "https://vault.example:8200")
         .env("VAULT_KMS_PROXY_TOKEN_FILE", token.path())
-        .output()?;
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+        .run()
+        .await?;
+    assert_eq!(output.code, 0, "{output}");
     assert_eq!(
-        text(&output),
+        output.to_string(),
         "the environment: no error, no warning. Encrypts with kube; decrypts with kube.\n"
     );
     Ok(())
 }
 
-#[test]
-fn the_help_fits_on_one_screen() -> std::io::Result<()> {
-    let help = text(&command(&["--help"]).output()?);
+#[tokio::test]
+async fn the_help_fits_on_one_screen() -> lab::Result {
+    let help = cli(["--help"]).run().await?.to_string();
     assert!(help.lines().count() <= 24, "{help}");
     Ok(())
 }
 
 /// For one release, so that a script of an operator says what it needs.
-#[test]
-fn removed_commands_and_options_name_what_to_use() -> std::io::Result<()> {
+#[tokio::test]
+async fn removed_commands_and_options_name_what_to_use() -> lab::Result {
     for (arguments, instead) in [
         (&["rotate"][..], "run `vault write -f"),
         (&["policy", "--cluster", "a"], "vault.sh --policy"),
@@ -52,57 +42,57 @@ fn removed_commands_and_options_name_what_to_use() -> std::io::Result<()> {
         (&["reencrypt", "--leave-vault"], "`rollout --to identity --apply`"),
         (&["check", "--encryption-config", "a"], "`census` shows"),
     ] {
-        let output = command(arguments).output()?;
-        assert_eq!(output.status.code(), Some(64), "{}", text(&output));
-        assert!(text(&output).contains(instead), "{}", text(&output));
+        let output = cli(arguments).run().await?;
+        assert_eq!(output.code, 64, "{output}");
+        assert!(output.to_string().contains(instead), "{output}");
     }
     Ok(())
 }
 
-#[test]
-fn the_unit_of_a_timer_may_have_removed_options() -> std::io::Result<()> {
+#[tokio::test]
+async fn the_unit_of_a_timer_may_have_removed_options() -> lab::Result {
     let rollout = ["rollout", "--server", "10.0.0.1:6443", "--label=a=b", "--to", "kms", "--print"];
-    let output = command(&rollout).env("INVOCATION_ID", "1").output()?;
-    assert!(text(&output).contains("`--server` has no effect"), "{}", text(&output));
-    assert_eq!(output.status.code(), Some(3), "{}", text(&output));
+    let output = cli(rollout).env("INVOCATION_ID", "1").run().await?;
+    assert!(output.to_string().contains("`--server` has no effect"), "{output}");
+    assert_eq!(output.code, 3, "{output}");
     Ok(())
 }
 
-#[test]
-fn a_missing_configuration_is_reported() -> std::io::Result<()> {
+#[tokio::test]
+async fn a_missing_configuration_is_reported() -> lab::Result {
     for name in ["serve", "check"] {
-        let output = command(&[name]).output()?;
-        assert_eq!(output.status.code(), Some(64), "{}", text(&output));
+        let output = cli([name]).run().await?;
+        assert_eq!(output.code, 64, "{output}");
         for words in ["keyNames", "addr"] {
-            assert!(text(&output).contains(words), "{name}: {}", text(&output));
+            assert!(output.to_string().contains(words), "{name}: {output}");
         }
     }
     Ok(())
 }
 
-#[test]
-fn invalid_utf8_in_the_environment_is_ignored() -> std::io::Result<()> {
-    let output = command(&["check", "--config", "/nowhere.yaml"])
+#[tokio::test]
+async fn invalid_utf8_in_the_environment_is_ignored() -> lab::Result {
+    let output = cli(["check", "--config", "/nowhere.yaml"])
         .env("LEGACY", OsString::from_vec(vec![b'a', 0xff]))
-        .output()?;
-    assert_eq!(output.status.code(), Some(64), "{}", text(&output));
-    assert!(text(&output).contains("this file does not exist"), "{}", text(&output));
+        .run()
+        .await?;
+    assert_eq!(output.code, 64, "{output}");
+    assert!(output.to_string().contains("this file does not exist"), "{output}");
     Ok(())
 }
 
-#[test]
-fn status_needs_no_valid_configuration() -> std::io::Result<()> {
-    let output = command(&["status", "--config", "/nowhere.yaml"]).output()?;
+#[tokio::test]
+async fn status_needs_no_valid_configuration() -> lab::Result {
+    let output = cli(["status", "--config", "/nowhere.yaml"]).run().await?;
     let warning = "warning: asking http://127.0.0.1:9480, because the configuration is invalid:\n";
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.starts_with(warning), "{}", text(&output));
-    assert!(stderr.contains("this file does not exist"), "{}", text(&output));
+    assert!(output.stderr.starts_with(warning), "{output}");
+    assert!(output.stderr.contains("this file does not exist"), "{output}");
     Ok(())
 }
 
-#[test]
-fn a_closed_pipe_is_not_an_error() -> std::io::Result<()> {
-    let mut child = command(&["check"])
+#[tokio::test]
+async fn a_closed_pipe_is_not_an_error() -> lab::Result {
+    let mut child = cli(["check"])
         .env("VAULT_KMS_PROXY_KEY_NAMES", "[kube]")
         .env("VAULT_KMS_PROXY_ADDR", "https://vault.example:8200")
         .env("VAULT_KMS_PROXY_TOKEN", "s.inline")
@@ -110,16 +100,16 @@ fn a_closed_pipe_is_not_an_error() -> std::io::Result<()> {
         .stderr(Stdio::piped())
         .spawn()?;
     drop(child.stdout.take());
-    let output = child.wait_with_output()?;
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output));
-    assert!(!text(&output).contains("panicked"), "{}", text(&output));
+    let output = child.wait_with_output().await?;
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert!(!String::from_utf8_lossy(&output.stderr).contains("panicked"), "{output:?}");
     Ok(())
 }
 
-#[test]
-fn errors_cannot_change_the_terminal() -> std::io::Result<()> {
-    let output = command(&["check", "--config", "/none/\x1b[2Jred\x07"]).output()?;
-    let text = text(&output);
+#[tokio::test]
+async fn errors_cannot_change_the_terminal() -> lab::Result {
+    let output = cli(["check", "--config", "/none/\x1b[2Jred\x07"]).run().await?;
+    let text = output.to_string();
     assert!(text.contains("[2Jred") && !text.contains(['\x1b', '\x07']), "{text:?}");
     Ok(())
 }

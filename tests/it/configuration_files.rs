@@ -3,88 +3,79 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
+use lab::Context as _;
+use tokio::process::Command;
+
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, write_private};
 
 const FLAT: &str = "keyNames: [kube]\naddr: https://vault.example:8200\n";
 
 /// Runs a subcommand on a file with `content`. Returns the exit code, and the output without the
 /// folder of the file.
-fn run(
+async fn run(
     arguments: &[&str],
     content: &str,
     environment: &[(&str, &str)],
-) -> lab::Result<(Option<i32>, String)> {
+) -> lab::Result<(i32, String)> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("vkp.yaml");
     write_private(&file, content)?;
-    let mut command = Command::new(DAEMON);
-    command.args(arguments).arg("--config").arg(&file);
-    let output = command.env_clear().envs(environment.iter().copied()).output()?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    let text = text.replace(&format!("{}/", folder.path().display()), "");
-    println!("$ vault-kms-proxy {}\n{text}", arguments.join(" "));
-    Ok((output.status.code(), text))
+    let mut command = cli(arguments);
+    command.arg("--config").arg(&file).envs(environment.iter().copied());
+    let (code, text) = command.run().await?.code_and_text();
+    Ok((code, text.replace(&format!("{}/", folder.path().display()), "")))
 }
 
-/// Runs a shell script as root with an `/etc` of its own. `$1` is the daemon's binary. Returns
-/// `None` if this machine does not allow it.
-fn run_with_own_etc(script: &str) -> lab::Result<Option<String>> {
+/// Runs a shell script as root with an `/etc` of its own. `$1` is the daemon's binary.
+async fn run_with_own_etc(script: &str) -> lab::Result<String> {
     let mount = "mount -t tmpfs -o mode=0755 tmpfs /etc && mkdir /etc/vault-kms-proxy";
-    let script = format!("{mount} || exit 0; cd /etc/vault-kms-proxy; echo ready\n{script}");
+    let script = format!("{mount} || exit 1; cd /etc/vault-kms-proxy; echo ready\n{script}");
     let arguments = ["--mount", "--map-root-user", "sh", "-c", &script, "sh", DAEMON];
     let mut command = Command::new("unshare");
     command.args(arguments).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    let output = command.output().map(|output| [output.stdout, output.stderr].concat());
-    let text = String::from_utf8_lossy(&output.unwrap_or_default()).into_owned();
-    println!("{text}");
-    let text = text.strip_prefix("ready\n").map(str::to_owned);
-    if text.is_none() {
-        println!("skipped: this machine does not allow a mount namespace");
-    }
-    Ok(text)
+    let output = command.run().await?.to_string();
+    let text = output.strip_prefix("ready\n").context("cannot mount /etc in a user namespace")?;
+    Ok(text.to_owned())
 }
 
-#[test]
-fn the_sample_role_id_causes_a_warning() -> lab::Result {
+#[tokio::test]
+async fn the_sample_role_id_causes_a_warning() -> lab::Result {
     let mut example = include_str!("../../config/reference.yaml").lines();
     let sample = example.find(|line| line.starts_with("roleID: ")).expect("a role ID");
-    let (code, text) = run(&["check", "--file-only"], &format!("{FLAT}{sample}\n"), &[])?;
-    assert_eq!(code, Some(0), "{text}");
+    let (code, text) = run(&["check", "--file-only"], &format!("{FLAT}{sample}\n"), &[]).await?;
+    assert_eq!(code, 0, "{text}");
     let expected = "vkp.yaml:3:9: warning: roleID: this is the role ID of the example files\n";
     assert!(text.contains(expected), "{text}");
     Ok(())
 }
 
-#[test]
-fn file_only_checks_nothing_outside_the_file() -> lab::Result {
+#[tokio::test]
+async fn file_only_checks_nothing_outside_the_file() -> lab::Result {
     let folder = tempfile::tempdir()?;
     std::fs::set_permissions(folder.path(), Permissions::from_mode(0o777))?;
     let file = folder.path().join("vkp.yaml");
-    let check = |content: &str, options: &[&str]| -> lab::Result<_> {
+    let check = async |content: &str, options: &[&str]| -> lab::Result<_> {
         std::fs::write(&file, content)?; // every user can read it
-        let mut command = Command::new(DAEMON);
-        command.arg("check").args(options).arg("--config").arg(&file);
-        let output = command.env_clear().env("VAULT_TOKEN", "t").output()?;
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        println!("{text}");
-        Ok((output.status.code(), text))
+        let mut command = cli(["check"]);
+        command.args(options).arg("--config").arg(&file).env("VAULT_TOKEN", "t");
+        Ok(command.run().await?.code_and_text())
     };
     let good = format!("{FLAT}vaultCACert: /nowhere/ca.pem\nroleID: r\nsecretID: s\n");
-    assert_eq!(check(&good, &[])?.0, Some(64));
-    let (code, text) = check(&good, &["--file-only"])?;
-    assert_eq!(code, Some(0));
+    assert_eq!(check(&good, &[]).await?.0, 64);
+    let (code, text) = check(&good, &["--file-only"]).await?;
+    assert_eq!(code, 0);
     assert!(text.contains("vkp.yaml: no error, 1 warning. Encrypts with kube;"), "{text}");
-    let (code, text) = check(FLAT, &["--file-only"])?;
-    assert_eq!(code, Some(64));
+    let (code, text) = check(FLAT, &["--file-only"]).await?;
+    assert_eq!(code, 64);
     assert!(text.contains("error: auth: there is no login method"), "{text}");
-    assert_eq!(check(&good, &["--file-only", "--online"])?.0, Some(64));
+    assert_eq!(check(&good, &["--file-only", "--online"]).await?.0, 64);
     Ok(())
 }
 
-#[test]
-fn check_warns_about_variables_of_the_shell() -> lab::Result {
+#[tokio::test]
+async fn check_warns_about_variables_of_the_shell() -> lab::Result {
     let authority = tempfile::NamedTempFile::new()?;
     let environment = [
         ("BAO_CACERT", authority.path().to_str().expect("a path in UTF-8")),
@@ -93,8 +84,8 @@ fn check_warns_about_variables_of_the_shell() -> lab::Result {
         ("NO_PROXY", "localhost"),
         ("VAULT_KMS_PROXY_RETIRED", "[older]"),
     ];
-    let (code, text) = run(&["check"], FLAT, &environment)?;
-    assert_eq!(code, Some(0), "{text}");
+    let (code, text) = run(&["check"], FLAT, &environment).await?;
+    assert_eq!(code, 0, "{text}");
     let what = ": the daemon does not get this variable from your shell when systemd starts it";
     let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_suffix(what)).collect();
     let expected = [
@@ -107,14 +98,15 @@ fn check_warns_about_variables_of_the_shell() -> lab::Result {
     Ok(())
 }
 
-#[test]
-fn the_file_of_the_package_is_the_default() -> lab::Result {
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn the_file_of_the_package_is_the_default() -> lab::Result {
     let script = format!(
         "exec 2>&1; printf '{}tokenFile: /nowhere/token\\n' > vault-plugin.yaml
         \"$1\" check; echo 'keyNames: []' > vault-plugin.yaml; \"$1\" serve",
         FLAT.replace('\n', "\\n")
     );
-    let Some(text) = run_with_own_etc(&script)? else { return Ok(()) };
+    let text = run_with_own_etc(&script).await?;
     for expected in [
         "/etc/vault-kms-proxy/vault-plugin.yaml: no error, 1 warning. Encrypts with kube;",
         "/etc/vault-kms-proxy/vault-plugin.yaml:1:1: error: keyNames: there is no key",
@@ -124,8 +116,9 @@ fn the_file_of_the_package_is_the_default() -> lab::Result {
     Ok(())
 }
 
-#[test]
-fn check_as_root_finds_what_the_daemon_cannot_read() -> lab::Result {
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn check_as_root_finds_what_the_daemon_cannot_read() -> lab::Result {
     let script = format!(
         "exec 2>&1; printf '{}tokenFile: /etc/vault-kms-proxy/token\\n' > vault-plugin.yaml
         echo x > token; chmod 0600 token; printf 'root:x:0:\\n' > /etc/group
@@ -133,7 +126,7 @@ fn check_as_root_finds_what_the_daemon_cannot_read() -> lab::Result {
         \"$1\" check; echo ---; chmod 0700 .; \"$1\" check",
         FLAT.replace('\n', "\\n")
     );
-    let Some(text) = run_with_own_etc(&script)? else { return Ok(()) };
+    let text = run_with_own_etc(&script).await?;
     let (file, folder) = text.split_once("---\n").expect("two outputs");
     let expected = "\
 /etc/vault-kms-proxy/vault-plugin.yaml:3:12: error: tokenFile: the user vault-kms-proxy cannot read \
@@ -147,19 +140,16 @@ chmod -R g+rX /etc/vault-kms-proxy
     Ok(())
 }
 
-#[test]
-fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Result {
+#[tokio::test]
+async fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Result {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("vkp.yaml");
     write_private(&file, &format!("{FLAT}tokenFile: {}/token\n", folder.path().display()))?;
     write_private(&folder.path().join("token"), "t")?;
     for (mode, code) in [(0o755, 0), (0o1777, 0), (0o777, 64)] {
         std::fs::set_permissions(folder.path(), Permissions::from_mode(mode))?;
-        let output =
-            Command::new(DAEMON).args(["check", "--config"]).arg(&file).env_clear().output();
-        let output = output?;
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{mode:o}\n{text}");
+        let (exit_code, text) = cli(["check", "--config"]).arg(&file).run().await?.code_and_text();
+        assert_eq!(exit_code, code, "{mode:o}\n{text}");
         assert_eq!(text.contains("vkp.yaml: error: every user can replace "), code != 0, "{text}");
         // Vault Agent can write a token into such a folder.
         assert_eq!(text.contains("warning: tokenFile: every user can repl"), code != 0, "{text}");
@@ -168,14 +158,15 @@ fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Result {
 }
 
 /// As with a `ConfigMap` of Kubernetes.
-#[test]
-fn a_read_only_folder_may_have_any_mode() -> lab::Result {
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn a_read_only_folder_may_have_any_mode() -> lab::Result {
     let script = format!(
         "exec 2>&1; printf '{}token: t\\n' > vault-plugin.yaml; chmod 0600 vault-plugin.yaml
         chmod 0777 .; \"$1\" check; echo ---; mount -o remount,ro /etc; \"$1\" check",
         FLAT.replace('\n', "\\n")
     );
-    let Some(text) = run_with_own_etc(&script)? else { return Ok(()) };
+    let text = run_with_own_etc(&script).await?;
     let (writable, read_only) = text.split_once("---\n").expect("two outputs");
     assert!(writable.contains("error: every user can replace /etc/vault-kms-proxy"), "{writable}");
     assert!(read_only.contains("vault-plugin.yaml: no error, 1 warning."), "{read_only}");

@@ -1,16 +1,14 @@
 //! Checks that `docs/disaster-recovery.md` shows real output, and that its instructions work.
 
 use std::path::Path;
-use std::time::Duration;
 
 use lab::moves::Transcript;
-use lab::{ControlPlane, DevNode};
+use lab::{ControlPlane, DevNode, PATIENCE};
 use serde_json::json;
 
 use crate::DAEMON;
 
 const PAGE: &str = include_str!("../../docs/disaster-recovery.md");
-const PATIENCE: Duration = Duration::from_secs(30);
 const KEY: &str = "kube";
 
 /// One control-plane node with ten objects, and its Vault.

@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
+use crate::support::{Run as _, cli};
 use lab::Etcd as Server;
-use tokio::process::Command;
 use vault_kms_proxy::config::settings::{ClientIdentity, TlsSettings};
 use vault_kms_proxy::etcd::{Etcd, EtcdError, EtcdSettings, Range, Revision};
-
-use crate::DAEMON;
 
 const SECRETS: &[u8] = b"/registry/secrets/";
 
@@ -26,6 +24,7 @@ fn page(from: Option<&[u8]>, limit: u32, revision: Option<Revision>) -> Range<'_
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_is_read_in_pages_of_one_revision() -> lab::Result {
     let server = Server::start_with_tls().await?;
     let values: Vec<_> = (0..25_u8)
@@ -75,6 +74,7 @@ async fn etcd_is_read_in_pages_of_one_revision() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     let (one, other) = (Server::start().await?, Server::start().await?);
     for server in [&one, &other] {
@@ -104,8 +104,8 @@ async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     }
 
     let options = ["--endpoints", &both.join(","), "--require-none-on=kube"];
-    let output = Command::new(DAEMON).arg("census").args(options).output().await?;
-    assert_eq!(output.status.code(), Some(2), "one cluster is down: {output:?}");
+    let output = cli(["census"]).args(options).run().await?;
+    assert_eq!(output.code, 2, "one cluster is down: {output}");
     Ok(())
 }
 
@@ -120,6 +120,7 @@ async fn range_error(settings: EtcdSettings) -> lab::Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_connection_errors_name_the_cause() -> lab::Result {
     let server = Server::start_with_tls().await?;
     let good = settings(&server, &[server.endpoint()]);
@@ -149,9 +150,8 @@ async fn etcd_connection_errors_name_the_cause() -> lab::Result {
 
 /// Runs a subcommand. Returns its exit code, its standard output and its peak memory in KiB.
 async fn run(server: &Server, what: &str, arguments: &[&str]) -> lab::Result<(i32, String, u64)> {
-    let mut command = Command::new(DAEMON);
-    command.arg(what).args(server.options()).args(arguments).kill_on_drop(true);
-    command.env_remove("VAULT_KMS_PROXY_CONFIG").stdout(std::process::Stdio::piped());
+    let mut command = cli([what]);
+    command.args(server.options()).args(arguments).stdout(std::process::Stdio::piped());
     let mut child = command.spawn()?;
     let pid = child.id();
     let mut out = child.stdout.take().unwrap();
@@ -184,6 +184,7 @@ async fn census(server: &Server, arguments: &[&str]) -> lab::Result<(i32, String
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     let server = Server::start_with_tls().await?;
     let objects: Vec<_> = (0..5_000).map(lab::apiserver::sample::object).collect();
@@ -256,6 +257,7 @@ async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn census_shows_names_with_colons() -> lab::Result {
     let server = Server::start().await?;
     let names =
@@ -277,6 +279,7 @@ async fn census_shows_names_with_colons() -> lab::Result {
 
 /// kube-apiserver accepts `secret` without the `s`, and encrypts nothing.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn census_notices_a_file_that_does_not_name_secrets() -> lab::Result {
     let server = Server::start().await?;
     server.client().put_all(&[("/registry/secrets/a/b".to_owned(), b"k8s\0".to_vec())]).await?;
@@ -288,6 +291,7 @@ async fn census_notices_a_file_that_does_not_name_secrets() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn census_finds_a_secret_in_plain_text() -> lab::Result {
     let server = Server::start().await?;
     // Among them are unencrypted pods, which are no problem.

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
 use serde_json::{Value, json};
-use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const DEK: [u8; 32] = [7; 32];
 const DOCUMENTED: &str = include_str!("../../docs/metrics.md");
 
@@ -51,7 +50,7 @@ async fn livez_ignores_vault_and_readyz_names_the_fault() -> lab::Result {
     assert_live(&daemon).await?;
     let body = wait_readyz(&daemon, 503, &ca.display().to_string()).await?;
     assert!(body.starts_with("[-] configuration: "), "{body}");
-    let starting = daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+    let starting = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     assert_eq!(starting.code(), Code::Unavailable, "{starting}");
     assert!(starting.message().contains("is starting"), "{starting}");
     std::fs::copy(bao.ca_file(), &ca)?;
@@ -119,15 +118,11 @@ async fn livez_answers_beside_200_silent_clients() -> lab::Result {
 async fn the_liveness_probe_needs_no_vault_and_no_admin_port() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault("off")).await?;
     let probe = async |socket: &Path| {
-        let mut command = Command::new(DAEMON);
         // The last two are in the manifests of earlier releases.
-        command.arg("probe").arg("--socket").arg(socket).args(["--api=v1", "--count=0"]);
-        command.output().await
+        cli(["probe", "--socket"]).arg(socket).args(["--api=v1", "--count=0"]).run().await
     };
-    let answer = probe(daemon.socket()).await?;
-    assert!(answer.status.success(), "{answer:?}");
-    let silent = probe(Path::new("/nowhere/kms.sock")).await?;
-    assert_eq!(silent.status.code(), Some(1), "{silent:?}");
+    assert_eq!(probe(daemon.socket()).await?.code, 0);
+    assert_eq!(probe(Path::new("/nowhere/kms.sock")).await?.code, 1);
     Ok(())
 }
 
@@ -288,7 +283,7 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
 
     // Log more errors. Every log line must still be a JSON object.
     proxy.reset().await?;
-    kms.v1().encrypt(&DEK).await.unwrap_err();
+    kms.with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     daemon.wait_for_log("cluster default: no address answers", PATIENCE).await?;
     daemon.write_config(config.with("log", json!({ "format": "json", "level": "debug" })))?;
     daemon.stop().await?;

@@ -1,13 +1,10 @@
 //! Keys whose material is in an HSM. OpenBao's own Transit engine takes the place of the HSM.
 
-use std::time::Duration;
-
-use lab::{Config, Daemon, DevNode, RELOADED};
+use lab::{Config, Daemon, DevNode, PATIENCE, RELOADED};
 use serde_json::json;
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const DEK: [u8; 32] = [7; 32];
 const HSM: &str = "sys/external-keys/configs/hsm";
 
@@ -36,10 +33,8 @@ async fn start() -> lab::Result<(DevNode, Config)> {
 }
 
 #[tokio::test]
-async fn a_key_in_an_hsm_encrypts_and_is_rotated() -> lab::Result {
-    if !lab::has_openbao("keys in an HSM")? {
-        return Ok(());
-    }
+async fn a_key_in_an_hsm_encrypts_and_is_rotated_on_openbao() -> lab::Result {
+    lab::require_openbao("keys in an HSM")?;
     let (bao, config) = start().await?;
     let state = bao.folder().join("state").display().to_string();
     let config = config.with("stateDir", state);
@@ -79,10 +74,9 @@ async fn a_key_in_an_hsm_encrypts_and_is_rotated() -> lab::Result {
 
 /// Such a node only remembers a ciphertext of the version that was deleted.
 #[tokio::test]
-async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version() -> lab::Result {
-    if !lab::has_openbao("keys in an HSM")? {
-        return Ok(());
-    }
+async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version_on_openbao()
+-> lab::Result {
+    lab::require_openbao("keys in an HSM")?;
     let (bao, config) = start().await?;
     let state = bao.folder().join("state").display().to_string();
     let rotation = json!({ "refresh": "1s", "activationDelay": "1h" });
@@ -102,10 +96,8 @@ async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version() -
 }
 
 #[tokio::test]
-async fn another_key_with_the_same_name_in_the_hsm_is_noticed() -> lab::Result {
-    if !lab::has_openbao("keys in an HSM")? {
-        return Ok(());
-    }
+async fn another_key_with_the_same_name_in_the_hsm_is_noticed_on_openbao() -> lab::Result {
+    lab::require_openbao("keys in an HSM")?;
     let (bao, config) = start().await?;
     let daemon = Daemon::start(DAEMON, config.keys(&["in-hsm"])).await?;
     daemon.wait_ready(PATIENCE).await?;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use futures_util::Stream;
+use lab::PATIENCE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
@@ -22,9 +22,6 @@ use vault_kms_proxy::proto::v1beta1::{
     VersionResponse,
 };
 use vault_kms_proxy::server::{connection, socket};
-
-/// The longest wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;

@@ -2,11 +2,10 @@
 //! when it works again.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use lab::{
-    Authority, Callers, Cluster, Config, Daemon, Prometheus, RELOADED, Validity, eventually,
-    policy_for,
+    Authority, Callers, Cluster, Config, Daemon, PATIENCE, Prometheus, RELOADED, Validity,
+    eventually, policy_for,
 };
 use serde_json::json;
 
@@ -15,7 +14,6 @@ use crate::{DAEMON, replace};
 const KEY: &str = "kube";
 /// The policy of the daemon's token.
 const POLICY: &str = "incidents";
-const PATIENCE: Duration = Duration::from_secs(60);
 const ALERTS: &str = include_str!("../../config/prometheus/alerts.yaml");
 
 /// What the incidents of a test share.
@@ -33,6 +31,7 @@ struct Scene {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
 async fn each_fault_has_an_alert_and_a_log_line() -> lab::Result {
     let lab = Lab::start().await?;
     reload_rejected(&lab).await?;
@@ -42,6 +41,7 @@ async fn each_fault_has_an_alert_and_a_log_line() -> lab::Result {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
 async fn what_the_next_start_lacks_is_shown_before_it() -> lab::Result {
     let lab = Lab::start().await?;
     certificate_expires(&lab).await?;
@@ -50,6 +50,7 @@ async fn what_the_next_start_lacks_is_shown_before_it() -> lab::Result {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
 async fn a_bad_token_or_certificate_has_its_own_alert() -> lab::Result {
     let lab = Lab::start().await?;
     token_expired(&lab).await?;
@@ -193,7 +194,7 @@ impl Lab {
              scrape_configs:\n\
              - job_name: vault-kms-proxy\n  static_configs: [{{ targets: [{address:?}] }}]\n",
         );
-        let callers = Some(Callers::start(&daemon.kms(), 2, &[]));
+        let callers = Some(Callers::start(&daemon.kms().with_apiserver_deadline(), 2, &[]));
         Ok(Scene { prometheus: Prometheus::start(&prometheus).await?, daemon, callers })
     }
 }

@@ -4,6 +4,8 @@ Prints one line per check, `ok <check>: <result>`, and at the end `all checks pa
 If a check fails, it prints `FAILED <check>: <reason>` and exits with code 1.
 At `restart now`, `slow now` and `heal now` it waits for a line on standard input. The test then
 restarts the daemon, or slows down or heals the connection from the daemon to Vault.
+With `--load-with-deadline`, it runs concurrent callers instead of the checks, and reports on them for
+each line on standard input.
 Needs only grpcio: the few protobuf messages are encoded by hand.
 """
 
@@ -15,6 +17,11 @@ import time
 import urllib.parse
 
 import grpc
+
+# Seconds. Generous, because most checks are not about time.
+DEFAULT_DEADLINE = 30.0
+
+CALLERS = 8
 
 
 def varint(value):
@@ -73,7 +80,7 @@ class Kms:
     def method(self, name):
         return self.channel.unary_unary(name)
 
-    def call(self, name, request, timeout=3.0, wait=False):
+    def call(self, name, request, timeout=DEFAULT_DEADLINE, wait=False):
         answer = self.method(name)(request, timeout=timeout, wait_for_ready=wait)
         return parse(answer)
 
@@ -109,26 +116,28 @@ def ok(what, seen):
     print(f"ok {what}: {seen}", flush=True)
 
 
-def all_six(kms, what):
+def all_six(kms, what, **options):
     """Every method of both services, as a kube-apiserver calls them."""
-    version = kms.v1("Version")
+    version = kms.v1("Version", **options)
     expect(version[1] == [b"v1beta1"], what, f"v1 Version says {version}")
     dek = os.urandom(32)
-    cipher = kms.v1("Encrypt", (2, dek))[1][0]
+    cipher = kms.v1("Encrypt", (2, dek), **options)[1][0]
     expect(0 < len(cipher) <= 65535, what, "v1 Encrypt answers no usable cipher")
-    expect(kms.v1("Decrypt", (2, cipher))[1] == [dek], what, "v1 Decrypt gives something else")
+    decrypted = kms.v1("Decrypt", (2, cipher), **options)
+    expect(decrypted[1] == [dek], what, "v1 Decrypt gives something else")
 
-    status = kms.v2("Status")
+    status = kms.v2("Status", **options)
     expect(status[1] == [b"v2"], what, f"v2 Status says version {status.get(1)}")
     expect(status[2] == [b"ok"], what, f"v2 Status says healthz {status.get(2)}")
     key_id = status[3][0]
     seed = os.urandom(32)
-    answer = kms.v2("Encrypt", (1, seed), (2, b"independent"))
+    answer = kms.v2("Encrypt", (1, seed), (2, b"independent"), **options)
     expect(answer[2] == [key_id], what, "v2 Encrypt has another key_id than Status")
     annotations = answer.get(3, [])
     stored = [(1, answer[1][0]), (2, b"independent"), (3, key_id)]
     stored += [(4, entry) for entry in annotations]
-    expect(kms.v2("Decrypt", *stored)[1] == [seed], what, "v2 Decrypt gives something else")
+    decrypted = kms.v2("Decrypt", *stored, **options)
+    expect(decrypted[1] == [seed], what, "v2 Decrypt gives something else")
     return key_id.decode()
 
 
@@ -182,9 +191,9 @@ def cancellation(target):
     encrypt = kms.method("/v2.KeyManagementService/Encrypt")
     cancelled = 0
     for _ in range(10):
-        kept = encrypt.future(message((1, os.urandom(32)), (2, b"kept")), timeout=3.0)
+        kept = encrypt.future(message((1, os.urandom(32)), (2, b"kept")), timeout=DEFAULT_DEADLINE)
         for _ in range(50):
-            future = encrypt.future(message((1, os.urandom(32)), (2, b"cancel")), timeout=3.0)
+            future = encrypt.future(message((1, os.urandom(32)), (2, b"cancel")), timeout=DEFAULT_DEADLINE)
             cancelled += future.cancel()
         try:
             kept.result()
@@ -265,11 +274,45 @@ def reconnect(target, path):
     kms.close()
 
 
+def load(target, deadline):
+    """Calls every method from several threads on one connection, until standard input is closed."""
+    kms = Kms(target)
+    rounds = [0] * CALLERS
+    failures = []
+
+    def work(caller):
+        try:
+            while True:
+                # Like kube-apiserver, wait for the connection instead of failing fast.
+                all_six(kms, "load", timeout=deadline, wait=True)
+                rounds[caller] += 1
+                time.sleep(0.1)
+        except grpc.RpcError as error:
+            failures.append(f"{error.code().name}: {error.details()}")
+        except BaseException as error:  # includes the SystemExit of fail()
+            failures.append(repr(error))
+
+    for caller in range(CALLERS):
+        threading.Thread(target=work, args=(caller,), daemon=True).start()
+    for _ in sys.stdin:
+        # The first of these two rounds may have started before the request for a report.
+        goals = [count + 2 for count in rounds]
+        while not failures and any(count < goal for count, goal in zip(rounds, goals)):
+            time.sleep(0.01)
+        expect(not failures, "load", failures)
+        ok("load", f"{6 * sum(rounds)} calls, none failed")
+
+
 def main():
     arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--socket", required=True, help="path of the socket")
-    path = arguments.parse_args().socket
+    arguments.add_argument("--load-with-deadline", type=float, metavar="SECONDS")
+    options = arguments.parse_args()
+    path = options.socket
     target = f"unix:{path}"
+    if options.load_with_deadline:
+        load(target, options.load_with_deadline)
+        return
     authority_forms(target, path)
     deadlines(target)
     cancellation(target)

@@ -2,16 +2,14 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
-use lab::{Config, Context, Daemon, DevNode, FaultProxy};
+use lab::{Config, Context, Daemon, DevNode, FaultProxy, PATIENCE};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::DAEMON;
+use crate::support::python_client;
 
-const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/independent_client.py");
-const PATIENCE: Duration = Duration::from_secs(20);
 /// Longer than the short deadlines of the client, and shorter than its last one.
 const SLOW: Duration = Duration::from_secs(3);
 
@@ -67,14 +65,8 @@ impl Lab {
         let mut daemon = builder.clone().start().await?;
         daemon.wait_ready(PATIENCE).await?;
 
-        let mut client = tokio::process::Command::new("python3")
-            .arg(CLIENT)
-            .arg("--socket")
-            .arg(socket)
-            .env("PYTHONPATH", tokio::task::spawn_blocking(lab::install::grpcio).await??)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
+        let mut client = python_client(socket)
+            .await?
             .spawn()
             .context("cannot run python3; install it for the independent client")?;
         let mut answers = client.stdin.take().context("the client's stdin is a pipe")?;
@@ -83,7 +75,7 @@ impl Lab {
         let mut printed = String::new();
         let next = |e| lab::Error::new(format!("the client printed nothing for too long: {e}"));
         while let Some(line) =
-            tokio::time::timeout(2 * PATIENCE, lines.next_line()).await.map_err(next)??
+            tokio::time::timeout(PATIENCE, lines.next_line()).await.map_err(next)??
         {
             println!("{line}");
             match line.as_str() {

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::{DAEMON, write_private};
+use crate::support::{Run as _, cli};
+use crate::write_private;
 
 /// The image in the manifests.
 const IMAGE: &str = concat!("registry.example/vault-kms-proxy:", env!("CARGO_PKG_VERSION"));
@@ -18,22 +19,6 @@ const PROBE: [&str; 3] =
 
 fn config_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("config")
-}
-
-/// Runs a subcommand, which must succeed, and returns its standard output.
-fn printed(command: &[&str], file: &Path) -> lab::Result<String> {
-    let mut process = Command::new(DAEMON);
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if ["VAULT_", "BAO_", "OTEL_"].iter().any(|prefix| text.starts_with(prefix)) {
-            process.env_remove(&name);
-        }
-    }
-    let output = process.args(command).arg("--config").arg(file).output()?;
-    let messages = String::from_utf8_lossy(&output.stderr);
-    let out = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{command:?}: {messages}{out}");
-    Ok(out.into_owned())
 }
 
 /// The rules of a policy, without comments and white space.
@@ -74,10 +59,56 @@ fn both_packages_contain_the_same_files() -> lab::Result {
     Ok(())
 }
 
+/// The machines of the kubeadm tests have no TPM, so this test runs the package's script with stand-ins for the
+/// systemd commands.
 #[test]
-fn the_version_is_followed_by_the_commit() -> lab::Result {
-    let printed = Command::new(DAEMON).arg("--version").output()?;
-    let printed = String::from_utf8_lossy(&printed.stdout).into_owned();
+fn the_package_creates_the_seal_key_once() -> lab::Result {
+    let directory = tempfile::tempdir()?;
+    let root = directory.path().display().to_string();
+    let script = std::fs::read_to_string(config_folder().join("packages/postinst"))?
+        .replace("/run/systemd/system", &root)
+        .replace("/etc/vault-kms-proxy", &root);
+    let credential = directory.path().join("seal-key.cred");
+    let install_with = |systemd_creds: &str| -> lab::Result<String> {
+        let stand_ins = [
+            ("systemctl", ""),
+            ("systemd-sysusers", ""),
+            ("systemd-tmpfiles", ""),
+            ("systemd-creds", systemd_creds),
+        ];
+        for (name, body) in stand_ins {
+            let program = directory.path().join(name);
+            // A shell writes the file. If this process did, a child that another test forks at that moment would
+            // inherit the open file, and executing it would fail with ETXTBSY.
+            let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#;
+            let status = Command::new("sh").args(["-c", write]).arg(program).arg(body).status()?;
+            assert!(status.success());
+        }
+        let path = format!("{root}:{}", std::env::var("PATH")?);
+        let output = Command::new("sh").args(["-c", &script]).env("PATH", path).output()?;
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+
+    let without_tpm = "echo 'TPM2 support not installed' >&2; exit 1";
+    let printed = install_with(without_tpm)?;
+    assert!(printed.contains("needs a TPM 2"), "{printed}");
+    assert!(!credential.exists());
+
+    // The last argument of `systemd-creds encrypt` is the output file.
+    let with_tpm = r#"for file; do :; done; cat >"$file""#;
+    assert_eq!(install_with(with_tpm)?, "");
+    let created = std::fs::read(&credential)?;
+    assert_eq!(created.len(), 32);
+
+    assert_eq!(install_with(with_tpm)?, "");
+    assert!(std::fs::read(&credential)? == created, "an upgrade replaced the seal key");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_version_is_followed_by_the_commit() -> lab::Result {
+    let printed = cli(["--version"]).run().await?.stdout;
     let version = concat!("vault-kms-proxy ", env!("CARGO_PKG_VERSION"), " (");
     assert!(printed.starts_with(version) && printed.ends_with(")\n"), "{printed}");
     Ok(())
@@ -93,8 +124,8 @@ fn the_static_pod_has_this_version_and_needs_no_vault_to_live() -> lab::Result {
     Ok(())
 }
 
-#[test]
-fn the_sidecar_has_a_valid_configuration() -> lab::Result {
+#[tokio::test]
+async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
     let manifests = config_folder().join("kubernetes");
     let text = std::fs::read_to_string(manifests.join("sidecar.yaml"))?;
     let parts = text.split("\n---\n");
@@ -109,8 +140,9 @@ fn the_sidecar_has_a_valid_configuration() -> lab::Result {
         let text = text.as_str().expect("a text");
         std::fs::write(at(name), text.replace("/var/run/secrets/vault", &here))?;
     }
-    let checked = printed(&["check"], &at("vault-plugin.yaml"))?;
-    assert!(checked.contains("Encrypts with prod-1;"), "{checked}");
+    let checked = cli(["check", "--config"]).arg(at("vault-plugin.yaml")).run().await?;
+    assert_eq!(checked.code, 0, "{checked}");
+    assert!(checked.stdout.contains("Encrypts with prod-1;"), "{checked}");
 
     let pod = &documents[2]["spec"]["template"]["spec"];
     let (daemon, apiserver) = (&pod["initContainers"][0], &pod["containers"][0]);

@@ -6,13 +6,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lab::{Cluster, ControlPlane, Daemon, DevNode, Filter, Gateway, eventually, policy_for};
+use lab::{
+    Cluster, ControlPlane, Daemon, DevNode, Filter, Gateway, PATIENCE, eventually, policy_for,
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The longest time that a changed key may stay unnoticed.
 const LIMIT: Duration = Duration::from_secs(30);
 const KEY: &str = "kube";
@@ -34,9 +35,11 @@ async fn a_key_recreated_by_an_encrypt_is_reported() -> lab::Result {
     let backup = admin.backup(KEY).await?;
     sleep(Duration::from_secs(1)).await; // creation times are in whole seconds
     admin.delete_key(KEY).await?;
-    let kms = plane.daemon(0).kms().timeout(PATIENCE);
-    let refused = kms.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err();
-    assert!(refused.message().contains("replaced"), "{refused}");
+    let kms = plane.daemon(0).kms();
+    // This call ends before the daemon confirms the loss, which takes five seconds. It must fail nevertheless.
+    let early = kms.clone().with_apiserver_deadline();
+    let refused = early.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err();
+    assert!(refused.message().contains("Vault has replaced version v1"), "{refused}");
     plane.wait_reported("deleted or replaced").await?;
     for refused in [
         kms.v1().encrypt(&DEK).await.map(drop).unwrap_err(),
@@ -172,7 +175,7 @@ async fn notice_changes(cluster: &Cluster, route: Route) -> lab::Result {
     let calm = Instant::now() + Duration::from_secs(7);
     while Instant::now() < calm {
         let (_, report) = daemon.admin_get("/readyz").await?;
-        assert!(!report.contains("[-] kek"), "{route:?}: {report}");
+        assert!(!report.contains("[-]"), "{route:?}: {report}");
         sleep(Duration::from_millis(500)).await;
     }
 

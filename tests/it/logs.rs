@@ -1,14 +1,11 @@
 //! What an operator reads in the log: one line when something fails, with the cause and the remedy,
 //! a summary of the failed calls, and one line when it works again.
 
-use std::time::Duration;
-
-use lab::{Answer, Cluster, Config, Daemon, DevNode, FakeVault, eventually};
+use lab::{Answer, Cluster, Config, Daemon, DevNode, FakeVault, PATIENCE, eventually};
 use serde_json::json;
 
 use crate::{DAEMON, replace, write_private};
 
-const PATIENCE: Duration = Duration::from_secs(40);
 const DEK: [u8; 32] = [7; 32];
 
 /// The messages of this level after the first `mark` bytes of the log.
@@ -43,7 +40,7 @@ async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
     standbys[1].seal().await?;
     let begin = "cluster default: no address answers: ";
     eventually("the log has the outage and a summary of the calls", PATIENCE, || async {
-        let _ = daemon.kms().v1().encrypt(&DEK).await;
+        let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
         let log = daemon.log();
         Ok((log.contains(begin) && log.contains(" calls failed in the last ")).then_some(()))
     })
@@ -86,7 +83,7 @@ async fn a_revoked_token_is_one_error_until_it_is_replaced() -> lab::Result {
 
     let mark = daemon.log_mark();
     bao.admin().revoke_token(&first).await?;
-    daemon.kms().v1().encrypt(&DEK).await.unwrap_err();
+    daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     daemon.wait_for_log_after(mark, "cluster default: no token", PATIENCE).await?;
     replace(&file, &second)?;
     daemon.wait_for_log_after(mark, "cluster default: ok again. duration=", PATIENCE).await?;

@@ -1,11 +1,15 @@
 //! Integration tests of the daemon, one module for each behaviour. They share one binary, so that
 //! the dependencies are linked only once. The tests run in parallel in one process, so no test may
 //! change the environment, the current directory or the resource limits of the process.
+//!
+//! A test that needs more than Rust, a C compiler and pip is marked `#[ignore]` with the reason. `.ci/run`
+//! runs those tests in separate phases, which docs/testing.md describes.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not recognise the helpers as test code")]
 
 mod activation;
 mod another_vault;
+mod apiserver;
 mod auth_cert;
 mod auth_methods;
 mod authentication;
@@ -18,7 +22,6 @@ mod chaos;
 mod check;
 mod command_line;
 mod configuration_files;
-mod control_plane;
 mod disaster_recovery;
 mod etcd;
 mod health_endpoints;
@@ -28,8 +31,8 @@ mod incidents;
 mod independent_client;
 mod install;
 mod key_loss;
+mod kubeadm;
 mod logs;
-mod migration;
 mod monitoring;
 mod no_false_alarms;
 mod oracle_plugin;
@@ -40,6 +43,8 @@ mod reload;
 mod reload_live;
 mod reload_outage;
 mod reload_refused;
+mod restart;
+mod rollout_print;
 mod rotation;
 mod rotation_together;
 mod sequences;
@@ -47,6 +52,7 @@ mod shutdown;
 mod socket;
 mod state_dir;
 mod status;
+mod support;
 mod taking_over;
 mod test_support;
 mod traces;
@@ -54,13 +60,6 @@ mod useless_address;
 mod vault_answers;
 mod vault_down;
 mod vault_side;
-// Tests start in the order of their names. These need most of the processors, so they come after those with deadlines.
-// `control_plane` starts early, because it takes longest and waits most of the time.
-mod with_kubelet;
-mod with_kubernetes {
-    mod reencrypt;
-    mod rollout;
-}
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -4,14 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, Prometheus, RELOADED, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, Prometheus, RELOADED, eventually};
 use serde_json::{Value, json};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const ALERTS: &str = include_str!("../../config/prometheus/alerts.yaml");
 const ALERT_TESTS: &str = include_str!("../../config/prometheus/alerts_test.yaml");
 const DASHBOARD: &str = include_str!("../../config/grafana/dashboard.json");
@@ -26,11 +24,12 @@ fn alerts_file() -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn alerts_fire_only_when_they_should() -> lab::Result {
     for line in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(ALERT_TESTS.contains(&format!("alertname: {line}\n")), "no test of {line}");
     }
-    let (_, promtool) = lab::install::prometheus()?;
+    let promtool = lab::install::promtool()?;
     let tests = alerts_file().with_file_name("alerts_test.yaml");
     let output = Command::new(promtool).args(["test", "rules"]).arg(tests).output()?;
     let text = [output.stdout, output.stderr].concat();
@@ -77,6 +76,7 @@ fn dashboard_queries() -> lab::Result<Vec<String>> {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;

@@ -1,12 +1,12 @@
 //! A healthy key is never reported as lost. Each test changes something ordinary in Vault or in
-//! front of it, while callers use three daemons: no call fails, Status stays `ok`, and `/readyz`
-//! reports nothing.
+//! front of it, while callers use three daemons: no call fails within kube-apiserver's deadline,
+//! Status stays `ok`, and `/readyz` reports nothing.
 
 use std::path::Path;
-use std::time::Duration;
 
+use lab::kms::APISERVER_TIMEOUT;
 use lab::{
-    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, Kms, RELOADED,
+    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, PATIENCE, RELOADED,
     policy_for,
 };
 use serde_json::json;
@@ -14,7 +14,6 @@ use serde_json::json;
 use crate::DAEMON;
 use crate::outage::protect;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const KEY: &str = "kube";
 
 /// Three control-plane nodes, and callers for each daemon.
@@ -25,11 +24,10 @@ struct Three {
 
 impl Three {
     async fn start(configs: &[Config; 3]) -> lab::Result<Self> {
-        let plane = ControlPlane::start(Path::new(DAEMON), configs).await?;
-        // While a new leader takes over, no node may serve. On a busy machine, this outlasts the deadline of
-        // kube-apiserver. `lab chaos` measures how long calls take.
-        let call = |kms: Kms| Callers::start(&kms.timeout(PATIENCE), 2, &[]);
-        let callers = plane.nodes().iter().map(|node| call(node.daemon.kms()));
+        let plane =
+            ControlPlane::start_with_deadline(Path::new(DAEMON), configs, APISERVER_TIMEOUT)
+                .await?;
+        let callers = plane.nodes().iter().map(|node| start_callers(&node.daemon, 2));
         Ok(Self { callers: callers.collect(), plane })
     }
 
@@ -63,6 +61,10 @@ impl Three {
     }
 }
 
+fn start_callers(daemon: &Daemon, count: usize) -> Callers {
+    Callers::start(&daemon.kms().with_apiserver_deadline(), count, &[])
+}
+
 async fn cluster() -> lab::Result<Cluster> {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&[KEY]).await?;
@@ -72,10 +74,8 @@ async fn cluster() -> lab::Result<Cluster> {
 /// With the default settings of raft, there is no leader for 8 to 19 s. One daemon has no
 /// `stateDir`.
 #[tokio::test]
-async fn the_leader_is_killed_while_an_apiserver_starts() -> lab::Result {
-    if !lab::has_openbao("standbys that encrypt")? {
-        return Ok(());
-    }
+async fn the_leader_is_killed_while_an_apiserver_starts_on_openbao() -> lab::Result {
+    lab::require_openbao("standbys that encrypt")?;
     let cluster = Cluster::builder().performance_multiplier(5).start().await?;
     cluster.create_keys(&[KEY]).await?;
     let config = cluster.config(&[KEY]).await?;
@@ -90,10 +90,8 @@ async fn the_leader_is_killed_while_an_apiserver_starts() -> lab::Result {
 }
 
 #[tokio::test]
-async fn the_leader_is_frozen_during_a_rotation() -> lab::Result {
-    if !lab::has_openbao("standbys that encrypt")? {
-        return Ok(());
-    }
+async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
+    lab::require_openbao("standbys that encrypt")?;
     let cluster = cluster().await?;
     let config = cluster.config(&[KEY]).await?;
     let three = Three::start(&[config.clone(), config.clone(), config]).await?;
@@ -158,8 +156,6 @@ async fn a_load_balancer_is_the_only_address() -> lab::Result {
 #[tokio::test]
 async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
     let cluster = cluster().await?;
-    // Otherwise, a standby could refuse the new secret ID.
-    cluster.serve_on_standbys(false).await?;
     let gateway = Gateway::start(&cluster.addresses(), cluster.ca()).await?;
     let config = cluster.config(&[KEY]).await?.addresses(&[gateway.address()]);
     let (config, _) = protect(cluster.admin(), config, "1h").await?;
@@ -168,10 +164,8 @@ async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
 }
 
 #[tokio::test]
-async fn health_checks_are_blocked() -> lab::Result {
-    if !lab::has_openbao("an active node that is known without sys/health")? {
-        return Ok(());
-    }
+async fn health_checks_are_blocked_on_openbao() -> lab::Result {
+    lab::require_openbao("an active node that is known without sys/health")?;
     let cluster = cluster().await?;
     let mut gateways = Vec::new();
     for address in cluster.addresses() {
@@ -203,7 +197,7 @@ async fn the_token_may_not_read_the_key() -> lab::Result {
         daemons.push(daemon);
     }
     // One caller per daemon: the first caller uses KMS v1, and a second one would use KMS v2.
-    let callers: Vec<_> = daemons.iter().map(|d| Callers::start(&d.kms(), 1, &[])).collect();
+    let callers: Vec<_> = daemons.iter().map(|daemon| start_callers(daemon, 1)).collect();
     bao.admin().rotate(KEY).await?;
     for callers in callers {
         callers.more(50, PATIENCE).await?;

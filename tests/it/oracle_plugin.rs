@@ -1,16 +1,13 @@
 //! Users of the Oracle plugin can replace only the binary: its configuration file, flags,
 //! ciphertexts and Vault policies keep working.
 
-use std::time::Duration;
-
 use lab::apiserver::{Store, v1};
-use lab::{Daemon, DevNode};
+use lab::{Daemon, DevNode, PATIENCE};
 use serde_json::json;
 use tonic::Code;
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(15);
 const KEY: &str = "kube-secret-enc-key";
 const SECRET: &str = "/registry/secrets/default/db-password";
 

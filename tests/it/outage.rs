@@ -2,17 +2,17 @@
 //! Vault said last.
 
 use std::path::Path;
-use std::time::Duration;
 
+use lab::kms::APISERVER_TIMEOUT;
 use lab::proto::v2::EncryptResponse;
 use lab::{
-    Admin, AppRole, Cluster, Config, ControlPlane, Daemon, DevNode, FaultProxy, Node, RELOADED,
+    Admin, AppRole, Cluster, Config, ControlPlane, Daemon, DevNode, FaultProxy, Node, PATIENCE,
+    RELOADED,
 };
 use serde_json::json;
 
 use crate::{DAEMON, write_private};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const KEY: &str = "kube";
 /// The name of the daemons' AppRole and of its policy.
 const ROLE: &str = "protected";
@@ -37,7 +37,8 @@ async fn apiservers_restart_while_every_vault_node_is_down() -> lab::Result {
     let config = cluster.config(&[KEY]).await?;
     let (config, _) = protect(cluster.admin(), config, "1h").await?;
     let configs = [config.clone(), config.clone(), config.clone()];
-    let mut plane = ControlPlane::start(Path::new(DAEMON), &configs).await?;
+    let mut plane =
+        ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
     assert_eq!(write(&mut plane).await?, 18);
     plane.wait_reported(READY).await?;
 
@@ -91,7 +92,8 @@ async fn the_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
     let (on, _) = protect(bao.admin(), config, "1h").await?;
     let off = on.clone().without("outage");
     let configs = [off.clone(), off.clone(), off.clone()];
-    let mut plane = ControlPlane::start(Path::new(DAEMON), &configs).await?;
+    let mut plane =
+        ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
     write(&mut plane).await?;
     for (config, is_on) in [(on, true), (off, false)] {
         for node in 0..3 {
@@ -180,7 +182,8 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
         std::fs::create_dir(&folder).unwrap();
         sealed(&config, &folder)
     });
-    let mut plane = ControlPlane::start(Path::new(DAEMON), &configs).await?;
+    let mut plane =
+        ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
     assert_eq!(write(&mut plane).await?, 18);
     plane.wait_reported("survives a reboot").await?;
 
@@ -262,7 +265,7 @@ async fn without_a_lasting_state_folder_no_reboot_is_survived() -> lab::Result {
 }
 
 /// Adds a seal key and a state folder in `folder`.
-fn sealed(config: &Config, folder: &Path) -> Config {
+pub(crate) fn sealed(config: &Config, folder: &Path) -> Config {
     let key = folder.join("key");
     write_private(&key, &"seal".repeat(8)).unwrap();
     let mut outage = config.get("outage").unwrap().clone();
@@ -271,7 +274,7 @@ fn sealed(config: &Config, folder: &Path) -> Config {
 }
 
 /// Waits until the state file contains a local key.
-async fn wait_stored(folder: &Path) -> lab::Result {
+pub(crate) async fn wait_stored(folder: &Path) -> lab::Result {
     lab::eventually("the local key is stored", PATIENCE, || async {
         let text = std::fs::read_to_string(folder.join("state.json")).unwrap_or_default();
         Ok(text.contains(r#""sealed": ""#).then_some(()))

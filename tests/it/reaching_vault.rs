@@ -2,7 +2,6 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -10,15 +9,13 @@ use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse as _;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use lab::{Answer, Config, Daemon, DevNode, FakeVault, FaultProxy};
+use lab::{Answer, Config, Daemon, DevNode, FakeVault, FaultProxy, PATIENCE};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::Command;
 
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, write_private};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs `check` with this configuration and only these environment variables. Returns its exit code
 /// and its output.
@@ -26,16 +23,13 @@ async fn check(
     config: &Config,
     options: &[&str],
     environment: &[(&str, &str)],
-) -> lab::Result<(Option<i32>, String)> {
+) -> lab::Result<(i32, String)> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("vault-plugin.yaml");
     write_private(&file, &config.to_string())?;
-    let mut command = Command::new(DAEMON);
-    command.arg("check").arg("--config").arg(&file).args(options);
-    let output = command.env_clear().envs(environment.iter().copied()).output().await?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    println!("$ check {options:?}\n{text}");
-    Ok((output.status.code(), text))
+    let mut command = cli(["check", "--config"]);
+    command.arg(&file).args(options).envs(environment.iter().copied());
+    Ok(command.run().await?.code_and_text())
 }
 
 /// Starts a gateway that forwards the requests below `/vault` to `target`.
@@ -95,7 +89,7 @@ async fn vault_can_be_below_a_path() -> lab::Result {
     let config = bao.config(&["kube"]).await?.addresses(&[format!("{address}/")]);
     for options in [&["--online"][..], &["--online", "--oracle"]] {
         let (code, text) = check(&config, options, &[]).await?;
-        assert_eq!(code, Some(0), "{text}");
+        assert_eq!(code, 0, "{text}");
         assert!(text.contains(&format!("  ok   {address}: active, ")), "{text}");
     }
     let daemon = Daemon::start(DAEMON, &config).await?;
@@ -110,7 +104,7 @@ async fn the_url_of_a_request_is_not_an_address() -> lab::Result {
     {
         let config = Config::new().keys(&["kube"]).addresses(&[address]).token("t");
         let (code, text) = check(&config, &[], &[]).await?;
-        assert_eq!(code, Some(64), "{text}");
+        assert_eq!(code, 64, "{text}");
         assert!(text.contains("contains `/v1`, which every request adds"), "{text}");
     }
     Ok(())
@@ -127,7 +121,7 @@ async fn vault_can_be_behind_an_http_proxy() -> lab::Result {
     let config = config.with("tlsServerName", "localhost");
 
     let (code, text) = check(&config, &["--online"], &[("HTTPS_PROXY", &variable)]).await?;
-    assert_eq!(code, Some(0), "{text}");
+    assert_eq!(code, 0, "{text}");
     let through = format!("through http://{proxy}");
     let line = format!("  ok   https://vault.corp.test:8200 ({through}): active, ");
     assert!(text.contains(&line), "{text}");
@@ -155,7 +149,7 @@ async fn an_unusable_proxy_url_is_an_error() -> lab::Result {
     let config = Config::new().keys(&["kube"]).addresses(&["https://a", "https://b"]).token("t");
     for url in ["socks5://kms:hunter2@p:1080", "https://kms:hunter2@p", "http://kms:hunter2@p:x"] {
         let (code, text) = check(&config, &[], &[("HTTPS_PROXY", url)]).await?;
-        assert_eq!(code, Some(64), "{text}");
+        assert_eq!(code, 64, "{text}");
         let error = "variable HTTPS_PROXY: error: this is not the URL of an HTTP proxy";
         assert_eq!(text.matches(error).count(), 1, "{text}");
         assert!(!text.contains("hunter2"), "{text}");
@@ -175,7 +169,7 @@ async fn a_wrong_scheme_is_named() -> lab::Result {
     ] {
         let config = config.clone().addresses(&[address]);
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-        assert_eq!(code, Some(1), "{text}");
+        assert_eq!(code, 1, "{text}");
         assert!(text.contains(&format!("  FAIL {address}: TLS: {error}\n")), "{text}");
     }
     let daemon = Daemon::start(DAEMON, config.addresses(&[plain])).await?;
@@ -194,7 +188,7 @@ async fn a_redirect_to_https_is_named() -> lab::Result {
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(redirect)).await });
     let config = Config::new().keys(&["kube"]).token("t").addresses(&[&address]);
     let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-    assert_eq!(code, Some(1), "{text}");
+    assert_eq!(code, 1, "{text}");
     let advice = "it redirects to https://vault.example:8443; write this address in addr";
     assert!(text.contains(advice), "{text}");
     Ok(())
@@ -210,7 +204,7 @@ async fn the_target_of_every_redirect_is_named() -> lab::Result {
     for path in ["auth/", ""] {
         fake.on(path, redirect.clone());
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-        assert_eq!(code, Some(1), "{text}");
+        assert_eq!(code, 1, "{text}");
         assert!(text.contains(&format!("FAIL no token: {}: {problem}", fake.address())), "{text}");
     }
     let daemon = Daemon::start(DAEMON, &config).await?;
@@ -232,7 +226,7 @@ async fn check_finds_a_use_limit_that_the_login_does_not_tell() -> lab::Result {
     fake.on("auth/token/lookup-self", Answer::json(200, token));
     let config = Config::new().keys(&["kube"]).addresses(&[fake.address()]).with("roleID", "r");
     let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-    assert_eq!(code, Some(1), "{text}");
+    assert_eq!(code, 1, "{text}");
     let problem = "  FAIL AppRole: the token is valid for only 9 requests; run `vault write \
                    auth/approle/role/ROLE token_num_uses=0`\n";
     assert!(text.contains(problem), "{text}");
@@ -240,11 +234,8 @@ async fn check_finds_a_use_limit_that_the_login_does_not_tell() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6 on loopback"]
 async fn an_ipv6_address_works_and_is_named_in_errors() -> lab::Result {
-    if let Err(error) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).await {
-        println!("this machine has no IPv6 loopback ({error})");
-        return Ok(());
-    }
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let at = SocketAddr::from((Ipv6Addr::LOCALHOST, 0));
@@ -256,7 +247,7 @@ async fn an_ipv6_address_works_and_is_named_in_errors() -> lab::Result {
     let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
     assert_eq!(daemon.kms().v2().decrypt(&made, "uid").await?, [7; 32]);
     proxy.refuse().await?;
-    let error = daemon.kms().v1().encrypt(&[7; 32]).await.unwrap_err();
+    let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&[7; 32]).await.unwrap_err();
     assert!(error.message().contains(&format!("{address}: ")), "{}", error.message());
     let attempts = "vault_kms_proxy_vault_request_duration_seconds_count";
     let labels = format!("endpoint=\"{address}\"");

@@ -147,8 +147,8 @@ async fn answers_about_keys_and_ciphertexts() -> lab::Result {
     root.create_key_with("kube", json!({ "derived": true })).await?;
     let context = (400, BadRequest("context"));
     row("derived", &daemon, Verb::Encrypt, ENCRYPT, json!({ "plaintext": DEK }), context).await?;
-    if !lab::has_openbao("soft delete")? {
-        return Ok(());
+    if lab::install::is_vault()? {
+        return Ok(()); // only OpenBao has soft deletion
     }
     root.call("DELETE", "transit/keys/other/soft-delete", Value::Null).await?;
     let deleted = (400, Stale(Refusal::KeyDeleted));
@@ -239,7 +239,8 @@ async fn answers_about_tokens_policies_mounts_and_limits() -> lab::Result {
     row("not allowed", root, Verb::Encrypt, path, Value::Null, (405, StaleMisconfigured)).await?;
     let path = ("POST", "nowhere/decrypt/kube");
     row("no mount, limited token", &daemon, Verb::Decrypt, path, of.clone(), denied()).await?;
-    if lab::has_openbao("namespaces")? {
+    // Vault Community has no namespaces.
+    if !lab::install::is_vault()? {
         let no_namespace = root.in_namespace("nowhere");
         row(
             "no namespace",

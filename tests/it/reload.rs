@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use lab::{Callers, Cluster, Config, Daemon, FaultProxy, Footprint, RELOADED, eventually};
+use lab::{
+    Callers, Cluster, Config, Daemon, FaultProxy, Footprint, PATIENCE, RELOADED, eventually,
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Two keys, in both orders.
 const OLD_FIRST: [&str; 2] = ["kube-2025", "kube-2026"];
@@ -37,7 +37,7 @@ async fn swapping_the_keys_under_load_fails_no_call() -> lab::Result {
         old.push((daemon.kms().v1().encrypt(&plain).await?, plain));
     }
 
-    let callers = Callers::start(&daemon.kms(), 8, &old);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &old);
     callers.more(100, PATIENCE).await?;
     for round in 0..6 {
         let order = if round % 2 == 0 { NEW_FIRST } else { OLD_FIRST };
@@ -191,7 +191,7 @@ async fn many_reloads_fail_no_call_and_leak_nothing() -> lab::Result {
     let proxies = proxies.each_ref().map(FaultProxy::https);
     let config = config.addresses(&proxies);
     let daemon = start(&config).await?;
-    let callers = Callers::start(&daemon.kms(), 8, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     callers.more(100, PATIENCE).await?;
     let mut warm = None;
     for number in 1..=120 {
@@ -211,15 +211,13 @@ async fn many_reloads_fail_no_call_and_leak_nothing() -> lab::Result {
 /// Every 100 ms: from 1 s before the leader is killed until 3 s after another node leads, and until ten
 /// reloads have finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reloads_while_the_leader_is_killed_fail_no_call() -> lab::Result {
-    if !lab::has_openbao("standbys that encrypt")? {
-        return Ok(());
-    }
+async fn reloads_while_the_leader_is_killed_fail_no_call_on_openbao() -> lab::Result {
+    lab::require_openbao("standbys that encrypt")?;
     let cluster = Cluster::start().await?;
     cluster.create_keys(&OLD_FIRST).await?;
     let config = cluster.config(&OLD_FIRST).await?;
     let daemon = start(&config).await?;
-    let callers = Callers::start(&daemon.kms(), 8, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     callers.more(100, PATIENCE).await?;
     let reloads = async |result: &str| {
         daemon.metric("vault_kms_proxy_reloads_total", &format!("result=\"{result}\"")).await
@@ -243,7 +241,7 @@ async fn reloads_while_the_leader_is_killed_fail_no_call() -> lab::Result {
         if is_over && reloads("ok").await? >= 10.0 {
             break;
         }
-        assert!(began.elapsed() < 2 * PATIENCE, "too few reloads:\n{}", daemon.log());
+        assert!(began.elapsed() < PATIENCE, "too few reloads:\n{}", daemon.log());
     }
     callers.more(100, PATIENCE).await?;
     eventually("the last reload has finished", PATIENCE, || async {
@@ -266,7 +264,11 @@ async fn sighup_while_the_first_configuration_is_read() -> lab::Result {
     let daemon = Daemon::builder(DAEMON).config(format!("{comment}{config}")).spawn()?;
     let begin = Instant::now();
     loop {
-        let counters = std::fs::read_to_string(format!("/proc/{}/io", daemon.pid()))?;
+        let counters = match std::fs::read_to_string(format!("/proc/{}/io", daemon.pid())) {
+            // After parsing the file, the daemon makes itself non-dumpable. Only root can then read this.
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => break,
+            counters => counters?,
+        };
         let read = counters.lines().find_map(|line| line.strip_prefix("rchar: "));
         if read.unwrap_or_default().parse().is_ok_and(|read: usize| read > comment.len()) {
             break;

@@ -1,15 +1,14 @@
 //! Reloads with `watchConfig`, and what `check` reports about a reload of the running daemon.
 
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::process::Command;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, REFUSED, RELOADED, eventually};
+use lab::{Config, Daemon, DevNode, PATIENCE, REFUSED, RELOADED, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const KEYS: [&str; 2] = ["kube-2025", "kube-2026"];
 const SWAPPED: [&str; 2] = ["kube-2026", "kube-2025"];
 
@@ -112,16 +111,7 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
 
 /// Runs `check`, and returns its exit code and output.
 async fn check(arguments: Vec<String>) -> lab::Result<(i32, String)> {
-    let ran = tokio::task::spawn_blocking(move || {
-        let mut command = Command::new(DAEMON);
-        for (name, _) in std::env::vars().filter(|(name, _)| name.contains("VAULT")) {
-            command.env_remove(name);
-        }
-        command.arg("check").args(arguments).output()
-    });
-    let ran = ran.await??;
-    let text = [ran.stdout, ran.stderr].concat();
-    Ok((ran.status.code().unwrap_or(-1), String::from_utf8_lossy(&text).into_owned()))
+    Ok(cli(["check"]).args(arguments).run().await?.code_and_text())
 }
 
 #[tokio::test]

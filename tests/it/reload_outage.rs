@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, REFUSED, RELOADED};
+use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, REFUSED, RELOADED};
 use serde_json::json;
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {

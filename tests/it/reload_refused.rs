@@ -2,14 +2,11 @@
 //! fails. The log, the metric, `/readyz` and `/configz` name the line, the error and the remedy.
 
 use std::path::Path;
-use std::time::Duration;
 
-use lab::{Callers, Config, Daemon, DevNode, REFUSED, RELOADED};
+use lab::{Callers, Config, Daemon, DevNode, PATIENCE, REFUSED, RELOADED};
 use serde_json::{Value, json};
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The last two cannot encrypt: `kube-lost` is not in Vault, and `kube-signs` is a signing key.
 const KEYS: [&str; 4] = ["kube-2025", "kube-2026", "kube-lost", "kube-signs"];
@@ -152,7 +149,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
     let what = "another admin port";
     all.push(Invalid { what, text: Some(text.to_string()), line: "admin:", expected });
 
-    let callers = Callers::start(&daemon.kms(), 8, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     callers.more(50, PATIENCE).await?;
     let mut rejected = 0.0;
     for Invalid { what, text, line, expected } in &all {

@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, eventually};
+use lab::{Config, Daemon, DevNode, PATIENCE, eventually};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use vault_kms_proxy::clock::node_time;
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(15);
 const DEK: [u8; 32] = [7; 32];
 /// `rotation.activationDelay` of the lab's configurations, in seconds.
 const DELAY: i64 = 2;

@@ -7,16 +7,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lab::{Cluster, Config, Daemon, DaemonBuilder, DevNode, Kms, eventually, install};
+use lab::{Cluster, Config, Daemon, DaemonBuilder, DevNode, Kms, PATIENCE, eventually, install};
 use serde_json::json;
-use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
+use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use vault_kms_proxy::clock::node_time;
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const DEK: [u8; 32] = [9; 32];
 
 /// The longest time between the switches of two daemons to a new version.
@@ -26,16 +25,10 @@ const MAX_SKEW: Duration = Duration::from_secs(1);
 /// next read, after `rotation.refresh` and its jitter.
 const MAX_SKEW_WITHOUT_TIME: Duration = Duration::from_millis(2500);
 
-/// Limits the number of parallel tests. More would be too slow on a machine with two cores.
-static SLOTS: Semaphore = Semaphore::const_new(2);
-
-/// One cluster for all tests. Each test has its own key.
-static NODES: OnceCell<Cluster> = OnceCell::const_new();
-
-async fn nodes() -> lab::Result<(&'static Cluster, SemaphorePermit<'static>)> {
-    let nodes = NODES.get_or_try_init(start_nodes).await?;
-    let slot = SLOTS.acquire().await.expect("the semaphore is never closed");
-    Ok((nodes, slot))
+/// One cluster for the tests that inject no fault into it. Each test has its own key.
+async fn shared_nodes() -> lab::Result<&'static Cluster> {
+    static NODES: OnceCell<Cluster> = OnceCell::const_new();
+    NODES.get_or_try_init(start_nodes).await
 }
 
 async fn start_nodes() -> lab::Result<Cluster> {
@@ -158,7 +151,7 @@ async fn next_second() -> lab::Result {
 
 #[tokio::test]
 async fn daemons_switch_together_with_a_stale_standby() -> lab::Result {
-    let (nodes, _slot) = nodes().await?;
+    let nodes = start_nodes().await?;
     let key = "together";
     nodes.create_keys(&[key]).await?;
     let config = quick(nodes.config(&[key]).await?, 4);
@@ -181,7 +174,7 @@ async fn daemons_switch_together_with_a_stale_standby() -> lab::Result {
 
 #[tokio::test]
 async fn daemons_switch_together_when_one_restarts() -> lab::Result {
-    let (nodes, _slot) = nodes().await?;
+    let nodes = shared_nodes().await?;
     let key = "restarted";
     nodes.create_keys(&[key]).await?;
     let config = quick(nodes.config(&[key]).await?, 6);
@@ -215,7 +208,7 @@ async fn daemons_switch_together_when_one_restarts() -> lab::Result {
 
 #[tokio::test]
 async fn daemons_switch_together_after_two_rotations() -> lab::Result {
-    let (nodes, _slot) = nodes().await?;
+    let nodes = shared_nodes().await?;
     let key = "twice";
     nodes.create_keys(&[key]).await?;
     let config = quick(nodes.config(&[key]).await?, 4);
@@ -235,7 +228,7 @@ async fn daemons_switch_together_after_two_rotations() -> lab::Result {
 
 #[tokio::test]
 async fn daemons_switch_together_after_three_rotations_at_once() -> lab::Result {
-    let (nodes, _slot) = nodes().await?;
+    let nodes = shared_nodes().await?;
     let key = "jump";
     nodes.create_keys(&[key]).await?;
     let config = quick(nodes.config(&[key]).await?, 4);
@@ -259,7 +252,7 @@ async fn daemons_switch_together_after_three_rotations_at_once() -> lab::Result 
 
 #[tokio::test]
 async fn daemons_switch_together_when_the_minimum_is_raised() -> lab::Result {
-    let (nodes, _slot) = nodes().await?;
+    let nodes = shared_nodes().await?;
     let key = "minimum";
     nodes.create_keys(&[key]).await?;
     // The delay is longer than the test, so only min_encryption_version can cause the switch.
@@ -310,8 +303,8 @@ impl WrongClock {
 }
 
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn daemons_switch_together_with_wrong_clocks() -> lab::Result {
-    let _slot = SLOTS.acquire().await.expect("the semaphore is never closed");
     let bao = DevNode::start().await?;
     bao.create_keys(&["clocks"]).await?;
     // Without TLS, because no certificate is valid in 1970.

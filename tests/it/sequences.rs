@@ -17,6 +17,7 @@ async fn play(steps: &[(Step, Duration)]) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn a_random_sequence_loses_no_object() -> lab::Result {
     play(&draw(897, 1)).await
 }
@@ -94,6 +95,7 @@ async fn no_local_key_comes_from_a_recreated_key() -> lab::Result {
 
 /// Old versions are removed although objects need them, and a node comes back that has only those.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn local_keys_save_objects_of_removed_versions() -> lab::Result {
     let protect = (0..3).map(|node| Step::Protect(node, true));
     let steps = [

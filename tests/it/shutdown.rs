@@ -4,7 +4,7 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -12,7 +12,6 @@ use tonic::{Code, Status};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const SLOW: Duration = Duration::from_millis(600);
 
 type CallInFlight = JoinHandle<Result<Vec<u8>, Status>>;

@@ -3,16 +3,12 @@
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use lab::{Config, Context, Daemon};
+use lab::{Config, Context, Daemon, PATIENCE};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
 
 use crate::DAEMON;
-
-/// A second daemon waits 10 s for the first one to release the socket.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A configuration with an unreachable Vault, because the socket does not need one.
 fn config() -> Config {
@@ -145,7 +141,7 @@ async fn a_new_connection_waits_for_a_free_file_descriptor() -> lab::Result {
     let set_limit = |limit| prlimit(Some(pid), Resource::Nofile, limit);
     // Open descriptors stay open; the daemon cannot open another one.
     let before = set_limit(Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) })?;
-    let new = daemon.kms().timeout(2 * PATIENCE);
+    let new = daemon.kms().timeout(PATIENCE);
     let call = tokio::spawn(async move { new.v1().version().await });
     daemon.wait_for_log("LimitNOFILE=", PATIENCE).await?;
     connected.v1().version().await?;

@@ -1,13 +1,9 @@
 //! `stateDir`: what a daemon saves for its next start. No file in it can prevent a start.
 
-use std::time::Duration;
-
-use lab::{Cluster, Config, Daemon, DevNode, eventually};
+use lab::{Cluster, Config, Daemon, DevNode, PATIENCE, eventually};
 use serde_json::{Value, json};
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn the_active_version_survives_a_restart() -> lab::Result {
@@ -94,7 +90,7 @@ async fn a_restart_in_an_outage_keeps_the_key_id() -> lab::Result {
     assert!(reason.healthz.contains("not usable for"), "{}", reason.healthz);
     assert_eq!(daemon.admin_get("/readyz").await?.0, 503);
     assert_eq!(daemon.admin_get("/livez").await?.0, 200);
-    assert!(daemon.kms().v2().encrypt(&[7; 32], "uid").await.is_err());
+    assert!(daemon.kms().with_apiserver_deadline().v2().encrypt(&[7; 32], "uid").await.is_err());
     assert_eq!(daemon.stop().await?, 0);
 
     // Another epoch means another key_id, which the state file does not contain.

@@ -1,27 +1,16 @@
 //! `status`: what it shows of a daemon that works, that misses a node of Vault, or that is gone.
 
-use std::time::Duration;
-
-use lab::{Cluster, Config, Context as _, Daemon, DevNode, FaultProxy, eventually, free_port};
+use lab::{
+    Cluster, Config, Context as _, Daemon, DevNode, FaultProxy, PATIENCE, eventually, free_port,
+};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// `status` with these arguments.
-fn command(arguments: &[&str]) -> Command {
-    let mut command = Command::new(DAEMON);
-    command.arg("status").args(arguments).env_clear().kill_on_drop(true);
-    command
-}
+use crate::support::{Run as _, cli};
 
 /// Runs `status`. Returns its exit code and its output.
 async fn status(arguments: &[&str]) -> lab::Result<(i32, String)> {
-    let output = command(arguments).output().await?;
-    let text = [&output.stdout[..], &output.stderr].concat();
-    Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&text).into_owned()))
+    Ok(cli(["status"]).args(arguments).run().await?.code_and_text())
 }
 
 /// Starts a daemon, and waits until `status` finds no problem.

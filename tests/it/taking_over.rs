@@ -2,29 +2,32 @@
 //! plugin. `census` identifies the values in etcd.
 
 use std::collections::HashMap;
-use std::process::Command;
-use std::time::Duration;
 
 use lab::apiserver::{Store, v1, v2};
 use lab::proto::v2::DecryptRequest;
-use lab::{Daemon, DevNode, Etcd};
+use lab::{Daemon, DevNode, Etcd, PATIENCE};
 use serde_json::json;
 use tonic::Code;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
-const PATIENCE: Duration = Duration::from_secs(15);
 const DEK: [u8; 32] = [7; 32];
 
 type Annotations = HashMap<String, Vec<u8>>;
 
-#[tokio::test]
-async fn ciphertexts_of_other_plugins_are_read_or_identified() -> lab::Result {
+async fn start() -> lab::Result<(DevNode, Daemon)> {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube-2026", "kube"]).await?;
     let config = bao.config(&["kube-2026", "kube"]).await?.with("legacy", json!({ "key": "kube" }));
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(PATIENCE).await?;
+    Ok((bao, daemon))
+}
+
+#[tokio::test]
+async fn ciphertexts_of_other_plugins_are_read_or_identified() -> lab::Result {
+    let (bao, daemon) = start().await?;
     let kms = daemon.kms();
 
     let bare = bao.admin().encrypt("kube", &DEK).await?;
@@ -69,12 +72,14 @@ async fn ciphertexts_of_other_plugins_are_read_or_identified() -> lab::Result {
         assert!(refused.message().contains(words), "{refused}");
     }
 
-    identify_what_an_apiserver_stored(&daemon).await?;
     assert_eq!(daemon.stop().await?, 0);
     Ok(())
 }
 
-async fn identify_what_an_apiserver_stored(daemon: &Daemon) -> lab::Result {
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn census_identifies_what_an_apiserver_stored() -> lab::Result {
+    let (_bao, daemon) = start().await?;
     let mut stored = Store::new();
     v1::Server::new(daemon.kms().v1(), "old")
         .write(&mut stored, "/registry/a/a", b"hunter2")
@@ -86,25 +91,21 @@ async fn identify_what_an_apiserver_stored(daemon: &Daemon) -> lab::Result {
     stored.insert("/registry/c/c".to_owned(), damaged);
     let etcd = Etcd::start().await?;
     etcd.client().put_all(&stored.into_iter().collect::<Vec<_>>()).await?;
-    let census = |key: &str, socket: &str| -> lab::Result<(Option<i32>, String)> {
-        let mut command = Command::new(DAEMON);
-        command.args(["census", "--verify", "--object", key, "--socket", socket]).env_clear();
-        let output = command.args(etcd.options()).output()?;
-        let text = [output.stdout, output.stderr].concat();
-        Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
+    let census = async |key: &str, socket: &str| -> lab::Result<(i32, String)> {
+        let mut command = cli(["census", "--verify", "--object", key, "--socket", socket]);
+        Ok(command.args(etcd.options()).run().await?.code_and_text())
     };
     let socket = daemon.socket().display().to_string();
     for (key, provider) in [("/registry/a/a", "old       v1"), ("/registry/b/b", "new       v2")] {
-        let (code, text) = census(key, &socket)?;
-        println!("{text}");
-        assert_eq!(code, Some(0), "{text}");
+        let (code, text) = census(key, &socket).await?;
+        assert_eq!(code, 0, "{text}");
         for part in [provider, "kube-2026  v1", "This object can be decrypted"] {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("hunter2"), "{text}");
     }
-    assert_eq!(census("/registry/c/c", &socket)?.0, Some(2), "damaged");
-    assert_eq!(census("/registry/a/a", "/nobody-listens-here")?.0, Some(1));
-    assert_eq!(census("/registry/a/a", "tcp://a")?.0, Some(64));
+    assert_eq!(census("/registry/c/c", &socket).await?.0, 2, "damaged");
+    assert_eq!(census("/registry/a/a", "/nobody-listens-here").await?.0, 1);
+    assert_eq!(census("/registry/a/a", "tcp://a").await?.0, 64);
     Ok(())
 }

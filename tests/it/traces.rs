@@ -6,12 +6,10 @@ use base64::prelude::*;
 use lab::otlp::{Receiver, Span};
 use lab::proto::v2::EncryptRequest;
 use lab::proto::v2::key_management_service_client::KeyManagementServiceClient;
-use lab::{Config, Daemon, DevNode, FaultProxy, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
@@ -276,7 +274,7 @@ async fn waiting_for_a_token_is_a_span() -> lab::Result {
     let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
     let daemon = Daemon::start(DAEMON, config).await?;
     eventually("a call has a span for the wait", PATIENCE, || async {
-        daemon.kms().v1().decrypt(cipher.as_bytes()).await.unwrap_err();
+        daemon.kms().with_apiserver_deadline().v1().decrypt(cipher.as_bytes()).await.unwrap_err();
         let spans = receiver.spans();
         let calls = spans.iter().filter(|span| span.name == DECRYPT);
         let mut waits = spans.iter().filter(|span| span.name == "wait for a token");

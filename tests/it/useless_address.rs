@@ -1,14 +1,12 @@
 //! Addresses in `addr` whose health checks succeed, but that serve no requests.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use lab::{Cluster, Daemon, DevNode, FaultProxy, policy_for};
+use lab::{Cluster, Daemon, DevNode, FaultProxy, PATIENCE, policy_for};
 use serde_json::json;
 
 use crate::{DAEMON, replace};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const DEK: [u8; 32] = [7; 32];
 
 /// The role's tokens may be used from 127.0.0.1 only. One of two addresses leads through a proxy that

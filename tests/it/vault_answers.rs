@@ -39,7 +39,9 @@ async fn every_symmetric_key_type_encrypts() -> lab::Result {
     node.create_keys(&[]).await?;
     let cluster = cluster_at(&[node.address()], node.ca_file(), token(node.root_token()));
     let mut types = vec!["aes128-gcm96", "aes256-gcm96", "chacha20-poly1305"];
-    types.extend(lab::has_openbao("xchacha20")?.then_some("xchacha20-poly1305"));
+    if !lab::install::is_vault()? {
+        types.push("xchacha20-poly1305");
+    }
     for key_type in types {
         node.admin().create_key_with(key_type, json!({ "type": key_type })).await?;
         let key = key_in(&cluster, "transit", key_type);

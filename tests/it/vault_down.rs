@@ -4,14 +4,13 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use lab::{Cluster, Config, Daemon, Node, eventually};
+use lab::{Cluster, Config, Daemon, Node, PATIENCE, eventually};
 use serde_json::json;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const GRACE: Duration = Duration::from_secs(4);
 
 #[tokio::test]
@@ -113,7 +112,13 @@ async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str)
     let v2 = daemon.kms().v2();
     let key_id = v2.status().await?.key_id;
     let began = Instant::now();
-    let refused = daemon.kms().v1().decrypt(cipher).await.expect_err("Vault is down");
+    let refused = daemon
+        .kms()
+        .with_apiserver_deadline()
+        .v1()
+        .decrypt(cipher)
+        .await
+        .expect_err("Vault is down");
     println!("v1 Decrypt, after {:.1?}: {refused}", began.elapsed());
     // After its own deadline, the client would have another error.
     assert_names(&refused, vault, words);

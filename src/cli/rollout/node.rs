@@ -225,6 +225,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root, user namespaces, unshare and setpriv"]
     fn other_users_and_pods_are_no_kube_apiserver() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("kms.sock");
@@ -232,12 +233,10 @@ mod tests {
         fs::set_permissions(&socket, Permissions::from_mode(0o660)).unwrap();
         assert!(counts(&socket, "--mount --map-root-user", ""));
         assert!(!counts(&socket, "--mount --map-root-user --net", ""), "a pod");
-        if rustix::process::geteuid().is_root() {
-            let nobody = "setpriv --reuid 65534 --regid 65534 --clear-groups";
-            assert!(!counts(&socket, "--mount", nobody));
-            chown(&socket, None, Some(65_534)).unwrap();
-            assert!(counts(&socket, "--mount", nobody), "a kube-apiserver that is not root");
-        }
+        let nobody = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+        assert!(!counts(&socket, "--mount", nobody));
+        chown(&socket, None, Some(65_534)).unwrap();
+        assert!(counts(&socket, "--mount", nobody), "a kube-apiserver that is not root");
     }
 
     #[test]

@@ -164,10 +164,8 @@ async fn waits_until_another_daemon_releases_the_socket() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sets_owner_and_group_by_name_or_id() {
-    if !rustix::process::geteuid().is_root() {
-        return; // only root may change a file's owner
-    }
     let (_dir, path, mut settings) = temp_socket();
     settings.owner = Some("65534".to_owned());
     settings.group = Some("daemon".to_owned());

@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use lab::{Callers, Cluster, Daemon, eventually, policy_for};
+use lab::{Callers, Cluster, Daemon, PATIENCE, eventually, policy_for};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::DAEMON;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const LOGIN: &str = "auth/approle/login";
 const RENEW: &str = "auth/token/renew-self";
 const ATTEMPTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";
 
 #[tokio::test]
-async fn a_token_is_renewed_after_a_leader_election() -> lab::Result {
-    if !lab::has_openbao("standbys that encrypt")? {
-        return Ok(());
-    }
+async fn a_token_is_renewed_after_a_leader_election_on_openbao() -> lab::Result {
+    lab::require_openbao("standbys that encrypt")?;
     const TTL: Duration = Duration::from_secs(24);
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;
@@ -33,7 +30,7 @@ async fn a_token_is_renewed_after_a_leader_election() -> lab::Result {
     let began = Instant::now();
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(PATIENCE).await?;
-    let callers = Callers::start(&daemon.kms(), 2, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 2, &[]);
     // The renewal starts after two thirds of the TTL, plus or minus a tenth.
     while began.elapsed() < TTL / 2 {
         callers.more(20, PATIENCE).await?;

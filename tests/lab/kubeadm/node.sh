@@ -25,9 +25,6 @@ if [ $$ != 1 ]; then
             cat "$cgroup/../cpuset.cpus" >"$cgroup/cpuset.cpus"
             cat "$cgroup/../cpuset.mems" >"$cgroup/cpuset.mems"
         fi
-        # By default, the whole machine would get as much of a busy processor as one thread outside.
-        [ ! -e "$cgroup/cpu.shares" ] || echo 4096 >"$cgroup/cpu.shares"
-        [ ! -e "$cgroup/cpu.weight" ] || echo 400 >"$cgroup/cpu.weight"
         echo $$ >"$cgroup/cgroup.procs"
     done <<<"$(cat /proc/self/cgroup)" # read at once, because each move changes the file
     exec 9</proc/self/ns/net

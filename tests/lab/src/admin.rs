@@ -8,14 +8,12 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::tls::Authority;
-use crate::{Context, Error, Result, fail};
+use crate::{Context, Error, PATIENCE, Result, fail};
 
 mod verbs;
 
 pub use self::verbs::{AppRole, KeyInfo, policy_for, policy_for_mount};
 
-// Longer than an election with the default raft multiplier (19 s).
-const PATIENCE: Duration = Duration::from_secs(40);
 const ONE_TRY: Duration = Duration::from_secs(30);
 
 /// An API client with a token. It sends requests to the active node and waits for the end of an

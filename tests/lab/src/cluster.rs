@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::admin::Admin;
 use crate::config::{Config, grant, next_role};
-use crate::node::{NODE_PATIENCE, Node};
+use crate::node::Node;
 use crate::tls::Authority;
-use crate::{Result, eventually, install};
+use crate::{Context, FaultProxy, PATIENCE, Result, eventually, install};
 
 mod builder;
 
@@ -31,6 +31,7 @@ pub struct Cluster {
     admin: Admin,
     ca: PathBuf,
     root_token: String,
+    replication_proxy: Option<FaultProxy>,
     // Keep this field last, so that the folder is removed after the processes have ended.
     folder: tempfile::TempDir,
 }
@@ -45,7 +46,7 @@ impl Cluster {
 
     /// Returns a builder with more options.
     pub fn builder() -> ClusterBuilder {
-        ClusterBuilder { nodes: 3, multiplier: 1, audit: true }
+        ClusterBuilder { nodes: 3, multiplier: 1, audit: true, replication_proxy: false }
     }
 
     /// Starts another cluster, with one node, and fills it from a snapshot of this one.
@@ -75,7 +76,7 @@ impl Cluster {
         // A node joins the cluster when it gets the unseal key; all nodes join at the same time.
         for node in &self.nodes[1..] {
             let what = format!("{} accepts the unseal key", node.name());
-            eventually(&what, NODE_PATIENCE, || async { node.give_key().await.map(Some) }).await?;
+            eventually(&what, PATIENCE, || async { node.give_key().await.map(Some) }).await?;
         }
         for node in &self.nodes[1..] {
             node.wait_unsealed().await?;
@@ -85,7 +86,7 @@ impl Cluster {
 
     /// Waits until the raft cluster has `voters` voters.
     pub async fn wait_voters(&self, voters: usize) -> Result {
-        eventually(&format!("the cluster has {voters} voters"), NODE_PATIENCE, || async {
+        eventually(&format!("the cluster has {voters} voters"), PATIENCE, || async {
             let answer = self.admin.read("sys/storage/raft/configuration").await?;
             let servers = answer["data"]["config"]["servers"].as_array();
             let now = servers.into_iter().flatten().filter(|s| s["voter"] == true).count();
@@ -124,7 +125,7 @@ impl Cluster {
 
     /// Returns the active node; waits for the end of an election.
     pub async fn leader(&self) -> Result<&Node> {
-        eventually("the cluster has an active node", NODE_PATIENCE, || async {
+        eventually("the cluster has an active node", PATIENCE, || async {
             Ok(self.leader_index().await.map(|index| &self.nodes[index]))
         })
         .await
@@ -132,7 +133,7 @@ impl Cluster {
 
     /// Returns a standby node.
     pub async fn standby(&self) -> Result<&Node> {
-        eventually("the cluster has a standby", NODE_PATIENCE, || async {
+        eventually("the cluster has a standby", PATIENCE, || async {
             for node in &self.nodes {
                 if node.status().await.is_ok_and(|status| status == 429) {
                     return Ok(Some(node));
@@ -141,6 +142,19 @@ impl Cluster {
             Ok(None)
         })
         .await
+    }
+
+    /// Stops raft replication to the last node, and returns that node. It remains a standby that serves
+    /// requests from its outdated data, and it can still forward requests to the active node.
+    ///
+    /// # Errors
+    /// When the cluster was started without [`ClusterBuilder::replication_proxy`].
+    pub fn stop_replication(&self) -> Result<&Node> {
+        self.replication_proxy
+            .as_ref()
+            .context("the cluster has no replication proxy")?
+            .blackhole();
+        self.nodes.last().context("the cluster has no node")
     }
 
     /// Restarts, resumes or unseals every node that needs it, and waits until one node is active
@@ -153,7 +167,7 @@ impl Cluster {
                 node.cont()?;
             }
         }
-        eventually("every node is active or standby", NODE_PATIENCE, || async {
+        eventually("every node is active or standby", PATIENCE, || async {
             let mut active = 0;
             for node in &self.nodes {
                 match node.status().await? {
@@ -256,7 +270,7 @@ impl Cluster {
     pub async fn wait_version(&self, key: &str, version: u32) -> Result {
         for node in self.nodes.iter().filter(|node| !node.has_exited()) {
             let what = format!("{} has version {version} of {key}", node.name());
-            eventually(&what, NODE_PATIENCE, || async {
+            eventually(&what, PATIENCE, || async {
                 let known = node.admin().key(key).await?.latest_version;
                 Ok((known >= version).then_some(()))
             })
@@ -269,18 +283,7 @@ impl Cluster {
     /// smallest policy, and `rotation: {refresh: 1s, activationDelay: 2s}`.
     pub async fn config(&self, keys: &[&str]) -> Result<Config> {
         let (role, addresses) = (next_role(), self.addresses());
-        let config =
-            grant(&self.admin, &role, &addresses, &self.ca, self.folder.path(), keys).await?;
-        // Behind a load balancer, a daemon cannot tell that only a standby refuses a new secret ID.
-        let secret_ids = format!("auth/approle/role/{role}/secret-id?list=true");
-        for node in self.nodes.iter().filter(|node| !node.has_exited()) {
-            let what = format!("{} has the secret ID", node.name());
-            eventually(&what, NODE_PATIENCE, || async {
-                Ok(node.admin().read(&secret_ids).await.ok().map(drop))
-            })
-            .await?;
-        }
-        Ok(config)
+        grant(&self.admin, &role, &addresses, &self.ca, self.folder.path(), keys).await
     }
 
     /// The number of requests whose path starts with `path`, summed over all nodes.

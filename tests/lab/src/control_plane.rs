@@ -8,16 +8,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::apiserver::{Object, Store, v1, v2};
-use crate::{Config, Daemon, Result, eventually, fail};
-
-/// The time limit for each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::kms::DEFAULT_TIMEOUT;
+use crate::{Config, Daemon, PATIENCE, Result, eventually, fail};
 
 /// A control plane with a real daemon and a modeled kube-apiserver per node.
 #[derive(Debug)]
 pub struct ControlPlane {
     nodes: Vec<ControlNode>,
     store: Store,
+    /// The deadline of the kube-apiservers' calls.
+    deadline: Duration,
 }
 
 /// A control-plane node.
@@ -34,15 +34,24 @@ pub struct ControlNode {
 impl ControlPlane {
     /// Starts one node per configuration, and waits until its daemon is ready.
     pub async fn start(binary: &Path, configs: &[Config]) -> Result<Self> {
+        Self::start_with_deadline(binary, configs, DEFAULT_TIMEOUT).await
+    }
+
+    /// Like [`ControlPlane::start`], with this deadline for the calls of the kube-apiservers.
+    pub async fn start_with_deadline(
+        binary: &Path,
+        configs: &[Config],
+        deadline: Duration,
+    ) -> Result<Self> {
         let mut nodes = Vec::new();
         for config in configs {
             let daemon = Daemon::start(binary, config).await?;
             daemon.wait_ready(PATIENCE).await?;
-            let config_maps = v1::Server::new(daemon.kms().v1(), "vault-v1");
-            let secrets = v2::Server::new(daemon.kms().v2(), "vault-v2");
+            let config_maps = v1::Server::new(daemon.kms().timeout(deadline).v1(), "vault-v1");
+            let secrets = v2::Server::new(daemon.kms().timeout(deadline).v2(), "vault-v2");
             nodes.push(ControlNode { daemon, config_maps, secrets });
         }
-        Ok(Self { nodes, store: Store::new() })
+        Ok(Self { nodes, store: Store::new(), deadline })
     }
 
     /// The nodes.
@@ -61,8 +70,8 @@ impl ControlPlane {
     /// Replaces a node's daemon; the kube-apiserver keeps running.
     pub fn replace_daemon(&mut self, node: usize, daemon: Daemon) {
         let node = &mut self.nodes[node];
-        node.config_maps.connect(daemon.kms().v1());
-        node.secrets.connect(daemon.kms().v2());
+        node.config_maps.connect(daemon.kms().timeout(self.deadline).v1());
+        node.secrets.connect(daemon.kms().timeout(self.deadline).v2());
         node.daemon = daemon;
     }
 

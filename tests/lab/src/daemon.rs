@@ -13,10 +13,7 @@ use tokio::time::Instant;
 
 use crate::kms::Kms;
 use crate::process::{Process, tail, temporary_folder};
-use crate::{Context, Result, eventually, fail};
-
-/// The time limit for a start, a stop or a reload.
-const PATIENCE: Duration = Duration::from_secs(20);
+use crate::{Context, PATIENCE, Result, eventually, fail};
 
 /// A running daemon with its own temporary folder. It is killed when dropped.
 #[derive(Debug)]

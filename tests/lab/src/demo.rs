@@ -1,15 +1,13 @@
 //! The steps of `lab demo`.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use lab::apiserver::{Store, v2};
-use lab::{Callers, Cluster, Daemon, RELOADED, Result, Seen, fail};
+use lab::{Callers, Cluster, Daemon, PATIENCE, RELOADED, Result, Seen, fail};
 use tokio::time::Instant;
 
 const NEW: &str = "kube-2026";
 const OLD: &str = "kube-secret-enc-key";
-const PATIENCE: Duration = Duration::from_secs(30);
 /// The sample plaintext.
 const SAMPLE: &[u8; 32] = b"not a secret: 32 sample bytes...";
 const SECRET: &str = "/registry/secrets/default/demo";
@@ -46,7 +44,7 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
     check(&daemon.kms().v1().decrypt(oracle.as_bytes()).await?)?;
 
     println!("\n[5/8] Kill the active node during calls");
-    let callers = Callers::start(&daemon.kms(), 4, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 4, &[]);
     callers.more(50, PATIENCE).await?;
     let killed = Instant::now();
     leader.kill();
@@ -57,7 +55,7 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
     cluster.heal().await?;
 
     println!("\n[6/8] Reload with the keyNames reversed, during calls");
-    let callers = Callers::start(&daemon.kms(), 4, &[]);
+    let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 4, &[]);
     callers.more(50, PATIENCE).await?;
     daemon.reload(config.keys(&[OLD, NEW]), RELOADED).await?;
     callers.more(50, PATIENCE).await?;

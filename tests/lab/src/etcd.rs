@@ -2,20 +2,16 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
 use crate::process::{Process, storage_folder};
 use crate::tls::{Authority, IdentityFiles, Validity};
-use crate::{Context, Result, eventually, fail, free_port, install};
+use crate::{Context, PATIENCE, Result, eventually, fail, free_port, install};
 
 mod client;
 
 pub use client::EtcdClient;
-
-/// The time limit for a start.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A running etcd on loopback with its own temporary folder. It is killed when dropped.
 #[derive(Debug)]

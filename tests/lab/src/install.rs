@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -29,10 +28,6 @@ pub const KUBE_APISERVER_VARIABLE: &str = "VAULT_KMS_PROXY_LAB_KUBE_APISERVER";
 /// The environment variable that names the folder with the programs of a Kubernetes release, for
 /// [`kubeadm`].
 pub const KUBERNETES_VARIABLE: &str = "VAULT_KMS_PROXY_LAB_KUBERNETES";
-
-/// The environment variable with what must not be missing, such as `kube-apiserver kubeadm`: a test that
-/// needs it then fails instead of saying that it was not run.
-pub const REQUIRE_VARIABLE: &str = "VAULT_KMS_PROXY_LAB_REQUIRE";
 
 /// The release of Kubernetes whose kube-apiserver the tests use.
 pub const KUBERNETES: &str = "1.36.3";
@@ -95,9 +90,18 @@ const CONTAINERS: [debian::Package; 3] = [
 
 const PROMETHEUS: debian::Package = debian::Package {
     name: "prometheus",
-    programs: &["usr/bin/prometheus", "usr/bin/promtool"],
-    remedy: "put prometheus and promtool on PATH",
+    programs: &["usr/bin/prometheus"],
+    remedy: "put prometheus on PATH",
 };
+
+/// The packages that may contain `promtool`. It has its own package since Debian 13, and was part of
+/// `prometheus` before.
+const PROMTOOL: [debian::Package; 2] = [
+    debian::Package { name: "promtool", programs: PROMTOOL_PATH, remedy: "put promtool on PATH" },
+    debian::Package { name: "prometheus", programs: PROMTOOL_PATH, remedy: "put promtool on PATH" },
+];
+
+const PROMTOOL_PATH: &[&str] = &["usr/bin/promtool"];
 
 const KUBE_APISERVER: &str = include_str!("../kube-apiserver/main.go");
 
@@ -168,16 +172,13 @@ pub fn is_vault() -> Result<bool> {
     Ok(*FOUND.get_or_init(|| output.stdout.starts_with(b"Vault")))
 }
 
-/// Whether OpenBao is installed. If not, says that the current test, or a part of it, was not run,
-/// because it needs `feature`.
-pub fn has_openbao(feature: &str) -> Result<bool> {
-    let has_openbao = !is_vault()?;
-    if !has_openbao {
-        let thread = std::thread::current();
-        let test = thread.name().unwrap_or("a test");
-        say(&format!("{test} was NOT RUN as a whole, because it needs OpenBao: {feature}"));
+/// Fails if [`bao`] returns HashiCorp Vault, which lacks `feature`. The name of a test that calls this must end
+/// with `_on_openbao`, so that runs with Vault can skip it.
+pub fn require_openbao(feature: &str) -> Result {
+    if is_vault()? {
+        fail!("this test needs OpenBao ({feature}); with Vault, pass `--skip _on_openbao`");
     }
-    Ok(has_openbao)
+    Ok(())
 }
 
 /// Returns the etcd binary: `$VAULT_KMS_PROXY_LAB_ETCD`, then `etcd` on PATH, then the one of
@@ -301,44 +302,25 @@ pub fn install_kubeadm() -> Result<PathBuf> {
     })
 }
 
-/// Installs what `test` needs before it enters a network of its own: `what` is `kube-apiserver` or
-/// `kubeadm`. If it is missing, says that the test was not run, and returns false.
-///
-/// # Errors
-/// When it is missing, but [`REQUIRE_VARIABLE`] names it.
-pub fn prepare(test: &str, what: &str) -> Result<bool> {
-    bao()?;
-    etcd()?;
-    let is_there = match what {
-        "kubeadm" => rustix::process::geteuid().is_root() && kubeadm().is_some(),
-        _ => kube_apiserver()?.is_some(),
-    };
-    if !is_there {
-        let root = if what == "kubeadm" { ", and root" } else { "" };
-        let line = format!(
-            "{test} was NOT RUN, because it needs {what}{root}. `cargo run --bin lab -- install` installs {what}"
-        );
-        if std::env::var(REQUIRE_VARIABLE).is_ok_and(|required| required.contains(what)) {
-            fail!("{line}, and {REQUIRE_VARIABLE} is set");
-        }
-        say(&line);
+/// Returns `prometheus`: the one on PATH, or the one of Debian's package, which is downloaded and unpacked on
+/// first use.
+pub fn prometheus() -> Result<PathBuf> {
+    match on_path("prometheus") {
+        Some(found) => Ok(found),
+        None => Ok(unpack(&PROMETHEUS)?.join(PROMETHEUS.programs[0])),
     }
-    Ok(is_there)
 }
 
-/// Prints a line that cargo does not capture.
-fn say(line: &str) {
-    let _ = std::io::stderr().write_all(format!("\n{line}\n").as_bytes());
-}
-
-/// Returns the programs `prometheus` and `promtool`: those on PATH, or those of Debian's package
-/// `prometheus`, which is downloaded and unpacked on first use (about 100 MB).
-pub fn prometheus() -> Result<(PathBuf, PathBuf)> {
-    if let (Some(server), Some(tool)) = (on_path("prometheus"), on_path("promtool")) {
-        return Ok((server, tool));
+/// Returns `promtool`, like [`prometheus`].
+pub fn promtool() -> Result<PathBuf> {
+    if let Some(found) = on_path("promtool") {
+        return Ok(found);
     }
-    let folder = unpack(&PROMETHEUS)?;
-    Ok((folder.join(PROMETHEUS.programs[0]), folder.join(PROMETHEUS.programs[1])))
+    let [own_package, old_package] = &PROMTOOL;
+    let folder = once(&lab_folder(), "promtool", PROMTOOL_PATH[0], |partial| {
+        own_package.unpack(partial).or_else(|error| old_package.unpack(partial).context(error))
+    })?;
+    Ok(folder.join(PROMTOOL_PATH[0]))
 }
 
 /// Returns a folder for `PYTHONPATH` with gRPC for Python, which is installed on first use.

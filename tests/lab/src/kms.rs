@@ -1,4 +1,4 @@
-//! A KMS client for the daemon's socket, with kube-apiserver's deadline.
+//! A KMS client for the daemon's socket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +13,10 @@ use crate::{Result, fail};
 
 /// kube-apiserver's deadline for a call.
 pub const APISERVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The default deadline for a call. It is generous, so that a busy machine does not fail a test that is about
+/// something else.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client of a KMS plugin. It connects at the first call and reconnects after errors. Clones
 /// share the connection; [`Kms::fresh`] opens another one.
@@ -40,7 +44,7 @@ impl Kms {
         let socket = socket.into();
         let authority = "localhost".to_owned();
         let channel = channel(&socket, &authority);
-        Self { socket, authority, timeout: APISERVER_TIMEOUT, channel }
+        Self { socket, authority, timeout: DEFAULT_TIMEOUT, channel }
     }
 
     /// Sets the deadline of each call, which is sent as `grpc-timeout`.
@@ -48,6 +52,13 @@ impl Kms {
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    /// Sets kube-apiserver's deadline. Use it where the deadline is the subject of the test: calls must succeed
+    /// in time despite a fault, or the daemon waits for Vault until the deadline and then reports why.
+    #[must_use]
+    pub fn with_apiserver_deadline(self) -> Self {
+        self.timeout(APISERVER_TIMEOUT)
     }
 
     /// Sets the `:authority`, which must be valid for `http::Uri`, and opens a new connection.

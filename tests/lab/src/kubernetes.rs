@@ -18,7 +18,7 @@ use crate::{Authority, Context, Etcd, Result, eventually, fail, install, kms};
 
 /// The time limit for a start, and for a reload, which a kube-apiserver of Kubernetes begins after
 /// up to a minute.
-const PATIENCE: Duration = Duration::from_secs(90);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 
 const LOADED: &str = "Loaded new kms encryption config content";
 const REJECTED: &str = "error processing encryption config file";
@@ -146,7 +146,7 @@ impl Kubernetes {
     /// Waits until the EndpointSlice lists this number of kube-apiservers, which may take 15 seconds.
     pub async fn wait_listed(&self, count: usize) -> Result {
         let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
-        eventually("the EndpointSlice is up to date", PATIENCE, || async {
+        eventually("the EndpointSlice is up to date", RELOAD_TIMEOUT, || async {
             let slice = self.get(0, path).await?;
             Ok((slice["endpoints"].as_array().map(Vec::len) == Some(count)).then_some(()))
         })
@@ -163,7 +163,9 @@ impl Kubernetes {
     pub fn spawn(&self, n: usize, flags: &[String]) -> Result {
         self.stop(n);
         let mut command = Command::new("unshare");
-        command.args(["--uts", "sh", "-c", ON_HOST, &format!("node-{n}")]).arg(&self.program);
+        command
+            .args(["--uts", "--mount", "sh", "-c", ON_HOST, &format!("node-{n}")])
+            .arg(&self.program);
         command.args(FLAGS).arg(format!("--etcd-servers={}", self.etcd)).args(flags);
         command.args(["advertise", "bind"].map(|what| format!("--{what}-address={}", ip(n))));
         command.current_dir(self.file(n, ""));
@@ -173,7 +175,7 @@ impl Kubernetes {
     }
 
     async fn wait_ready(&self, n: usize) -> Result {
-        let ready = eventually("kube-apiserver is ready", PATIENCE, || async {
+        let ready = eventually("kube-apiserver is ready", RELOAD_TIMEOUT, || async {
             if self.process(n).as_ref().is_none_or(|process| process.exited().is_some()) {
                 return Ok(Some(false));
             }
@@ -189,6 +191,16 @@ impl Kubernetes {
     /// Kills a kube-apiserver. Its Lease remains.
     pub fn stop(&self, n: usize) {
         *self.process(n) = None;
+    }
+
+    /// Makes `source` appear at `target` for one kube-apiserver only, until it restarts. This gives its node a
+    /// different daemon behind the same socket path.
+    pub async fn mount_on_node(&self, n: usize, source: &Path, target: &Path) -> Result {
+        let pid = self.process(n).as_ref().context("it was stopped")?.pid();
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &pid.to_string(), "mount", "--bind"]);
+        command.args([source, target]);
+        crate::network::run(command).await
     }
 
     /// Suspends (`STOP`) or continues (`CONT`) a kube-apiserver.
@@ -218,10 +230,11 @@ impl Kubernetes {
         replace_file(&self.file(n, "encryption.yaml"), &self.numbered(encryption))?;
         // An invalid file is rejected again and again. The next line may still be about the last one.
         let rejected = count(REJECTED) + 1;
-        let is_loaded = eventually("the EncryptionConfiguration is loaded", PATIENCE, || async {
-            let is_loaded = count(LOADED) > loaded;
-            Ok((is_loaded || count(REJECTED) > rejected).then_some(is_loaded))
-        });
+        let is_loaded =
+            eventually("the EncryptionConfiguration is loaded", RELOAD_TIMEOUT, || async {
+                let is_loaded = count(LOADED) > loaded;
+                Ok((is_loaded || count(REJECTED) > rejected).then_some(is_loaded))
+            });
         if !is_loaded.await? {
             let log = self.log(n);
             let reason = log.lines().rev().find(|line| line.contains(REJECTED));
@@ -254,7 +267,7 @@ impl Kubernetes {
     /// Waits until the plugin no longer encrypts with `key_id`. Then every kube-apiserver asks for the
     /// new key.
     pub async fn reload_after_rotation(&self, plugin: &kms::V2, key_id: &str) -> Result {
-        plugin.wait_other_key_id(key_id, PATIENCE).await?;
+        plugin.wait_other_key_id(key_id, RELOAD_TIMEOUT).await?;
         self.reload_encryption_config().await
     }
 

@@ -23,7 +23,7 @@
 //! | a whole cluster with many objects | [`Testbed`] |
 //! | real control-plane nodes of kubeadm | [`Machine`], [`Site`], [`with_machines`] |
 //! | a trace receiver | [`otlp`] |
-//! | polling with a deadline | [`eventually`] |
+//! | polling with a deadline | [`eventually`], [`PATIENCE`] |
 //!
 //! All servers listen on 127.0.0.1, or in a network namespace of the test, and store their data in temporary folders. They are stopped
 //! when their owner is dropped, and also when the test process is killed.
@@ -73,7 +73,7 @@ pub use self::etcd::{Etcd, EtcdClient};
 pub use self::fake::{Answer, FakeVault};
 pub use self::fault::{FaultProxy, Flow, Gate};
 pub use self::gateway::{Filter, Gateway};
-pub use self::install::has_openbao;
+pub use self::install::require_openbao;
 pub use self::kms::Kms;
 pub use self::kubernetes::{Kubernetes, encryption_config};
 pub use self::machine::{Machine, Site};
@@ -85,7 +85,7 @@ pub use self::prometheus::Prometheus;
 pub use self::testbed::{Changes, ENCRYPTED, Testbed};
 pub use self::tls::{Authority, Identity, IdentityFiles, Validity};
 pub use self::tokens::{FakeTokenReview, TokenIssuer};
-pub use self::wait::eventually;
+pub use self::wait::{PATIENCE, eventually};
 pub use rustix::process::Signal;
 
 /// The KMS and etcd protocols, generated from proto files.

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum};
 use lab::chaos::{self, Lateness};
 use lab::moves::Kind;
+use lab::network::Needs;
 use lab::{Context, fail, network};
 
 mod demo;
@@ -129,12 +130,31 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         daemon: Option<PathBuf>,
     },
-    /// Installs OpenBao, HashiCorp Vault, etcd, Prometheus and gRPC for Python into target/lab, and builds
-    /// kube-apiserver, which takes ten minutes.
-    Install,
+    /// Installs what the ignored tests need into target/lab, so that they can run offline.
+    ///
+    /// Building kube-apiserver takes ten minutes, the first time. The exit code is 0 only if every selected
+    /// component is installed.
+    Install {
+        /// The components to install [default: all].
+        components: Vec<Component>,
+    },
     /// Starts a three-node cluster with the keys `kube-2026` and `kube-secret-enc-key`, prints how
     /// to connect to it, and stops it at Ctrl-C.
     Cluster,
+}
+
+/// Something that `lab install` can install.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Component {
+    Openbao,
+    Grpcio,
+    Etcd,
+    Prometheus,
+    Promtool,
+    Faketime,
+    Vault,
+    KubeApiserver,
+    Kubeadm,
 }
 
 #[tokio::main]
@@ -142,16 +162,13 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let work = async {
         let inside = match &arguments.command {
-            Command::Migrate { daemon, .. } => Some((daemon, "kube-apiserver")),
-            Command::Kubeadm { daemon, .. } => Some((daemon, "kubeadm")),
+            Command::Migrate { daemon, .. } => Some((daemon, Needs::KubeApiserver)),
+            Command::Kubeadm { daemon, .. } => Some((daemon, Needs::Kubeadm)),
             _ => None,
         };
         if let Some((daemon, needs)) = inside.filter(|_| !network::is_inside()) {
             find_daemon(daemon.clone()).await?;
-            let is_there = || lab::install::prepare("this command", needs);
-            if !tokio::task::spawn_blocking(is_there).await?? {
-                fail!("there is no {needs}");
-            }
+            tokio::task::spawn_blocking(move || needs.prepare()).await??;
             let arguments = std::env::args_os().skip(1);
             return network::run(network::command_in_namespace(needs, arguments)?).await;
         }
@@ -173,7 +190,9 @@ async fn main() -> ExitCode {
                 Box::pin(matrix::run(only.as_deref(), &daemon)).await
             }
             Command::Kubeadm { nodes, daemon } => Box::pin(kubeadm(nodes.into(), daemon)).await,
-            Command::Install => install().await,
+            Command::Install { components } => {
+                tokio::task::spawn_blocking(move || install(&components)).await?
+            }
             Command::Cluster => Box::pin(cluster()).await,
         }
     };
@@ -210,32 +229,30 @@ async fn chaos(
     chaos::play(&binary, &rows, chaos::Phases::around(seconds), lateness).await
 }
 
-async fn install() -> lab::Result {
-    let (bao, grpcio, etcd, (prometheus, _)) = tokio::task::spawn_blocking(|| {
-        use lab::install;
-        let (bao, grpcio) = (install::bao()?, install::grpcio()?);
-        Ok::<_, lab::Error>((bao, grpcio, install::etcd()?, install::prometheus()?))
-    })
-    .await??;
-    println!("OpenBao        {}", bao.display());
-    match tokio::task::spawn_blocking(lab::install::vault).await? {
-        Ok(vault) => println!("Vault          {}", vault.display()),
-        Err(error) => println!("Vault          is not installed, and will NOT BE TESTED: {error}"),
-    }
-    println!("Python's gRPC  {}", grpcio.display());
-    println!("etcd           {}", etcd.display());
-    println!("Prometheus     {}", prometheus.display());
-    let kube_apiserver = tokio::task::spawn_blocking(|| match lab::install::kube_apiserver()? {
-        Some(found) => Ok(found),
-        None => {
-            println!("Building kube-apiserver, which takes about ten minutes ...");
-            lab::install::build_kube_apiserver(lab::install::KUBERNETES)
-        }
-    });
-    println!("kube-apiserver {}", kube_apiserver.await??.display());
-    match tokio::task::spawn_blocking(lab::install::install_kubeadm).await? {
-        Ok(folder) => println!("kubeadm        {}", folder.display()),
-        Err(error) => println!("kubeadm        is not there, so some tests will not run: {error}"),
+/// Installs these components, or all of them if the list is empty.
+fn install(components: &[Component]) -> lab::Result {
+    use lab::install;
+
+    let components = if components.is_empty() { Component::value_variants() } else { components };
+    for component in components {
+        let path = match component {
+            Component::Openbao => install::bao(),
+            Component::Grpcio => install::grpcio(),
+            Component::Etcd => install::etcd(),
+            Component::Prometheus => install::prometheus(),
+            Component::Promtool => install::promtool(),
+            Component::Faketime => install::faketime(),
+            Component::Vault => install::vault(),
+            Component::KubeApiserver => match install::kube_apiserver()? {
+                Some(found) => Ok(found),
+                None => {
+                    println!("Building kube-apiserver, which takes about ten minutes ...");
+                    install::build_kube_apiserver(install::KUBERNETES)
+                }
+            },
+            Component::Kubeadm => install::install_kubeadm(),
+        };
+        println!("{component:?}: {}", path?.display());
     }
     Ok(())
 }

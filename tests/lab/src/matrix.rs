@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use lab::install::{self, BAO_VARIABLE, KUBE_APISERVER_VARIABLE, KUBERNETES};
+use lab::network::Needs;
 use lab::{Daemon, ENCRYPTED, Result, Testbed, fail, network};
 use serde_json::{Value, json};
 
@@ -37,7 +38,8 @@ pub(crate) async fn run(only: Option<&str>, daemon: &Path) -> Result {
         });
         let (kube_apiserver, bao, etcd) = programs.await??;
         let versions = format!("Kubernetes {release}, {}, {}", version(&bao)?, version(&etcd)?);
-        let mut command = network::command_in_namespace("kube-apiserver", ["matrix", "--daemon"])?;
+        let mut command =
+            network::command_in_namespace(Needs::KubeApiserver, ["matrix", "--daemon"])?;
         command.arg(std::path::absolute(daemon)?);
         command.env(KUBE_APISERVER_VARIABLE, kube_apiserver).env(BAO_VARIABLE, bao);
         network::run(command).await?;

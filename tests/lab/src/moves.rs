@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use crate::{Callers, Config, DevNode, Result};
+use crate::{Callers, Config, DevNode, PATIENCE, Result};
 
 /// Returns an error with this message unless the condition holds.
 macro_rules! demand {
@@ -26,7 +26,7 @@ mod transcript;
 pub use transcript::Transcript;
 
 use keys::Steps;
-use plane::{PATIENCE, Plane};
+use plane::Plane;
 
 /// A kind of migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ async fn version(daemon: &Path) -> Result<Transcript> {
     let transcript = Transcript::of(&[("bao", &bao, &config)]);
     let mut plane = Plane::start(daemon, &config, transcript).await?;
     plane.create("before").await?;
-    let callers = Callers::start(&plane.daemon.kms(), 4, &[]);
+    let callers = Callers::start(&plane.daemon.kms().with_apiserver_deadline(), 4, &[]);
     callers.more(50, PATIENCE).await?;
 
     let plugin = plane.daemon.kms().v2();

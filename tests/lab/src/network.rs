@@ -4,13 +4,11 @@
 //! In a new network namespace, the lab can use 10.9.0.0/24 without root, and nothing outside is
 //! reachable. A thread cannot enter such a namespace without root, so the program starts itself again.
 
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
-
 use crate::process::{Process, temporary_folder};
-use crate::{Result, fail, install};
+use crate::{Context, Result, fail, install};
 
 /// The variable that is set inside.
 const INSIDE: &str = "VAULT_KMS_PROXY_LAB_NETWORK";
@@ -25,60 +23,95 @@ for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && exec "$@""#;
 /// The time limit for a test. With Kubernetes' own kube-apiserver, 30 reloads take half an hour.
 const LIMIT: Duration = Duration::from_secs(3_600);
 
-/// How many tests with kube-apiservers run at the same time, however many processors there are.
-const PLACES: u32 = 4;
-
-static FREE_PLACES: Semaphore = Semaphore::const_new(PLACES as usize);
-
-/// Keeps the tests of [`with_kubernetes`] waiting until the result is dropped. Beside them, three machines get so
-/// little of two processors that their kube-apiservers do not answer for minutes.
-pub async fn take_all_places() -> Result<SemaphorePermit<'static>> {
-    Ok(FREE_PLACES.acquire_many(PLACES).await?)
+/// What runs in the network namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    /// kube-apiservers as plain processes. This needs user namespaces, but not root.
+    KubeApiserver,
+    /// [`Machine`](crate::Machine)s with kubeadm. This needs root.
+    Kubeadm,
 }
 
-/// Runs a test that needs real kube-apiservers: starts only this test again, in a network of its own.
-///
-/// Without a kube-apiserver, the test is not run, and a line on stderr says so.
+impl Needs {
+    /// Installs the small dependencies, which cannot be downloaded inside the namespace.
+    ///
+    /// # Errors
+    /// When kube-apiserver or kubeadm is missing. They take too long to build for a test to install them.
+    pub fn prepare(self) -> Result {
+        let missing =
+            |name| format!("{name} is missing; run `cargo run --bin lab -- install {name}`");
+        install::bao()?;
+        match self {
+            Self::KubeApiserver => {
+                install::kube_apiserver()?.context(missing("kube-apiserver"))?;
+                install::etcd()?;
+            }
+            Self::Kubeadm => {
+                if !rustix::process::geteuid().is_root() {
+                    fail!("the machines for kubeadm need root");
+                }
+                install::kubeadm().context(missing("kubeadm"))?;
+                install::grpcio()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs a test that needs real kube-apiservers: starts only this test again, in its own network namespace. Mark
+/// the test `#[ignore]`, and pass a closure that is defined in the test function itself.
 ///
 /// # Errors
-/// When the test fails, or when there is no kube-apiserver although [`install::REQUIRE_VARIABLE`] is
-/// set.
+/// When the test fails or does not run, or when kube-apiserver is missing.
 pub async fn with_kubernetes<T: AsyncFnOnce() -> Result>(test: T) -> Result {
-    inside(test, "kube-apiserver").await
+    inside(test, Needs::KubeApiserver).await
 }
 
 /// Runs a test that needs [`Machine`](crate::Machine)s with kubeadm, like [`with_kubernetes`]. It needs root.
 pub async fn with_machines<T: AsyncFnOnce() -> Result>(test: T) -> Result {
-    inside(test, "kubeadm").await
+    inside(test, Needs::Kubeadm).await
 }
 
-async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: &'static str) -> Result {
-    if is_inside() {
-        return test().await;
-    }
+async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: Needs) -> Result {
     // The name of a closure is `crate::module::function::{{closure}}`.
     let path = std::any::type_name::<T>();
     let name = path.split("::{{closure}}").next().and_then(|path| path.split_once("::"));
     let Some((_, name)) = name else { fail!("{path} is not a test") };
-    if !tokio::task::spawn_blocking(|| install::prepare(name, needs)).await?? {
+    if is_inside() {
+        test().await?;
+        println!("{}", completion_line(name));
         return Ok(());
     }
+    tokio::task::spawn_blocking(move || needs.prepare()).await??;
 
-    // Nodes of kubeadm wait most of the time.
-    let _place = if needs == "kubeadm" { None } else { Some(FREE_PLACES.acquire().await?) };
     let folder = temporary_folder("lab-test-")?;
-    let command = command_in_namespace(needs, ["--exact", name, "--nocapture"])?;
+    let arguments = ["--exact", name, "--include-ignored", "--nocapture"];
+    let command = command_in_namespace(needs, arguments)?;
     let process = Process::spawn(name, command, &folder.path().join("log"))?;
     let status = process.wait(LIMIT).await;
     let output = process.output();
     println!("{output}");
-    match status? {
-        _ if !output.contains("running 1 test") => {
-            fail!("{name} was not started. Are user namespaces allowed? See CONTRIBUTING.md")
-        }
-        status if status.success() => Ok(()),
-        status => fail!("{name}: {status}; its output is above"),
+    check_child(name, status?, &output)
+}
+
+/// The line that the child process prints after the body of the test has succeeded.
+fn completion_line(test: &str) -> String {
+    format!("{test} ran to completion in its network namespace.")
+}
+
+/// Checks that the child process ran the test to completion. Its exit status is not enough: the test harness also
+/// exits with 0 if it ignores the test, or finds no test with that name.
+fn check_child(test: &str, status: ExitStatus, output: &str) -> Result {
+    if !output.contains("running ") {
+        fail!("{test} was not started. Are user namespaces allowed? See docs/testing.md");
     }
+    if !status.success() {
+        fail!("{test}: {status}; its output is above");
+    }
+    if !output.contains(&completion_line(test)) {
+        fail!("the child process exited successfully without running {test}");
+    }
+    Ok(())
 }
 
 /// Whether this process runs in a network of its own.
@@ -86,24 +119,41 @@ pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Returns a command that runs this program with other arguments in a network of its own, for what
-/// `needs` names: `kube-apiserver` or `kubeadm`.
+/// Returns a command that runs this program with other arguments in a network of its own.
 pub fn command_in_namespace<S: AsRef<std::ffi::OsStr>>(
-    needs: &str,
+    needs: Needs,
     arguments: impl IntoIterator<Item = S>,
 ) -> Result<Command> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]);
     match needs {
-        "kubeadm" => command.args(["sh", "-c", SWITCH, "sh"]),
-        _ => command.args(["--map-root-user", "sh", "-c", SETUP, "sh"]),
+        Needs::Kubeadm => command.args(["sh", "-c", SWITCH, "sh"]),
+        Needs::KubeApiserver => command.args(["--map-root-user", "sh", "-c", SETUP, "sh"]),
     };
     command.arg(std::env::current_exe()?).args(arguments).env(INSIDE, "1");
     Ok(command)
 }
 
-/// Runs a command of [`command_in_namespace`], which must succeed. Its output is not captured.
+/// Runs a command, which must succeed. Its output is not captured.
 pub async fn run(command: Command) -> Result {
     let status = tokio::process::Command::from(command).kill_on_drop(true).status().await?;
     if status.success() { Ok(()) } else { fail!("it has failed: {status}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_that_did_not_run_the_test_fails() {
+        let success = ExitStatus::default();
+        for output in [
+            "running 1 test\ntest a::b ... ignored\ntest result: ok. 0 passed; 0 failed; 1 ignored",
+            "running 0 tests\ntest result: ok. 0 passed; 0 failed; 0 ignored",
+        ] {
+            assert!(check_child("a::b", success, output).is_err(), "{output}");
+        }
+        let completed = format!("running 1 test\n{}\n", completion_line("a::b"));
+        assert!(check_child("a::b", success, &completed).is_ok());
+    }
 }

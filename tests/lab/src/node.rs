@@ -11,10 +11,7 @@ use serde_json::{Value, json};
 use crate::admin::{Admin, Reply};
 use crate::process::{Process, tail};
 use crate::tls::Authority;
-use crate::{Context, Result, eventually, fail};
-
-/// The time limit for a node to start, seal, unseal or become active.
-pub(crate) const NODE_PATIENCE: Duration = Duration::from_secs(40);
+use crate::{Context, PATIENCE, Result, eventually, fail};
 
 /// One OpenBao server of a [`Cluster`](crate::Cluster) or a [`DevNode`](crate::DevNode).
 #[derive(Debug)]
@@ -114,7 +111,7 @@ impl Node {
     pub async fn start_sealed(&self) -> Result {
         self.spawn()?;
         let what = format!("{} answers at {}", self.name, self.address);
-        let up = eventually(&what, NODE_PATIENCE, || async {
+        let up = eventually(&what, PATIENCE, || async {
             // Stop waiting if the process has ended.
             Ok(if self.has_exited() { Some(false) } else { self.status().await.ok().map(|_| true) })
         });
@@ -175,7 +172,7 @@ impl Node {
     pub async fn terminate(&self) -> Result {
         let process = self.process().take().context(format!("{} is not running", self.name))?;
         process.signal(Signal::TERM)?;
-        process.wait(NODE_PATIENCE).await.map(drop)
+        process.wait(PATIENCE).await.map(drop)
     }
 
     /// Suspends the process (SIGSTOP). The kernel still accepts connections, but nothing answers.
@@ -239,14 +236,14 @@ impl Node {
     pub async fn wait_trusted_by(&self, authority: &Authority) -> Result {
         let what = format!("{} presents the new certificate", self.name);
         let admin = Admin::new(std::slice::from_ref(&self.address), authority, "")?;
-        eventually(&what, NODE_PATIENCE, || async {
+        eventually(&what, PATIENCE, || async {
             admin.request("GET", "sys/health", &Value::Null).await.map(|_| Some(()))
         })
         .await
     }
 
     async fn wait_status(&self, what: &str, status: u16) -> Result {
-        eventually(&format!("{} {what}", self.name), NODE_PATIENCE, || async {
+        eventually(&format!("{} {what}", self.name), PATIENCE, || async {
             Ok((self.status().await? == status).then_some(()))
         })
         .await
@@ -276,7 +273,7 @@ impl Node {
     }
 
     pub(crate) async fn wait_unsealed(&self) -> Result {
-        eventually(&format!("{} is unsealed", self.name), NODE_PATIENCE, || async {
+        eventually(&format!("{} is unsealed", self.name), PATIENCE, || async {
             Ok(matches!(self.status().await?, 200 | 429).then_some(()))
         })
         .await

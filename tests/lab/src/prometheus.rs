@@ -7,10 +7,7 @@ use reqwest::Url;
 use serde_json::Value;
 
 use crate::process::{Process, storage_folder};
-use crate::{Result, eventually, fail, free_port, install};
-
-/// The time limit for a start.
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::{PATIENCE, Result, eventually, fail, free_port, install};
 
 /// A running Prometheus on loopback with its own temporary folder. It is killed when dropped.
 #[derive(Debug)]
@@ -39,7 +36,7 @@ impl Prometheus {
     }
 
     async fn try_start(config: &str) -> Result<Self> {
-        let (program, _) = tokio::task::spawn_blocking(install::prometheus).await??;
+        let program = tokio::task::spawn_blocking(install::prometheus).await??;
         let folder = storage_folder("lab-prometheus-")?;
         let file = folder.path().join("prometheus.yml");
         std::fs::write(&file, config)?;

@@ -9,13 +9,10 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::kubernetes::encryption_config;
-use crate::{Context, Daemon, DevNode, Etcd, Kubernetes, Result, eventually, fail};
+use crate::{Context, Daemon, DevNode, Etcd, Kubernetes, PATIENCE, Result, eventually, fail};
 
 /// The Transit key.
 const KEY: &str = "kube";
-
-/// The time limit until the daemon is ready, or encrypts with a new version.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The pause of a client after a change.
 const PAUSE: Duration = Duration::from_millis(50);

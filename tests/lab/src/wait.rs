@@ -7,6 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Error, Result};
 
+/// How long a test waits for something that it expects to happen. It is generous, so that a busy machine does not
+/// fail the test; only a failing test waits this long. Where the time is the subject, use a limit with its own name.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
 /// The shortest and the longest pause between two attempts. It grows with the time already waited, so
 /// that a long wait does not use the processor that others need.
 const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];

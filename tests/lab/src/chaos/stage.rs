@@ -2,16 +2,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::{KEY, Phases, Route, Row, Setup, Victim};
 use crate::{
-    Admin, Callers, Cluster, Config, Context, Daemon, FaultProxy, Filter, Gateway, Node, Result,
-    policy_for,
+    Admin, Callers, Cluster, Config, Context, Daemon, FaultProxy, Filter, Gateway, Node, PATIENCE,
+    Result, policy_for,
 };
-
-/// The time limit for the daemon to become ready or to react.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The metric that counts requests to Vault by endpoint and outcome.
 const REQUESTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";

@@ -11,7 +11,7 @@ use crate::dev::{ALLOW_AUDIT, enable_audit};
 use crate::node::{Launch, Node};
 use crate::process::storage_folder;
 use crate::tls::Authority;
-use crate::{Context, Result, free_port, install};
+use crate::{Context, FaultProxy, Result, free_port, install};
 
 /// Options for starting a cluster.
 #[derive(Debug, Clone)]
@@ -19,6 +19,13 @@ pub struct ClusterBuilder {
     pub(super) nodes: usize,
     pub(super) multiplier: u32,
     pub(super) audit: bool,
+    pub(super) replication_proxy: bool,
+}
+
+/// The ports for the traffic between nodes. They differ if a proxy is in front of the node.
+struct ClusterPorts {
+    listen: u16,
+    advertised: u16,
 }
 
 // === impl ClusterBuilder ===
@@ -46,6 +53,13 @@ impl ClusterBuilder {
         self
     }
 
+    /// Routes the raft traffic to the last node through a fault proxy, for [`Cluster::stop_replication`].
+    #[must_use]
+    pub fn replication_proxy(mut self) -> Self {
+        self.replication_proxy = true;
+        self
+    }
+
     /// Starts the cluster and waits until all nodes are voters.
     pub async fn start(self) -> Result<Cluster> {
         let mut tries = 3;
@@ -69,8 +83,17 @@ impl ClusterBuilder {
 
         let mut nodes = Vec::new();
         let mut leader = None;
+        let mut replication_proxy = None;
         for index in 0..self.nodes {
-            let node = self.node(index, &program, folder.path(), &authority, leader.as_deref())?;
+            let listen = free_port()?;
+            let mut ports = ClusterPorts { listen, advertised: listen };
+            if self.replication_proxy && index == self.nodes - 1 {
+                let proxy = FaultProxy::start(&format!("127.0.0.1:{listen}")).await?;
+                ports.advertised = proxy.address().port();
+                replication_proxy = Some(proxy);
+            }
+            let node =
+                self.node(index, ports, &program, folder.path(), &authority, leader.as_deref())?;
             leader.get_or_insert_with(|| node.address().to_owned());
             nodes.push(node);
         }
@@ -93,7 +116,8 @@ impl ClusterBuilder {
         if self.audit {
             enable_audit(&admin).await?;
         }
-        let cluster = Cluster { nodes, authority, admin, ca, root_token, folder };
+        let cluster =
+            Cluster { nodes, authority, admin, ca, root_token, replication_proxy, folder };
         crate::tls::replace_file(&cluster.root_token_file(), &cluster.root_token)?;
         cluster.join_all().await?;
         Ok(cluster)
@@ -102,6 +126,7 @@ impl ClusterBuilder {
     fn node(
         &self,
         index: usize,
+        ClusterPorts { listen, advertised }: ClusterPorts,
         program: &Path,
         folder: &Path,
         authority: &Arc<Authority>,
@@ -110,16 +135,16 @@ impl ClusterBuilder {
         let name = format!("n{index}");
         let own = folder.join(&name);
         std::fs::create_dir_all(own.join("raft"))?;
-        let (port, cluster_port) = (free_port()?, free_port()?);
+        let port = free_port()?;
         let address = format!("https://127.0.0.1:{port}");
 
         let mut text = format!(
-            "api_addr = \"{address}\"\ncluster_addr = \"https://127.0.0.1:{cluster_port}\"\n\
+            "api_addr = \"{address}\"\ncluster_addr = \"https://127.0.0.1:{advertised}\"\n\
              disable_mlock = true\nenable_response_header_raft_node_id = true\n{ALLOW_AUDIT}"
         );
         text.push_str(&format!(
             "listener \"tcp\" {{\n  address = \"127.0.0.1:{port}\"\n  \
-             cluster_address = \"127.0.0.1:{cluster_port}\"\n  \
+             cluster_address = \"127.0.0.1:{listen}\"\n  \
              tls_cert_file = \"../server.pem\"\n  tls_key_file = \"../server-key.pem\"\n}}\n"
         ));
         text.push_str(&format!(

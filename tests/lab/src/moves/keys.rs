@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::Transcript;
-use super::plane::{Census, OBJECTS, PATIENCE, Plane};
-use crate::{Callers, Config, Result};
+use super::plane::{Census, OBJECTS, Plane};
+use crate::{Callers, Config, PATIENCE, Result};
 
 const ONE: &str = "/registry/secrets/default/before-00";
 
@@ -38,7 +38,8 @@ impl Steps {
         let mut plane = Plane::start(daemon, &self.start, transcript).await?;
         plane.create("before").await?;
         let old = plane.daemon.kms().v1().encrypt(&[7; 32]).await?;
-        let callers = Callers::start(&plane.daemon.kms(), 4, &[(old, vec![7; 32])]);
+        let callers =
+            Callers::start(&plane.daemon.kms().with_apiserver_deadline(), 4, &[(old, vec![7; 32])]);
         callers.more(50, PATIENCE).await?;
         // kube-apiserver itself has created a few more.
         let before = plane.count(self.from, false).await?.of("KEK", self.from);
@@ -85,7 +86,7 @@ impl Steps {
         plane.transcript.step(&format!("retire {}", self.from));
         plane.restart(&self.without).await?;
         end();
-        let callers = Callers::start(&plane.daemon.kms(), 4, &[]);
+        let callers = Callers::start(&plane.daemon.kms().with_apiserver_deadline(), 4, &[]);
         callers.more(50, PATIENCE).await?;
         plane.read(&["before", "between"]).await?;
         plane.run(&["census"], 0).await?;

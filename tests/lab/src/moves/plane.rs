@@ -9,10 +9,9 @@ use tokio::process::Command;
 use super::Transcript;
 use crate::dev::ROOT;
 use crate::kubernetes::encryption_config;
-use crate::{Config, Context, Daemon, DaemonBuilder, Etcd, Kubernetes, RELOADED, Result, fail};
-
-/// The time limit for each step.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+use crate::{
+    Config, Context, Daemon, DaemonBuilder, Etcd, Kubernetes, PATIENCE, RELOADED, Result, fail,
+};
 
 /// The time limit for a command. It may wait until a kube-apiserver has asked for the current key.
 const COMMAND_LIMIT: Duration = Duration::from_secs(100);

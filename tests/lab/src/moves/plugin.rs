@@ -5,11 +5,11 @@ use std::path::Path;
 use serde_json::json;
 
 use super::Transcript;
-use super::plane::{APISERVERS, Census, OBJECTS, PATIENCE, Plane, create};
+use super::plane::{APISERVERS, Census, OBJECTS, Plane, create};
 use crate::kubernetes::encryption_config;
 use crate::other_plugin::OtherPlugin;
 use crate::process::temporary_folder;
-use crate::{Callers, Daemon, DevNode, Etcd, Kubernetes, Result};
+use crate::{Callers, Daemon, DevNode, Etcd, Kubernetes, PATIENCE, Result};
 
 /// The other plugin's default key name.
 const OLD: &str = "kms";
@@ -37,7 +37,11 @@ pub(super) async fn walk(daemon: &Path) -> Result<Transcript> {
     let builder = Daemon::builder(daemon).config(&config).config_name("vault-plugin.yaml");
     let started = builder.socket(&socket).start().await?;
     let mut plane = Plane::take_over(daemon, etcd, started, kubernetes, transcript).await?;
-    let callers = Callers::start(&plane.daemon.kms(), 4, &[(old.into_bytes(), vec![7; 32])]);
+    let callers = Callers::start(
+        &plane.daemon.kms().with_apiserver_deadline(),
+        4,
+        &[(old.into_bytes(), vec![7; 32])],
+    );
     callers.more(50, PATIENCE).await?;
     plane.read(&["before"]).await?;
     plane.transcript.step("stop the other plugin and start vault-kms-proxy on its socket path");

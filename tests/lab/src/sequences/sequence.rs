@@ -10,13 +10,11 @@ use tokio::time::{Instant, sleep};
 use super::Outcome;
 use super::step::{Key, NODES, Policy, Step, Stop, World};
 use crate::control_plane::is_config_map;
+use crate::kms::APISERVER_TIMEOUT;
 use crate::{
-    Admin, Cluster, ClusterBuilder, Config, ControlPlane, Daemon, DevNode, FaultProxy, REFUSED,
-    Result, eventually, fail, install, policy_for,
+    Admin, Cluster, ClusterBuilder, Config, ControlPlane, Daemon, DevNode, FaultProxy, PATIENCE,
+    REFUSED, Result, eventually, fail, install, policy_for,
 };
-
-/// The time limit for each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// `/readyz` says this while a key is reported as lost or replaced, or while kube-apiserver needs an
 /// archived version.
@@ -157,7 +155,8 @@ impl<'a> Sequence<'a> {
             crate::tls::replace_file(&sequence.file("seal-key", node), &"x".repeat(32))?;
             configs.push(sequence.config(node));
         }
-        sequence.plane = ControlPlane::start(binary, &configs).await?;
+        sequence.plane =
+            ControlPlane::start_with_deadline(binary, &configs, APISERVER_TIMEOUT).await?;
         for node in 0..NODES {
             sequence.probe(node).await;
         }
@@ -469,12 +468,14 @@ impl Sequence<'_> {
 
     async fn restart_daemon(&mut self, node: usize) -> Result {
         self.plane.daemon(node).stop().await?;
-        let clock = format!("+{}d", self.world.days[node]);
-        let daemon = Daemon::builder(self.binary)
-            .config(self.config(node))
-            .env("LD_PRELOAD", install::faketime()?)
-            .env("FAKETIME", clock)
-            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        let mut daemon = Daemon::builder(self.binary).config(self.config(node));
+        // Only a sequence with `Step::OffForWeeks` needs libfaketime.
+        if self.world.days[node] > 0 {
+            daemon = daemon
+                .env("LD_PRELOAD", install::faketime()?)
+                .env("FAKETIME", format!("+{}d", self.world.days[node]))
+                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        }
         self.plane.replace_daemon(node, daemon.start().await?);
         Ok(())
     }

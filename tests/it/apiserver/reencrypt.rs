@@ -5,23 +5,18 @@
 //! cluster in which all objects have the current key.
 
 use std::process::Stdio;
-use std::time::Duration;
 
-use lab::{Context, ENCRYPTED, Testbed, eventually};
+use lab::{ENCRYPTED, PATIENCE, Testbed, eventually};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::DAEMON;
+use crate::support::Run as _;
 
 mod keys;
 mod resources;
 mod servers;
 mod space;
-
-const PATIENCE: Duration = Duration::from_secs(30);
-
-/// The time limit for the command.
-const LIMIT: Duration = Duration::from_secs(200);
 
 /// The number of objects: ten Secrets, and as many of three other resources.
 const OBJECTS: usize = 40;
@@ -45,14 +40,7 @@ fn reencrypt(bed: &Testbed) -> Command {
 
 /// Runs a command. Returns its exit code and its output.
 async fn run(command: &mut Command) -> lab::Result<(i32, String)> {
-    println!("{:?}", command.as_std().get_args().collect::<Vec<_>>());
-    let log = tempfile::NamedTempFile::new()?;
-    command.stdout(log.reopen()?).stderr(log.reopen()?);
-    let status = tokio::time::timeout(LIMIT, command.status()).await;
-    let text = std::fs::read_to_string(log.path())?;
-    println!("{text}");
-    let status = status.context("the command did not end")??;
-    Ok((status.code().unwrap_or(-1), text))
+    Ok(command.run().await?.code_and_text())
 }
 
 /// Runs the command, which must leave no object with an old key version.
@@ -75,6 +63,7 @@ async fn rotate(bed: &Testbed) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn no_object_needs_the_old_version_afterwards() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;

@@ -1,14 +1,15 @@
 //! An etcd in which the old and the new revisions of all objects have no room at the same time.
 
-use lab::{Etcd, Testbed, eventually};
+use lab::{Etcd, PATIENCE, Testbed, eventually};
 use serde_json::json;
 
-use super::{PATIENCE, SECRETS, reencrypt, run};
+use super::{SECRETS, reencrypt, run};
 use crate::DAEMON;
 
 const QUOTA: u64 = 56 << 20;
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn etcds_quota_is_not_used_up() -> lab::Result {
     lab::with_kubernetes(async || {
         let etcd = Etcd::start_with_quota(QUOTA).await?;

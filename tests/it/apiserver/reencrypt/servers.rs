@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use lab::{Testbed, encryption_config, eventually};
+use lab::{PATIENCE, Testbed, encryption_config, eventually};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{OBJECTS, PATIENCE, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
+use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
 use crate::DAEMON;
 
 /// Gives one kube-apiserver another EncryptionConfiguration than the others.
@@ -15,6 +15,7 @@ async fn configure(bed: &Testbed, n: usize, entries: &str) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn nothing_is_written_before_all_store_alike() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, &all("V2, PLAIN")).await?;
@@ -71,6 +72,7 @@ async fn kms_v1_is_refused(bed: &Testbed) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn a_frozen_kube_apiserver_is_awaited() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;

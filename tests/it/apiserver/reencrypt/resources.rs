@@ -1,12 +1,13 @@
 //! Which resources are rewritten, and whether etcd has all of them.
 
-use lab::{Etcd, Testbed, eventually};
+use lab::{Etcd, PATIENCE, Testbed, eventually};
 use serde_json::{Value, json};
 
-use super::{OBJECTS, PATIENCE, all, reencrypt, rewrite_all, rotate, run};
+use super::{OBJECTS, all, reencrypt, rewrite_all, rotate, run};
 use crate::DAEMON;
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn only_encrypted_or_named_resources_are_written() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;

@@ -1,16 +1,12 @@
 //! The way of the documents, on real control-plane nodes of kubeadm: each command is taken from the page that prints it.
 
-use std::time::Duration;
+use lab::{Machine, PATIENCE, Site};
 
-use lab::{Callers, Context, Failure, Kms, Machine, Site};
-use tokio::time::Instant;
-use tonic::Code;
-
+use super::{ENABLE, READY, SECRET, block, encrypt, etcdctl, install, join, wait_for};
 use crate::DAEMON;
+use crate::support::GrpcCallers;
 
-const README: &str = include_str!("../../README.md");
-pub(crate) const ENABLE: &str = include_str!("../../docs/enable.md");
-const OUTAGE: &str = include_str!("../../docs/outage-protection.md");
+const OUTAGE: &str = include_str!("../../../docs/outage-protection.md");
 
 const UNITS: &str =
     "! systemd-analyze verify /lib/systemd/system/vault-kms-proxy* 2>&1 | grep vault-kms-proxy
@@ -36,99 +32,20 @@ kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterCo
 KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-run --config kubeadm.yaml >/dev/null
 diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
 
-pub(crate) const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
-                                  --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
-
-pub(crate) const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
-
-/// The time limit for a call that waits for a restart. Beside other tests, a machine gets only a small
-/// part of a processor.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-pub(crate) const SECRET: &str =
-    "kubectl create secret generic before --from-literal=password=hunter2";
-
-/// Returns the code block below `heading` that begins with `words`.
-fn block(page: &str, heading: &str, words: &str) -> lab::Result<String> {
-    let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
-    let level = heading.split(' ').next().unwrap_or_default();
-    let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
-    let blocks = section.split("```").skip(1).step_by(2).map(|block| {
-        let (_, text) = block.split_once('\n').unwrap_or_default();
-        let indent = &text[..text.len() - text.trim_start_matches(' ').len()];
-        text.lines()
-            .map(|line| line.strip_prefix(indent).unwrap_or(line))
-            .collect::<Vec<_>>()
-            .join("\n")
-    });
-    let found = blocks.into_iter().find(|text| text.starts_with(words));
-    found.context(format!("{heading} has no commands that begin with {words}"))
-}
-
-/// Installs the package, and changes the three values in its configuration, as the README says.
-pub(crate) async fn install(node: &Machine) -> lab::Result {
-    let install = "apt install ./vault-kms-proxy_*.deb";
-    assert!(README.contains(install));
-    node.run(install).await?;
-    let values = block(README, "## On every control-plane node", "keyNames")?;
-    node.run(&format!(
-        "cd /etc/vault-kms-proxy && install -m 0644 ~/ca.pem .\n\
-         sed -i '/^keyNames\\|^addr/d' vault-plugin.yaml\ncat >>vault-plugin.yaml <<EOF\n{values}\nEOF"
-    ))
-    .await
-    .map(drop)
-}
-
-/// The command of the README.
-pub(crate) fn encrypt() -> lab::Result<String> {
-    block(README, "## Turn encryption on", "vault-kms")
-}
-
-/// Prepares a node that has no kube-apiserver, and lets it join.
-pub(crate) async fn join(node: &Machine, first: &Machine) -> lab::Result {
-    install(node).await?;
-    node.run(&block(ENABLE, "## Before a node joins", "vault-kms")?).await?;
-    node.join(first).await?;
-    wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
-}
-
-/// Repeats a command until it succeeds, for three minutes: kubelet needs up to 75 seconds to replace a
-/// kube-apiserver.
-pub(crate) async fn wait_for(node: &Machine, command: &str) -> lab::Result {
-    let again = format!(
-        "for _ in {{1..180}}; do said=$({command}) && exit; sleep 1; done; echo \"$said\"; exit 1"
-    );
-    node.run(&again).await.map(drop)
-}
-
-/// Upgrades the package and restarts the daemon while kube-apiserver uses it. systemd holds the socket meanwhile, so calls
-/// wait, and none is refused.
+/// Upgrades the package and restarts the daemon under load. systemd holds the socket meanwhile, so no call
+/// fails. The deadline is generous, because `apt` competes with two control planes for the CPU. The module
+/// `restart` tests kube-apiserver's deadline.
 async fn upgrade(node: &Machine) -> lab::Result {
-    let kms = Kms::new(node.path("run/vault-kms-proxy/kms.sock")?).timeout(PATIENCE);
-    let callers = Callers::start(&kms, 2, &[]);
+    let socket = node.path("run/vault-kms-proxy/kms.sock")?;
+    let mut callers = GrpcCallers::start(&socket, PATIENCE).await?;
     let upgrade = "apt install --reinstall ./vault-kms-proxy_*.deb";
     for restart in
         [upgrade, "systemctl restart vault-kms-proxy", "systemctl restart vault-kms-proxy"]
     {
-        callers.answered_since(Instant::now(), PATIENCE).await?;
         node.run(restart).await?;
+        callers.expect_no_failure().await?;
     }
-    callers.answered_since(Instant::now(), PATIENCE).await?;
-    let seen = callers.finish().await;
-    // A request can cross the GOAWAY of the old process. gRPC's own clients repeat it, but tonic does not.
-    let has_crossed = |it: &Failure| {
-        matches!(it.code, Some(Code::Internal | Code::Unknown | Code::Cancelled))
-            && ["h2 protocol error", "transport error", "operation was canceled"]
-                .iter()
-                .any(|words| it.message.starts_with(words))
-    };
-    assert!(seen.failures.iter().all(has_crossed), "{}", seen.failures_told());
     Ok(())
-}
-
-/// Runs a command of etcdctl.
-pub(crate) async fn etcdctl(node: &Machine, command: &str) -> lab::Result<String> {
-    node.run(&format!("{ETCDCTL} {command}")).await
 }
 
 /// The values of all Secrets in etcd.
@@ -151,6 +68,7 @@ async fn power_cut(mut nodes: [&mut Machine; 2]) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kubeadm and root"]
 async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;

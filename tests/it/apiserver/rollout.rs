@@ -1,20 +1,20 @@
 //! `rollout`, with real kube-apiservers: no request fails while it turns encryption on and off.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lab::{Context, ENCRYPTED, Etcd, OtherPlugin, Testbed, encryption_config};
+use lab::{
+    Context, Daemon, DevNode, ENCRYPTED, Etcd, OtherPlugin, PATIENCE, Testbed, encryption_config,
+};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::DAEMON;
-
-/// The time limit for the command. A kube-apiserver looks for a new file once a minute.
-const LIMIT: Duration = Duration::from_secs(200);
+use crate::support::{COMMAND_TIMEOUT, Run as _};
+use crate::{DAEMON, replace};
 
 const OBJECTS: usize = 40;
 
@@ -30,12 +30,9 @@ fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
 
 /// Runs the command on one node. Returns its exit code and its output.
 async fn run(bed: &Testbed, n: usize, arguments: &str) -> lab::Result<(i32, String)> {
-    let output = tokio::time::timeout(LIMIT, command(bed, n, arguments).output()).await;
-    let output = output.context("the command did not end")??;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    println!("node {n}, {arguments}:\n{text}");
+    let (code, text) = command(bed, n, arguments).run().await?.code_and_text();
     assert!(!text.contains("aHVudGVy"), "a key in the output");
-    Ok((output.status.code().unwrap_or(-1), text))
+    Ok((code, text))
 }
 
 /// Runs the command on all nodes, while clients change objects.
@@ -62,6 +59,7 @@ fn file(bed: &Testbed) -> lab::Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: AES, PLAIN")).await?;
@@ -89,6 +87,7 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 3, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
@@ -151,6 +150,7 @@ async fn lease(bed: &Testbed, n: usize) -> lab::Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
@@ -171,8 +171,10 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
 
         // It runs, but cannot read the Secrets.
         bed.kubernetes.spawn(1, &[])?;
-        lab::eventually("it has a Lease", LIMIT, || async { lease(&bed, 1).await.map(Some) })
-            .await?;
+        lab::eventually("it has a Lease", COMMAND_TIMEOUT, || async {
+            lease(&bed, 1).await.map(Some)
+        })
+        .await?;
         refuses(&bed, TO_KMS, 2, "or see its log. Only if that node is gone for ever").await?;
         assert_eq!(run(&bed, 1, "--to kms --apply --unattended").await?.0, 0);
         bed.kubernetes.wait_listed(2).await
@@ -181,6 +183,7 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
@@ -209,6 +212,7 @@ async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn different_or_ambiguous_files_are_refused() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: AES, AES, PLAIN").await?;
@@ -228,6 +232,7 @@ async fn different_or_ambiguous_files_are_refused() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets, events: PLAIN").await?;
@@ -252,6 +257,7 @@ async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
 
 /// The file itself is mounted, as with RKE2. kube-apiserver would not see a new one in its place.
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
@@ -264,8 +270,7 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
         let path = bed.kubernetes.encryption_file(0);
         let inode = || std::fs::metadata(&path).map(|file| file.ino());
         let before = inode()?;
-        let mounted = Command::new("mount").arg("--bind").args([&path, &path]).status().await?;
-        assert!(mounted.success());
+        bed.kubernetes.mount_on_node(0, &path, &path).await?;
 
         roll_out(&bed, TO_KMS).await?;
         assert!(file(&bed)?.contains("other.sock") && inode()? == before);
@@ -286,6 +291,7 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn a_program_that_restores_the_old_file_is_named() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 1, "secrets: PLAIN").await?;
@@ -309,29 +315,51 @@ async fn a_program_that_restores_the_old_file_is_named() -> lab::Result {
     .await
 }
 
-/// Where kube-apiserver does not show its file, a person applies one after the other.
-#[test]
-fn each_next_file_can_be_printed() -> lab::Result {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("config.yaml");
-    std::fs::write(&path, lab::encryption_config("secrets: AES, PLAIN", Path::new("/old.sock")))?;
-    let mut order = Vec::new();
-    loop {
-        let mut command = std::process::Command::new(DAEMON);
-        command.args(["rollout", "--to", "kms", "--print", "--file"]).arg(&path);
-        let output = command.env_clear().output()?;
-        if output.status.success() {
-            assert!(output.stdout.is_empty());
-            break;
+/// Both daemons have a key named `kube`, but in different Vault clusters. If one node started to encrypt,
+/// the other node could not read its Secrets.
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
+        let other_vault = DevNode::start().await?;
+        other_vault.create_keys(&["kube"]).await?;
+        let other_daemon = Daemon::start(DAEMON, other_vault.config(&["kube"]).await?).await?;
+        other_daemon.wait_ready(PATIENCE).await?;
+        bed.kubernetes.mount_on_node(1, other_daemon.socket(), bed.daemon.socket()).await?;
+
+        // The first step only adds the provider for reading. The second node gets the same file.
+        let file = bed.kubernetes.encryption_file(0);
+        let mut rollout = command(&bed, 0, TO_KMS).stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(rollout.stdout.take().context("no output")?).lines();
+        let objection = format!("the daemon of {} does not report", bed.kubernetes.address(1));
+        loop {
+            let line = tokio::time::timeout(PATIENCE, lines.next_line()).await??;
+            let line = line.context("the rollout ended without objecting")?;
+            println!("{line}");
+            assert!(!line.contains("writes with"), "the first node starts to encrypt");
+            if line.contains(&objection) {
+                break;
+            }
+            if line.contains("SHA-256") {
+                replace(&bed.kubernetes.encryption_file(1), &std::fs::read_to_string(&file)?)?;
+            }
         }
-        assert_eq!(output.status.code(), Some(3), "{output:?}");
-        let file: Value = serde_saphyr::from_slice(&output.stdout)?;
-        let providers = file["resources"][0]["providers"].as_array().context("none")?;
-        let kinds =
-            providers.iter().flat_map(|it| it.as_object()).flat_map(|it| it.keys().cloned());
-        order.push(kinds.collect::<Vec<_>>().join(" "));
-        std::fs::write(&path, &output.stdout)?;
-    }
-    assert_eq!(order, ["aescbc identity kms", "kms aescbc identity"]);
-    Ok(())
+        rollout.kill().await?;
+
+        // The command also objects while a node reports no key at all, so wait until it reports the other key.
+        let other_key_id = other_daemon.kms().v2().status().await?.key_id;
+        let other_key_hash = hex::encode(Sha256::digest(other_key_id));
+        lab::eventually("the second node reports its own key", PATIENCE, || async {
+            let metrics = bed.kubernetes.get(1, "/metrics").await?;
+            Ok(metrics.as_str().is_some_and(|text| text.contains(&other_key_hash)).then_some(()))
+        })
+        .await?;
+        refuses(&bed, TO_KMS, 2, &objection).await?;
+        bed.create(1).await?;
+        bed.kubernetes.get(1, "/api/v1/namespaces/default/secrets/object-00000").await?;
+        assert!(bed.stored().await?.values().all(|value| !value.starts_with(b"k8s:enc:")));
+        Ok(())
+    })
+    .await
 }

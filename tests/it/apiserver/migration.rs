@@ -7,7 +7,7 @@ use lab::moves::Kind;
 
 use crate::DAEMON;
 
-const PAGE: &str = include_str!("../../docs/migration.md");
+const PAGE: &str = include_str!("../../../docs/migration.md");
 
 async fn check(kind: Kind) -> lab::Result {
     let output = kind.walk(Path::new(DAEMON)).await?;
@@ -24,21 +24,25 @@ async fn check(kind: Kind) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn all_objects_move_to_a_new_key() -> lab::Result {
     lab::with_kubernetes(async || check(Kind::Key).await).await
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn all_objects_move_to_a_new_key_version() -> lab::Result {
     lab::with_kubernetes(async || check(Kind::Version).await).await
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn all_objects_move_to_another_vault_cluster() -> lab::Result {
     lab::with_kubernetes(async || check(Kind::Vault).await).await
 }
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn all_objects_move_from_another_plugin() -> lab::Result {
     lab::with_kubernetes(async || check(Kind::Plugin).await).await
 }

@@ -1,12 +1,13 @@
 //! Keys that were lost, or replaced by another one.
 
 use lab::apiserver::sample;
-use lab::{Testbed, eventually};
+use lab::{PATIENCE, Testbed, eventually};
 use serde_json::{Value, json};
 
-use super::{OBJECTS, PATIENCE, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
+use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
 
 #[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn objects_are_saved_after_their_key_was_lost() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;

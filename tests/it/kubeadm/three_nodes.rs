@@ -1,13 +1,9 @@
-//! What goes wrong on real control-plane nodes of kubeadm.
+//! A kubeadm cluster with three control plane nodes, of which one joins late and one is cut off.
 
 use lab::{Context, Machine, Site};
 
+use super::{ENABLE, ETCDCTL, SECRET, encrypt, etcdctl, install, join, wait_for};
 use crate::DAEMON;
-use crate::control_plane::{
-    ENABLE, ETCDCTL, READY, SECRET, encrypt, etcdctl, install, join, wait_for,
-};
-
-const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 
 /// Ends when no kube-apiserver is ready. A slow etcd does not count, because `rollout` does not restart it.
 const UNTIL_BOTH_ARE_DOWN: &str = r#"
@@ -27,8 +23,8 @@ async fn member(node: &Machine, name: &str) -> lab::Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs kubeadm and root"]
 async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result {
-    let _places = lab::network::take_all_places().await?;
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;
         let (one, two) = (site.boot(1).await?, site.boot(2).await?);
@@ -79,38 +75,6 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         wait_for(&one, &format!("{write} && {read} | grep prod-1:v2:")).await?;
         two.set_cut_off(false).await?;
         wait_for(&two, "kubectl --server=https://cp2:6443 get secret before meanwhile").await
-    })
-    .await
-}
-
-#[tokio::test]
-async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
-    lab::with_machines(async || {
-        let site = Site::start(DAEMON).await?;
-        let mut node = site.boot(1).await?;
-        node.init().await?;
-        site.grant(&node).await?;
-        install(&node).await?;
-
-        // The key is too short.
-        let entry = "secrets: PLAIN, {aescbc: {keys: [{name: a, secret: AA==}]}}";
-        let file = lab::encryption_config(entry, "".as_ref());
-        node.run("mkdir /etc/kubernetes/encryption").await?;
-        node.write("/etc/kubernetes/encryption/config.yaml", &file).await?;
-        let before = node.run(&format!("cat {MANIFEST}")).await?;
-        let (code, text) = node.exit_code(&encrypt()?).await?;
-        assert!(code == 1 && text.contains("secret is not of the expected length"), "{text}");
-        assert!(text.contains("It works again with its old manifest"), "{text}");
-        assert_eq!(node.run(&format!("cat {MANIFEST}")).await?, before);
-        node.run("kubectl -n kube-system get lease vault-kms-proxy-rollout -o yaml | grep failed").await?;
-
-        // Older versions of docs/enable.md gave kube-apiserver a volume that kubelet does not create.
-        let volume = r"  - hostPath:\n      path: /run/vault-kms-proxy\n      type: Directory\n    name: kms";
-        node.run(&format!("sed 's|^  volumes:|&\\n{volume}|' {MANIFEST} >new && cp new {MANIFEST}")).await?;
-        node.run("apt purge -y vault-kms-proxy && ls /etc/kubernetes/encryption/config.yaml").await?;
-        node.power_cut().await?;
-        node.start().await?;
-        wait_for(&node, READY).await
     })
     .await
 }

@@ -1,0 +1,78 @@
+//! Tests on real control plane nodes that kubeadm sets up, and the steps that these tests share.
+//!
+//! Two cores can run at most three machines. `.ci/run` therefore runs [`three_nodes`] alone, and the other
+//! tests two at a time.
+
+use lab::{Context, Machine};
+
+mod documents;
+mod failed_restart;
+mod three_nodes;
+
+const README: &str = include_str!("../../README.md");
+const ENABLE: &str = include_str!("../../docs/enable.md");
+
+const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
+                                  --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
+
+const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
+
+const SECRET: &str = "kubectl create secret generic before --from-literal=password=hunter2";
+
+/// Returns the code block below `heading` that begins with `words`.
+fn block(page: &str, heading: &str, words: &str) -> lab::Result<String> {
+    let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
+    let level = heading.split(' ').next().unwrap_or_default();
+    let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
+    let blocks = section.split("```").skip(1).step_by(2).map(|block| {
+        let (_, text) = block.split_once('\n').unwrap_or_default();
+        let indent = &text[..text.len() - text.trim_start_matches(' ').len()];
+        text.lines()
+            .map(|line| line.strip_prefix(indent).unwrap_or(line))
+            .collect::<Vec<_>>()
+            .join("\n")
+    });
+    let found = blocks.into_iter().find(|text| text.starts_with(words));
+    found.context(format!("{heading} has no commands that begin with {words}"))
+}
+
+/// Installs the package, and changes the three values in its configuration, as the README says.
+async fn install(node: &Machine) -> lab::Result {
+    let install = "apt install ./vault-kms-proxy_*.deb";
+    assert!(README.contains(install));
+    node.run(install).await?;
+    let values = block(README, "## On every control-plane node", "keyNames")?;
+    node.run(&format!(
+        "cd /etc/vault-kms-proxy && install -m 0644 ~/ca.pem .\n\
+         sed -i '/^keyNames\\|^addr/d' vault-plugin.yaml\ncat >>vault-plugin.yaml <<EOF\n{values}\nEOF"
+    ))
+    .await
+    .map(drop)
+}
+
+/// The command of the README.
+fn encrypt() -> lab::Result<String> {
+    block(README, "## Turn encryption on", "vault-kms")
+}
+
+/// Prepares a node that has no kube-apiserver, and lets it join.
+async fn join(node: &Machine, first: &Machine) -> lab::Result {
+    install(node).await?;
+    node.run(&block(ENABLE, "## Before a node joins", "vault-kms")?).await?;
+    node.join(first).await?;
+    wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
+}
+
+/// Repeats a command until it succeeds, for three minutes: kubelet needs up to 75 seconds to replace a
+/// kube-apiserver.
+async fn wait_for(node: &Machine, command: &str) -> lab::Result {
+    let again = format!(
+        "for _ in {{1..180}}; do said=$({command}) && exit; sleep 1; done; echo \"$said\"; exit 1"
+    );
+    node.run(&again).await.map(drop)
+}
+
+/// Runs a command of etcdctl.
+async fn etcdctl(node: &Machine, command: &str) -> lab::Result<String> {
+    node.run(&format!("{ETCDCTL} {command}")).await
+}
