@@ -72,13 +72,13 @@ async fn scenario(binary: &Path) -> Result {
     println!("  turn encryption on");
     bed.configure(&all("PLAIN, V2")).await?;
     bed.configure(&all("V2, PLAIN")).await?;
-    bed.write_again(OBJECTS).await?;
+    reencrypt(&bed).await?;
     check(&bed, &before, "k8s:enc:kms:v2:vault-v2:").await?;
 
     println!("  rotate the key");
     bed.rotate().await?;
     bed.kubernetes.reload_encryption_config().await?;
-    bed.write_again(OBJECTS).await?;
+    reencrypt(&bed).await?;
     check(&bed, &before, "k8s:enc:kms:v2:vault-v2:").await?;
 
     println!("  restart both kube-apiservers while Vault does not answer");
@@ -91,9 +91,21 @@ async fn scenario(binary: &Path) -> Result {
 
     println!("  turn encryption off");
     bed.configure(&all("PLAIN, V2")).await?;
-    bed.write_again(OBJECTS).await?;
+    reencrypt(&bed).await?;
     bed.configure(&all("PLAIN")).await?;
     check(&bed, &before, "").await
+}
+
+/// Re-encrypts the objects of the scenario, and the ConfigMaps that kube-apiserver creates itself.
+async fn reencrypt(bed: &Testbed) -> Result {
+    bed.write_again(OBJECTS).await?;
+    for key in bed.stored().await?.keys() {
+        if let Some(name) = key.strip_prefix("/registry/configmaps/kube-system/") {
+            let path = format!("/api/v1/namespaces/kube-system/configmaps/{name}");
+            bed.kubernetes.call(0, "PATCH", &path, &json!({})).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a kube-apiserver reads the objects as they were `before`, and that their values in etcd begin with `prefix`,
