@@ -1,94 +1,785 @@
-#!/bin/sh
-# For the team that runs Vault: gives each Kubernetes cluster a key, a policy and a login. Nothing secret leaves Vault.
+#!/usr/bin/env bash
+# Prepares Vault or OpenBao for vault-kms-proxy, and locks out compromised nodes. Run it with --help for its usage.
+# docs/get-started/prepare-vault.md explains what it creates.
 #
-#   ./vault.sh prod-1=prod-1.crt prod-2=prod-2.crt
-#
-# Each file is a copy of /etc/kubernetes/pki/etcd/ca.crt from a control-plane node of that cluster. It is no secret. Only
-# these nodes have a client certificate of this CA, and the nodes of another cluster are refused. A second run keeps keys
-# and policies, and writes the logins again.
-#
-# After a node was stolen, this lets in only the nodes that are named. docs/login.md says what else to do:
-#
-#   ./vault.sh --only prod-1 cp2=cp2.crt cp3=cp3.crt
-#
-# Each file is a copy of /etc/kubernetes/pki/apiserver-etcd-client.crt from that node. When the cluster has a new etcd CA:
-#
-#   ./vault.sh --new-ca prod-1=prod-1.crt
-#
-# This only prints the policy of a cluster, for a review or another login:
-#
-#   ./vault.sh --policy prod-1
-#
-# Set VAULT_ADDR and VAULT_TOKEN before, VAULT_CACERT if a private CA signed Vault's certificate, and VAULT=bao for OpenBao.
-set -eu
-vault=${VAULT:-vault}
+# Every command validates its arguments and files before its first write, and reads the result back. The script never
+# handles a key or a secret ID.
+set -euo pipefail
+export LC_ALL=C
 
-# No `create` on encrypt: a missing key would silently be replaced by a new one. With `hmac`, a copy of etcd can be
-# decrypted, as with `decrypt`. So no other policy may grant one of them, not even with a wildcard.
-policy() { # CLUSTER
-    cat <<END
-path "kms/encrypt/$1" { capabilities = ["update"] }
-path "kms/decrypt/$1" { capabilities = ["update"] }
-path "kms/hmac/$1" { capabilities = ["update"] }
-path "kms/keys/$1" { capabilities = ["read"] }
-# Only for an AppRole: tests whether the next login will work. To look up a secret ID, one has to know it.
-path "auth/approle/role/+/secret-id/lookup" { capabilities = ["update"] }
+usage() {
+    cat <<'END'
+Usage: vault.sh COMMAND CLUSTER [ARGUMENT...]
+
+Set up a cluster. Both commands print its vault-plugin.yaml to standard output.
+  setup CLUSTER ETCD_CA [--common-name NAME]
+      Create the Transit key, the policy, and a certificate auth method that trusts the cluster's etcd CA.
+      NAME is the common name of the nodes' client certificates (default: kube-apiserver-etcd-client).
+  approle CLUSTER NODE[=CIDR,...]...
+      Create the Transit key, the policy, and one AppRole per node, optionally bound to CIDR blocks.
+
+Respond to a compromised node. See docs/incidents/compromised-node.md.
+  allow-only CLUSTER NODE=CERT...
+      Accept only the client certificates of these nodes, and revoke the cluster's tokens.
+  allow-only CLUSTER NODE...
+      Delete the AppRoles of all other nodes, and revoke the cluster's tokens.
+  replace-ca CLUSTER ETCD_CA
+      Trust a new etcd CA instead of the old CA or individual certificates, and revoke the cluster's tokens.
+  reset-secret-ids CLUSTER
+      Destroy the secret IDs of all nodes, and revoke the cluster's tokens.
+
+Review.
+  policy CLUSTER
+      Print the policy that the daemon needs. Does not contact Vault.
+
+Environment:
+  VAULT_ADDR, VAULT_TOKEN, VAULT_CACERT, VAULT_NAMESPACE   As for the vault command
+  VAULT                                                    The command to run (default: vault; for OpenBao: bao)
+
+Exit codes: 0 the result was verified, 1 failure, 64 invalid command line.
 END
 }
 
-allow() { # LOGIN CLUSTER FILE
-    # The token lives for a day, so that it survives an outage. The daemon renews it.
-    $vault write "auth/cert/certs/$1" certificate="@$3" allowed_common_names=kube-apiserver-etcd-client \
-        token_policies="kms-$2" token_period=24h
+readonly TRANSIT_MOUNT=kms
+readonly CA_ROLE=etcd-ca
+readonly DEFAULT_COMMON_NAME=kube-apiserver-etcd-client
+# A token must outlast an outage of Vault. The daemon renews it. Batch tokens could not be revoked.
+readonly TOKEN_PERIOD=86400
+readonly TOKEN_OPTIONS=("token_period=$TOKEN_PERIOD" token_type=service)
+
+# ---- Messages
+
+note() {
+    echo "$*" >&2
 }
 
-# Ends all other logins of a cluster, and their tokens.
-allow_only() { # CLUSTER LOGIN...
+fail() {
+    echo "error: $*" >&2
+    exit 1
+}
+
+fail_usage() {
+    echo "error: $*" >&2
+    echo "Run vault.sh --help for the usage." >&2
+    exit 64
+}
+
+# What an operator must know if the script stops now. Each command updates it before it writes.
+state='Nothing was changed.'
+
+report_state() {
+    local status=$?
+    if [ "$status" != 0 ] && [ "$status" != 64 ]; then
+        note "$state"
+    fi
+}
+
+set_state() {
+    state="The command did not finish. $1 Run the same command again."
+}
+
+# ---- Arguments
+
+# Vault stores the names of roles and policies in lower case. Cluster names have no dot, so that the suffixes below
+# cannot collide with another cluster's name.
+select_cluster() {
+    [[ ${1:-} =~ ^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$ ]] ||
+        fail_usage "'${1:-}' is not a cluster name. Use lower-case letters, digits, '-' and '_'."
     cluster=$1
-    shift
-    for login in $($vault list -format=yaml auth/cert/certs | cut -c 3-); do
-        case " $* " in *" $login "*) continue ;; esac
-        policies=$($vault read -field=token_policies "auth/cert/certs/$login")
-        case " $(echo "$policies" | tr -d '[]') " in
-            *" kms-$cluster "*) $vault delete "auth/cert/certs/$login" ;;
-        esac
-    done
-    $vault token revoke -mode=path auth/cert # all others log in again within a second
+    cert_mount=kms-$cluster
+    cert_policy=kms-$cluster.cert
+    approle_mount=kms-$cluster.approle
+    approle_policy=kms-$cluster.approle
+    # The policy of roles in mounts that other teams use too, as earlier versions of this script created them. It has
+    # a name of its own because deleting it is the only way to disable just its tokens.
+    shared_policy=kms-$cluster
 }
 
-new_ca=
-case "${1:-}" in
-    --only)
-        cluster=${2:?the name of the cluster is missing} logins=
-        shift 2
-        for node; do
-            allow "kms-$cluster.node-${node%%=*}" "$cluster" "${node#*=}"
-            logins="$logins kms-$cluster.node-${node%%=*}"
+# Splits NODE[=VALUE] arguments into the arrays `nodes` and `values`.
+parse_nodes() {
+    [ $# -gt 0 ] || fail_usage 'name at least one node.'
+    nodes=()
+    values=()
+    local argument node
+    for argument in "$@"; do
+        node=${argument%%=*}
+        [[ $node =~ ^[a-z0-9]([a-z0-9._-]{0,126}[a-z0-9])?$ ]] ||
+            fail_usage "'$node' is not a node name. Use lower-case letters, digits, '.', '-' and '_'."
+        [[ " ${nodes[*]:-} " != *" $node "* ]] || fail_usage "the node $node is named twice."
+        [ "$argument" != "$node=" ] || fail_usage "the value after '$node=' is missing."
+        nodes+=("$node")
+        if [ "$argument" = "$node" ]; then
+            values+=('')
+        else
+            values+=("${argument#*=}")
+        fi
+    done
+}
+
+validate_cidrs() {
+    local octet='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
+    local ipv4="($octet\.){3}$octet/(3[0-2]|[12]?[0-9])"
+    local group='[0-9a-f]{1,4}'
+    local groups="($group(:$group){0,6})?"
+    local ipv6="(($group:){7}$group|$groups::$groups)/(12[0-8]|1[01][0-9]|[1-9]?[0-9])"
+    [[ $1 =~ ^($ipv4|$ipv6)(,($ipv4|$ipv6))*$ ]] ||
+        fail_usage "'$1' is not a list of CIDR blocks, such as 10.0.0.11/32,2001:db8::/64."
+}
+
+# Whether the line $1 occurs in the text $2.
+has_line() {
+    [[ $'\n'$2$'\n' == *$'\n'"$1"$'\n'* ]]
+}
+
+sorted() {
+    printf '%s\n' "$@" | sort
+}
+
+# ---- Certificates
+
+# Prints the only certificate in a file. A role would trust every certificate of a chain, and would store a private key.
+read_certificate() {
+    local file=$1 text
+    text=$(cat -- "$file") || fail "cannot read $file."
+    [[ $text != *'PRIVATE KEY'* ]] || fail "$file contains a private key. Pass only the certificate."
+    [ "$(grep -c -e '-----BEGIN ' <<<"$text")" = 1 ] || fail "$file must contain exactly one certificate, not a chain."
+    openssl x509 -noout -checkend 0 <<<"$text" >/dev/null || fail "$file is not a certificate, or it has expired."
+    openssl x509 <<<"$text"
+}
+
+is_ca() {
+    [[ $(openssl x509 -noout -text <<<"$1") == *CA:TRUE* ]]
+}
+
+read_ca() {
+    local certificate
+    certificate=$(read_certificate "$1") || exit
+    is_ca "$certificate" || fail "$1 is not a CA certificate. Pass a copy of /etc/kubernetes/pki/etcd/ca.crt."
+    echo "$certificate"
+}
+
+# Whether two certificates have the same public key. A CA that was reissued with its old key is still the same CA.
+have_same_key() {
+    local first second
+    first=$(openssl x509 -noout -pubkey <<<"$1") || fail 'cannot read a certificate that Vault has stored.'
+    second=$(openssl x509 -noout -pubkey <<<"$2") || fail 'cannot read a certificate that Vault has stored.'
+    [ "$first" = "$second" ]
+}
+
+# Whether the CA $2 has issued the certificate $1.
+is_issued_by() {
+    openssl verify -partial_chain -trusted <(echo "$2") <(echo "$1") >/dev/null 2>&1
+}
+
+common_name_of() {
+    openssl x509 -noout -subject -nameopt multiline <<<"$1" | sed -n 's/^ *commonName *= //p'
+}
+
+to_one_line() {
+    grep -v -e ----- <<<"$1" | tr -d '\n'
+}
+
+from_one_line() {
+    openssl base64 -d -A <<<"$1" | openssl x509 -inform DER
+}
+
+# ---- Reading from Vault
+
+# Runs the CLI. The variables would change its output, even with -field.
+cli() {
+    env -u VAULT_WRAP_TTL -u BAO_WRAP_TTL -u VAULT_DETAILED -u BAO_DETAILED \
+        VAULT_FORMAT=table BAO_FORMAT=table "${VAULT:-vault}" "$@"
+}
+
+# Prints the names below a path, one per line. The CLI exits with 2 both for an error and for an empty list, but prints
+# `{}` only for the empty list.
+list() {
+    local json
+    if ! json=$(cli list -format=json "$1"); then
+        [ "$json" = '{}' ] || fail "cannot list $1."
+    fi
+    sed -n 's/^ *"\(.*\)",\{0,1\}$/\1/p' <<<"$json"
+}
+
+read_field() {
+    cli read -field="$2" "$1" || fail "cannot read $2 of $1."
+}
+
+expect_field() {
+    local actual
+    actual=$(read_field "$1" "$2")
+    [ "$actual" = "$3" ] || fail "$2 of $1 is '$actual' instead of '$3'."
+}
+
+# Sets `auth_mounts` to lines of the form `PATH/ TYPE ACCESSOR ...`, and `policies` to the names of all policies.
+read_inventory() {
+    auth_mounts=$(cli auth list) || fail 'cannot list the auth methods.'
+    policies=$(cli policy list) || fail 'cannot list the policies.'
+}
+
+mounts_of_type() {
+    awk -v type="$1" '$2 == type { sub("/$", "", $1); print $1 }' <<<"$auth_mounts"
+}
+
+has_mount() {
+    local type
+    type=$(awk -v path="$1/" '$1 == path { print $2 }' <<<"$auth_mounts")
+    [ -z "$type" ] || [ "$type" = "$2" ] || fail "auth/$1 has the type $type instead of $2."
+    [ -n "$type" ]
+}
+
+has_policy() {
+    has_line "$1" "$policies"
+}
+
+cert_roles() {
+    if has_mount "$cert_mount" cert; then
+        list "auth/$cert_mount/certs"
+    fi
+}
+
+approle_roles() {
+    if has_mount "$approle_mount" approle; then
+        list "auth/$approle_mount/role"
+    fi
+}
+
+# Prints a line `ROLE_PATH POLICY...` for each role in the mounts of the given type.
+roles_with_policies() {
+    local type=$1 directory=$2 mount roles role role_policies
+    for mount in $(mounts_of_type "$type"); do
+        roles=$(list "auth/$mount/$directory") || exit
+        for role in $roles; do
+            role_policies=$(read_field "auth/$mount/$directory/$role" token_policies) || exit
+            echo "auth/$mount/$directory/$role $(tr -d '[]' <<<"$role_policies")"
         done
-        allow_only "$cluster" ${logins:?name the nodes that are left}
-        exit
-        ;;
-    --policy) policy "${2:?the name of the cluster is missing}" && exit ;;
-    --new-ca) new_ca=1 && shift ;;
-esac
+    done
+}
 
-# A mount of their own: another team may have a policy with a wildcard, such as transit/hmac/*.
-$vault secrets list | grep -q '^kms/' || $vault secrets enable -path=kms transit
-$vault auth list | grep -q '^cert/' || $vault auth enable cert
-policies=$($vault policy list)
-logins=$($vault list -format=yaml auth/cert/certs || true) # prints `{}` if there are none
-[ "$logins" ] || exit 1
+# ---- Policies
 
-for cluster; do
-    name=${cluster%%=*}
-    if [ -z "$new_ca" ] && echo "$logins" | grep -qF -- "- kms-$name.node-"; then
-        echo "$name: unchanged, because a node was stolen. If its etcd CA is new, use --new-ca." >&2
-        continue
+# There is no `create` on encrypt: Vault would silently replace a deleted key with a new one. `hmac` derives the local
+# key, so it is as powerful as `decrypt`.
+key_rules() {
+    cat <<END
+path "$TRANSIT_MOUNT/encrypt/$cluster" { capabilities = ["update"] }
+path "$TRANSIT_MOUNT/decrypt/$cluster" { capabilities = ["update"] }
+path "$TRANSIT_MOUNT/hmac/$cluster" { capabilities = ["update"] }
+path "$TRANSIT_MOUNT/keys/$cluster" { capabilities = ["read"] }
+END
+}
+
+# The additional rule lets the daemon test whether its own secret ID still works.
+approle_rules() {
+    key_rules
+    echo "path \"auth/$approle_mount/role/+/secret-id/lookup\" { capabilities = [\"update\"] }"
+}
+
+read_policy() {
+    cli policy read "$1" || fail "cannot read the policy $1."
+}
+
+write_policy() {
+    cli policy write "$1" - <<<"$2" >/dev/null
+}
+
+# Checks that a policy contains the rules $2. An operator may have added rules for other keys.
+verify_policy() {
+    local text rule
+    text=$(read_policy "$1")
+    while read -r rule; do
+        has_line "$rule" "$text" || fail "the policy $1 lacks this line: $rule"
+    done <<<"$2"
+}
+
+# The lock-out disables the certificate mount, so what must outlast it is kept in comments of the policy:
+#   # common-name: NAME         the common name of the nodes' certificates
+#   # locked-out-ca: BASE64     a CA that was locked out or replaced; the last one is the most recent
+# Prints the values of the comments named $1 in the policy text $2.
+comments() {
+    sed -n "s/^# $1: //p" <<<"$2"
+}
+
+# Whether the policy text $2 records the CA $1 as locked out.
+is_locked_out() {
+    local line
+    for line in $(comments locked-out-ca "$2"); do
+        if have_same_key "$1" "$(from_one_line "$line")"; then
+            return 0
+        fi
+    done
+    return 1
+}
+
+# ---- Checks before the first write
+
+refuse_if_managed_by_terraform() {
+    local policy text
+    for policy in "$cert_policy" "$approle_policy"; do
+        has_policy "$policy" || continue
+        text=$(read_policy "$policy")
+        [ -z "$(comments managed-by "$text")" ] ||
+            fail "Terraform manages the cluster $cluster, and would undo this change. Change the module's inputs."
+    done
+}
+
+# If two clusters shared a CA, the nodes of each could use the key of the other.
+refuse_ca_of_another_cluster() {
+    local ca=$1 cert_role_policies=$2 role role_policies certificate policy text
+    while read -r role role_policies; do
+        [[ " $role_policies" == *' kms-'* ]] || continue
+        [[ " $role_policies " != *" $cert_policy "* && " $role_policies " != *" $shared_policy "* ]] || continue
+        certificate=$(read_field "$role" certificate)
+        if have_same_key "$ca" "$certificate" || is_issued_by "$certificate" "$ca" || is_issued_by "$ca" "$certificate"; then
+            fail "another cluster already uses this CA, or one of the same chain, in $role." \
+                'Each cluster needs its own etcd CA.'
+        fi
+    done <<<"$cert_role_policies"
+
+    for policy in $policies; do
+        [[ $policy == kms-*.cert && $policy != "$cert_policy" ]] || continue
+        text=$(read_policy "$policy")
+        if is_locked_out "$ca" "$text"; then
+            fail "this CA belongs to another cluster, and was locked out. See the policy $policy."
+        fi
+    done
+}
+
+# The auth methods other than `cert` whose roles a lock-out examines, each with the path of its roles.
+readonly OTHER_METHODS=(approle:role kubernetes:role jwt:role oidc:role userpass:users)
+
+# Fails if the cluster's key can be reached by other means than the mount $1 and its policy $2. A lock-out would miss them.
+refuse_other_access() {
+    local own_mount=$1 own_policy=$2 all_roles=$3 method role role_policies policy
+    for method in "${OTHER_METHODS[@]}"; do
+        all_roles+=$'\n'$(roles_with_policies "${method%:*}" "${method#*:}")
+    done
+    while read -r role role_policies; do
+        [[ $role != "auth/$own_mount/"* ]] || continue
+        for policy in "$cert_policy" "$approle_policy" "$shared_policy"; do
+            [[ " $role_policies " == *" $policy "* ]] || continue
+            fail "the role $role also has the policy $policy, so an attacker could still log in." \
+                'Deleting the role does not revoke its tokens. See "Remove other access" in docs/incidents/compromised-node.md.'
+        done
+    done <<<"$all_roles"
+
+    # Deleting a role does not revoke the tokens that it has issued.
+    for policy in "$cert_policy" "$approle_policy" "$shared_policy"; do
+        if has_policy "$policy" && [ "$policy" != "$own_policy" ]; then
+            fail "tokens with the policy $policy could still use the key." \
+                "If no node uses that policy any more, run: ${VAULT:-vault} policy delete $policy"
+        fi
+    done
+}
+
+# Sets `has_transit` and `has_key`.
+read_key_state() {
+    local mounts type keys=''
+    mounts=$(cli secrets list) || fail 'cannot list the secrets engines.'
+    type=$(awk -v path="$TRANSIT_MOUNT/" '$1 == path { print $2 }' <<<"$mounts")
+    [ -z "$type" ] || [ "$type" = transit ] || fail "the mount $TRANSIT_MOUNT has the type $type instead of transit."
+    has_transit=false
+    has_key=false
+    if [ -n "$type" ]; then
+        has_transit=true
+        keys=$(list "$TRANSIT_MOUNT/keys")
     fi
-    if ! echo "$policies" | grep -qxF "kms-$name"; then
-        $vault write -f "kms/keys/$name" >/dev/null
-        policy "$name" | $vault policy write "kms-$name" -
+    if has_line "$cluster" "$keys"; then
+        has_key=true
+    elif has_policy "$cert_policy" || has_policy "$approle_policy" || has_policy "$shared_policy"; then
+        fail "the cluster $cluster has a policy, but no key $TRANSIT_MOUNT/keys/$cluster." \
+            'A new key could not decrypt its Secrets, so none is created. See docs/disaster-recovery.md.'
     fi
-    allow "kms-$name" "$name" "${cluster#*=}"
-    [ -z "$new_ca" ] || allow_only "$name" "kms-$name"
-done
+}
+
+# ---- Writing to Vault
+
+# The keys get a mount of their own, because another team's policy may have a wildcard such as transit/hmac/*.
+create_key() {
+    if ! $has_transit; then
+        cli secrets enable -path="$TRANSIT_MOUNT" transit >/dev/null
+    fi
+    if ! $has_key; then
+        cli write -f "$TRANSIT_MOUNT/keys/$cluster" >/dev/null
+    fi
+    expect_field "$TRANSIT_MOUNT/keys/$cluster" supports_encryption true
+}
+
+enable_mount() {
+    cli auth enable -path="$1" -description="vault-kms-proxy on the cluster $cluster" "$2" >/dev/null
+}
+
+# Disabling the mount deletes its roles and revokes its tokens.
+recreate_cert_mount() {
+    local before
+    before=$(awk -v path="$cert_mount/" '$1 == path { print $3 }' <<<"$auth_mounts")
+    set_state 'The old certificates and tokens may still work.'
+    cli auth disable "$cert_mount" >/dev/null
+    read_inventory
+    [ -z "$before" ] || [[ $auth_mounts != *"$before"* ]] || fail "auth/$cert_mount was not disabled."
+    set_state "The old certificates and tokens no longer work, but some nodes of $cluster cannot log in yet."
+    enable_mount "$cert_mount" cert
+}
+
+write_cert_role() {
+    cli write "auth/$cert_mount/certs/$1" certificate=- allowed_common_names="$common_name" \
+        token_policies="$cert_policy" "${TOKEN_OPTIONS[@]}" <<<"$2" >/dev/null
+}
+
+verify_token_options() {
+    expect_field "$1" token_policies "[$2]"
+    expect_field "$1" token_type service
+}
+
+verify_cert_role() {
+    expect_field "auth/$cert_mount/certs/$1" certificate "$2"
+    expect_field "auth/$cert_mount/certs/$1" allowed_common_names "[$common_name]"
+    verify_token_options "auth/$cert_mount/certs/$1" "$cert_policy"
+}
+
+# Checks that the path $1 has exactly the roles $2...
+verify_roles() {
+    local path=$1 actual
+    shift
+    actual=$(list "$path" | sort)
+    [ "$actual" = "$(sorted "$@")" ] || fail "$path has the roles '${actual//$'\n'/ }' instead of '$*'."
+}
+
+# The mount is never disabled, because that would destroy the role ID and the secret ID of every node.
+revoke_approle_tokens() {
+    local leases=sys/leases/lookup/auth/$approle_mount/login before after lease
+    before=$(list "$leases")
+    cli lease revoke -sync -prefix "auth/$approle_mount/" >/dev/null
+    after=$(list "$leases")
+    for lease in $before; do
+        ! has_line "$lease" "$after" || fail "a token of auth/$approle_mount was not revoked."
+    done
+}
+
+# ---- Output
+
+# Prints the value of VAULT_$1. OpenBao's CLI prefers BAO_$1.
+setting() {
+    if [[ ${VAULT:-vault} == *bao ]] && printenv "BAO_$1"; then
+        return
+    fi
+    printenv "VAULT_$1" || true
+}
+
+# Prints vault-plugin.yaml, with the lines $1 for the auth method.
+print_configuration() {
+    local address
+    address=$(setting ADDR)
+    echo "keyNames: [\"$cluster\"]"
+    echo "transitPath: $TRANSIT_MOUNT"
+    echo '# List every Vault node, or the load balancer.'
+    echo "addr: [\"${address:-https://127.0.0.1:8200}\"]"
+    if [ -n "$(setting NAMESPACE)" ]; then
+        echo "namespace: \"$(setting NAMESPACE)\""
+    fi
+    if [ -n "$(setting CACERT)" ]; then
+        echo 'vaultCACert: /etc/vault-kms-proxy/ca.pem'
+    fi
+    echo "$1"
+    echo '# Keeps Secrets usable while Vault is down. docs/outage-protection.md describes the security trade-off.'
+    echo '# Set it to false while another KMS plugin runs in this cluster.'
+    echo 'outage:'
+    echo '  enabled: true'
+}
+
+# ---- Commands
+
+# `setup` may create a role for an existing cluster only if that does not change whom Vault trusts: the cluster must
+# have the role that earlier versions of this script created in auth/cert, with the same CA, and no other role.
+check_setup_keeps_trust() {
+    local ca=$1 cert_role_policies=$2 shared_roles certificate
+    local advice='setup does not change whom Vault trusts.'
+    ! has_policy "$cert_policy" ||
+        fail "the cluster $cluster exists, but does not trust an etcd CA now. $advice" \
+            'Repeat an interrupted allow-only, or run replace-ca when the cluster has a new CA.'
+    ! has_policy "$approle_policy" || fail "the cluster $cluster uses AppRole. $advice"
+    has_policy "$shared_policy" || return 0
+
+    shared_roles=$(awk -v policy="$shared_policy" '{ for (i = 2; i <= NF; i++) if ($i == policy) print $1 }' \
+        <<<"$cert_role_policies")
+    [ "$shared_roles" = "auth/cert/certs/kms-$cluster" ] ||
+        fail "the cluster $cluster has the policy $shared_policy, but auth/cert does not trust its etcd CA. $advice" \
+            'See "Move a cluster from a shared auth mount" in docs/get-started/prepare-vault.md.'
+    certificate=$(read_field "$shared_roles" certificate)
+    have_same_key "$ca" "$certificate" || fail "$shared_roles trusts a different CA. $advice"
+    expect_field "$shared_roles" allowed_common_names "[$common_name]"
+}
+
+command_setup() {
+    common_name=$DEFAULT_COMMON_NAME
+    if [ $# = 3 ] && [ "$2" = --common-name ]; then
+        common_name=$3
+    elif [ $# != 1 ]; then
+        fail_usage 'setup takes a cluster, the file of its etcd CA, and optionally --common-name NAME.'
+    fi
+    [[ $common_name =~ ^[A-Za-z0-9][A-Za-z0-9:._-]*$ ]] || fail_usage "'$common_name' is not a common name."
+    local ca roles cert_role_policies text trusted
+    ca=$(read_ca "$1")
+
+    read_inventory
+    refuse_if_managed_by_terraform
+    read_key_state
+    cert_role_policies=$(roles_with_policies cert certs)
+    refuse_ca_of_another_cluster "$ca" "$cert_role_policies"
+    if has_policy "$cert_policy"; then
+        text=$(read_policy "$cert_policy")
+        ! is_locked_out "$ca" "$text" ||
+            fail 'this CA was locked out or replaced. To trust a new etcd CA, run replace-ca.'
+    fi
+    roles=$(cert_roles)
+    if [ "$roles" = "$CA_ROLE" ]; then
+        trusted=$(read_field "auth/$cert_mount/certs/$CA_ROLE" certificate)
+        [ "$trusted" = "$ca" ] || fail "the cluster $cluster trusts a different CA. To change that, run replace-ca."
+        verify_cert_role "$CA_ROLE" "$ca"
+        has_policy "$cert_policy" || check_setup_keeps_trust "$ca" "$cert_role_policies"
+    else
+        check_setup_keeps_trust "$ca" "$cert_role_policies"
+        [ -z "$roles" ] || fail "auth/$cert_mount has roles that this script did not create."
+    fi
+
+    # The policy marks the cluster as existing, so it is written last.
+    set_state "The setup of $cluster is incomplete."
+    create_key
+    has_mount "$cert_mount" cert || enable_mount "$cert_mount" cert
+    [ -n "$roles" ] || write_cert_role "$CA_ROLE" "$ca"
+    has_policy "$cert_policy" || write_policy "$cert_policy" "$(key_rules)
+# vault.sh depends on the comments below. Keep them if you edit this policy.
+# common-name: $common_name"
+
+    verify_roles "auth/$cert_mount/certs" "$CA_ROLE"
+    verify_cert_role "$CA_ROLE" "$ca"
+    verify_policy "$cert_policy" "$(key_rules)"
+    note "The nodes of $cluster can log in at auth/$cert_mount and use the key $TRANSIT_MOUNT/keys/$cluster."
+    print_configuration "clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
+clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
+auth:
+  cert:
+    mount: $cert_mount"
+}
+
+command_approle() {
+    parse_nodes "$@"
+    local index role cidrs options
+    for cidrs in "${values[@]}"; do
+        [ -z "$cidrs" ] || validate_cidrs "$cidrs"
+    done
+    read_inventory
+    refuse_if_managed_by_terraform
+    read_key_state
+    local has_approle_mount=true
+    has_mount "$approle_mount" approle || has_approle_mount=false
+
+    set_state "Some AppRoles of $cluster are incomplete. Existing secret IDs still work."
+    create_key
+    $has_approle_mount || enable_mount "$approle_mount" approle
+    has_policy "$approle_policy" || write_policy "$approle_policy" "$(approle_rules)"
+    verify_policy "$approle_policy" "$(approle_rules)"
+
+    # Updating a role keeps its role ID, its secret IDs, and the CIDR blocks that are not given again.
+    for index in "${!nodes[@]}"; do
+        role=auth/$approle_mount/role/${nodes[index]}
+        cidrs=${values[index]}
+        options=("token_policies=$approle_policy" bind_secret_id=true "${TOKEN_OPTIONS[@]}")
+        [ -z "$cidrs" ] || options+=("secret_id_bound_cidrs=$cidrs" "token_bound_cidrs=$cidrs")
+        cli write "$role" "${options[@]}" >/dev/null
+        verify_token_options "$role" "$approle_policy"
+        [ -z "$cidrs" ] || expect_field "$role" secret_id_bound_cidrs "[${cidrs//,/ }]"
+    done
+
+    note "These nodes of $cluster have an AppRole: ${nodes[*]}. To get the credentials of a node, run:"
+    note "  ${VAULT:-vault} read -format=table -field=role_id auth/$approle_mount/role/NODE/role-id >role-id"
+    note "  ${VAULT:-vault} write -format=table -f -field=secret_id auth/$approle_mount/role/NODE/secret-id >secret-id"
+    print_configuration "auth:
+  appRole:
+    mount: $approle_mount
+    roleIDFile: /etc/vault-kms-proxy/role-id
+    secretIDFile: /etc/vault-kms-proxy/secret-id"
+}
+
+# Checks what all changes of an existing cluster's trust need. $1 is the mount that will be changed, and $2 its policy.
+# Sets `cert_role_policies`.
+require_single_auth_method() {
+    cert_role_policies=$(roles_with_policies cert certs)
+    if ! has_policy "$cert_policy" && ! has_policy "$approle_policy" && ! has_policy "$shared_policy"; then
+        fail "there is no cluster named $cluster."
+    fi
+    refuse_other_access "$1" "$2" "$cert_role_policies"
+}
+
+# Sets `policy_text` and `common_name` from the policy of a cluster with certificate auth.
+read_cert_policy() {
+    policy_text=$(read_policy "$cert_policy")
+    common_name=$(comments common-name "$policy_text")
+    [ -n "$common_name" ] || fail "the policy $cert_policy has lost its comment '# common-name: NAME'."
+}
+
+# Records that the CA $1 must never be trusted again.
+record_locked_out_ca() {
+    if ! is_locked_out "$1" "$policy_text"; then
+        write_policy "$cert_policy" "$policy_text"$'\n'"# locked-out-ca: $(to_one_line "$1")"
+        read_cert_policy
+        is_locked_out "$1" "$policy_text" || fail "the policy $cert_policy does not record the CA."
+    fi
+}
+
+# Revoking secret IDs and tokens has no effect on a role that needs no secret ID, or that issues batch tokens.
+verify_approles_are_revocable() {
+    local role
+    for role in "$@"; do
+        expect_field "auth/$approle_mount/role/$role" bind_secret_id true
+        expect_field "auth/$approle_mount/role/$role" token_type service
+    done
+}
+
+allow_only_certificates() {
+    local index file certificate certificates=() fingerprints='' fingerprint roles ca
+    for file in "${values[@]}"; do
+        [ -n "$file" ] || fail_usage 'give a certificate for every node, or for none.'
+        certificate=$(read_certificate "$file")
+        ! is_ca "$certificate" ||
+            fail "$file is a CA certificate. Pass a copy of the node's /etc/kubernetes/pki/apiserver-etcd-client.crt."
+        fingerprint=$(openssl x509 -noout -fingerprint -sha256 <<<"$certificate")
+        ! has_line "$fingerprint" "$fingerprints" || fail "the certificate in $file is given for two nodes."
+        fingerprints+=$fingerprint$'\n'
+        certificates+=("$certificate")
+    done
+    read_inventory
+    refuse_if_managed_by_terraform
+    require_single_auth_method "$cert_mount" "$cert_policy"
+    read_cert_policy
+
+    roles=$(cert_roles)
+    if has_line "$CA_ROLE" "$roles"; then
+        ca=$(read_field "auth/$cert_mount/certs/$CA_ROLE" certificate)
+    else
+        ca=$(comments locked-out-ca "$policy_text" | tail -n 1)
+        [ -n "$ca" ] || fail "the etcd CA of $cluster is unknown. If replace-ca was interrupted, run it again."
+        ca=$(from_one_line "$ca")
+    fi
+    for index in "${!nodes[@]}"; do
+        is_issued_by "${certificates[index]}" "$ca" || fail "the etcd CA of $cluster has not issued ${values[index]}."
+        [ "$(common_name_of "${certificates[index]}")" = "$common_name" ] ||
+            fail "${values[index]} does not have the common name $common_name."
+    done
+
+    set_state 'The attacker still has access.'
+    record_locked_out_ca "$ca"
+    recreate_cert_mount
+    for index in "${!nodes[@]}"; do
+        write_cert_role "node-${nodes[index]}" "${certificates[index]}"
+        verify_cert_role "node-${nodes[index]}" "${certificates[index]}"
+    done
+    verify_roles "auth/$cert_mount/certs" "${nodes[@]/#/node-}"
+}
+
+allow_only_approles() {
+    local roles role
+    read_inventory
+    refuse_if_managed_by_terraform
+    require_single_auth_method "$approle_mount" "$approle_policy"
+    roles=$(approle_roles)
+    for role in "${nodes[@]}"; do
+        has_line "$role" "$roles" || fail "the node $role has no AppRole in auth/$approle_mount."
+    done
+    verify_approles_are_revocable "${nodes[@]}"
+
+    # Delete the roles first, so that the attacker cannot log in again after the tokens are revoked.
+    set_state 'The attacker may still have access.'
+    for role in $roles; do
+        has_line "$role" "$(sorted "${nodes[@]}")" || cli delete "auth/$approle_mount/role/$role" >/dev/null
+    done
+    verify_roles "auth/$approle_mount/role" "${nodes[@]}"
+    revoke_approle_tokens
+}
+
+command_allow_only() {
+    parse_nodes "$@"
+    if [[ $* == *=* ]]; then
+        allow_only_certificates
+    else
+        allow_only_approles
+    fi
+    note "The auth mount of $cluster accepts only these nodes: ${nodes[*]}. All its earlier tokens are revoked."
+}
+
+command_replace_ca() {
+    [ $# = 1 ] || fail_usage 'replace-ca takes a cluster and the file of its new etcd CA.'
+    local ca roles old_ca=''
+    ca=$(read_ca "$1")
+    read_inventory
+    refuse_if_managed_by_terraform
+    require_single_auth_method "$cert_mount" "$cert_policy"
+    read_cert_policy
+    ! is_locked_out "$ca" "$policy_text" ||
+        fail 'this CA was locked out or replaced, so an attacker may have its key. Give the cluster a new etcd CA with a new key.'
+    refuse_ca_of_another_cluster "$ca" "$cert_role_policies"
+    roles=$(cert_roles)
+    if has_line "$CA_ROLE" "$roles"; then
+        old_ca=$(read_field "auth/$cert_mount/certs/$CA_ROLE" certificate)
+        ! have_same_key "$ca" "$old_ca" || fail "the cluster $cluster already trusts this CA, so it is not a replacement."
+    fi
+
+    set_state 'The old certificates and tokens still work.'
+    [ -z "$old_ca" ] || record_locked_out_ca "$old_ca"
+    recreate_cert_mount
+    write_cert_role "$CA_ROLE" "$ca"
+    verify_roles "auth/$cert_mount/certs" "$CA_ROLE"
+    verify_cert_role "$CA_ROLE" "$ca"
+    note "The auth mount of $cluster trusts only the new CA. All its earlier tokens are revoked."
+}
+
+# Terraform does not manage secret IDs, so this command also works for its clusters.
+command_reset_secret_ids() {
+    [ $# = 0 ] || fail_usage 'reset-secret-ids takes only a cluster.'
+    local roles role accessors accessor
+    read_inventory
+    require_single_auth_method "$approle_mount" "$approle_policy"
+    roles=$(approle_roles)
+    for role in $roles; do
+        verify_approles_are_revocable "$role"
+    done
+
+    set_state 'Some old secret IDs and tokens may still work.'
+    for role in $roles; do
+        role=auth/$approle_mount/role/$role
+        accessors=$(list "$role/secret-id")
+        for accessor in $accessors; do
+            cli write "$role/secret-id-accessor/destroy" secret_id_accessor="$accessor" >/dev/null
+        done
+        accessors=$(list "$role/secret-id")
+        [ -z "$accessors" ] || fail "$role still has a secret ID."
+    done
+    revoke_approle_tokens
+    note "All secret IDs and tokens of auth/$approle_mount are revoked. No node can log in until it has a new secret ID."
+}
+
+command_policy() {
+    [ $# = 0 ] || fail_usage 'policy takes only a cluster.'
+    key_rules
+}
+
+main() {
+    local argument command
+    for argument in "$@"; do
+        if [ "$argument" = --help ] || [ "$argument" = -h ]; then
+            usage
+            return
+        fi
+    done
+    case ${1:-} in
+        setup | approle | allow-only | replace-ca | reset-secret-ids | policy) command=command_${1//-/_} ;;
+        '') fail_usage 'a command is missing.' ;;
+        *) fail_usage "'$1' is not a command." ;;
+    esac
+    select_cluster "${2:-}"
+    trap report_state EXIT
+    trap 'exit 1' HUP INT TERM
+    "$command" "${@:3}"
+}
+
+main "$@"

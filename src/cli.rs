@@ -48,7 +48,7 @@ const IGNORED_IN_UNITS: [&str; 2] = ["--label", "--server"];
 /// Commands and options of release 0.3, and what to use instead.
 const REMOVED: [(&str, &str); 7] = [
     ("rotate", "run `vault write -f MOUNT/keys/KEY/rotate`, and then `reencrypt`"),
-    ("policy", "`vault.sh --policy CLUSTER` prints the policy"),
+    ("policy", "`vault.sh policy CLUSTER` prints the policy"),
     ("--encryption-config", "`census` shows what etcd contains"),
     ("--dry-run", "`census` shows which objects would be rewritten"),
     ("--leave-vault", "run `rollout --to identity --apply`"),

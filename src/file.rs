@@ -9,6 +9,10 @@ use std::time::Duration;
 use rustix::fs::{OFlags, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
+pub(crate) use self::trusted::{is_protected, resolve_trusted};
+
+mod trusted;
+
 /// How long files may take to be read. They may be on a network mount that hangs.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,18 +37,44 @@ pub(crate) fn read(path: &Path, limit: u64) -> io::Result<(Vec<u8>, Metadata)> {
     Ok((bytes, metadata))
 }
 
-/// Replaces the file at `path`, or creates it. Other programs, and a power cut, find either the old or the
-/// new content. The file is private, or has the owner and the mode of `old`.
-pub(crate) fn replace(path: &Path, bytes: &[u8], old: Option<&Metadata>) -> io::Result<()> {
+/// The ownership and mode of a new file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Access {
+    /// `None` means the user of this process.
+    pub(crate) uid: Option<u32>,
+    /// `None` means the group of this process.
+    pub(crate) gid: Option<u32>,
+    pub(crate) mode: u32,
+}
+
+impl Access {
+    /// Only the user of this process can read and write the file.
+    pub(crate) const PRIVATE: Self = Self { uid: None, gid: None, mode: 0o600 };
+    /// Every user can read the file.
+    pub(crate) const PUBLIC: Self = Self { uid: None, gid: None, mode: 0o644 };
+
+    /// The same ownership and mode as an existing file.
+    pub(crate) fn like(file: &Metadata) -> Self {
+        Self { uid: Some(file.uid()), gid: Some(file.gid()), mode: file.mode() & 0o777 }
+    }
+}
+
+/// Atomically creates or replaces the file at `path`. Other programs find either the old or the new content,
+/// even after a power failure.
+///
+/// No symbolic link in the file's directory is followed, so that directory may belong to another user. The path
+/// to the directory is followed as usual; see [`resolve_trusted`].
+pub(crate) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let next = path.with_file_name(format!(".{name}.new"));
     // A process that was killed may have left this file. If it stays, the next line fails.
     let _ = std::fs::remove_file(&next);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-    if let Some(old) = old {
-        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+    // The daemon's systemd unit forbids `fchown`, even if it changes nothing.
+    if access.uid.is_some() || access.gid.is_some() {
+        fchown(&file, access.uid, access.gid)?;
     }
+    file.set_permissions(Permissions::from_mode(access.mode))?;
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&next, path)?;
@@ -197,10 +227,13 @@ impl User {
         } else {
             0
         };
-        // An access control list can grant more than the mode shows.
-        let has_acl = || rustix::fs::getxattr_query(path, "system.posix_acl_access").is_ok();
-        (metadata.mode() >> shift) & bit != 0 || has_acl()
+        (metadata.mode() >> shift) & bit != 0 || has_acl(path)
     }
+}
+
+/// Whether the file has an access control list, which can grant more than its mode shows.
+fn has_acl(path: &Path) -> bool {
+    rustix::fs::getxattr_query(path, "system.posix_acl_access").is_ok()
 }
 
 /// The lines of a passwd(5) or group(5) file, split into fields.

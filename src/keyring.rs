@@ -43,6 +43,7 @@ mod key_id;
 pub(crate) mod local_key;
 pub mod outage;
 pub mod rotation;
+pub(crate) mod seal_key;
 #[cfg(test)]
 mod tests;
 

@@ -14,6 +14,7 @@ pub(crate) mod file;
 #[path = "../fuzz/targets.rs"]
 pub mod fuzzed;
 pub mod keyring;
+pub(crate) mod package;
 pub mod rollout;
 pub mod secret;
 pub mod server;

@@ -27,7 +27,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # Some tests need user namespaces.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # This skips two phases: `vault` needs micromamba, and `kubeadm` needs that and Debian 12.
+      # This skips three phases: `vault` and `vault-setup` need micromamba, and `kubeadm` needs that and Debian 12.
       - run: .ci/run full lint default apiserver
       # Some of these tests need root.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run full system

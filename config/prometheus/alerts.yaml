@@ -109,6 +109,18 @@ groups:
             outage.enabled is true. /readyz on the node says why.
           runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionnotready
 
+      - alert: VaultKmsProxySealKeyLost
+        expr: max by (job, instance) (vault_kms_proxy_outage_seal_key_lost) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Outage protection will not survive a reboot.
+          description: >-
+            {{ $labels.instance }} cannot use its seal key. If the node reboots while Vault is down, kube-apiserver
+            cannot start there. Run `vault-kms-proxy status` on the node to see the cause.
+          runbook_url: docs/runbook.md#vaultkmsproxysealkeylost
+
       - alert: VaultKmsProxyKeyLost
         expr: vault_kms_proxy_kek_lost == 1
         for: 1m

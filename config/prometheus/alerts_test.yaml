@@ -219,6 +219,25 @@ tests:
                 the node says why.
               runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionnotready
 
+  - name: the TPM of one node no longer decrypts its seal key
+    interval: 15s
+    input_series:
+      - series: 'vault_kms_proxy_outage_seal_key_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
+        values: 1x40
+      - series: 'vault_kms_proxy_outage_seal_key_lost{job="vault-kms-proxy", instance="b", kek="kube"}'
+        values: 1x4 0x36
+    alert_rule_test:
+      - alertname: VaultKmsProxySealKeyLost
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
+            exp_annotations:
+              summary: Outage protection will not survive a reboot.
+              description: >-
+                a cannot use its seal key. If the node reboots while Vault is down, kube-apiserver cannot start
+                there. Run `vault-kms-proxy status` on the node to see the cause.
+              runbook_url: docs/runbook.md#vaultkmsproxysealkeylost
+
   - name: Vault lost a key version
     interval: 15s
     input_series:

@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use crate::config::settings::{KekSettings, Settings};
-use crate::file;
+use crate::file::{self, Access};
 use crate::keyring::kek::StoredKek;
 use crate::server::CurrentKeyring;
 use crate::telemetry::findings::{Finding, Level};
@@ -128,7 +128,7 @@ impl Records {
     }
 
     fn write(&self, folder: &Path) -> io::Result<()> {
-        file::replace(&folder.join(FILE), &serde_json::to_vec_pretty(self)?, None)
+        file::replace(&folder.join(FILE), &serde_json::to_vec_pretty(self)?, Access::PRIVATE)
     }
 }
 

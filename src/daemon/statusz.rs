@@ -94,6 +94,9 @@ pub struct KekStatus {
     pub archived: Option<String>,
     /// The state of the outage protection. `None` if it is off, or if it has a problem.
     pub outage: Option<String>,
+    /// Whether Vault has supplied all local keys, so that replacing the seal key would lose none.
+    #[serde(default)]
+    pub can_replace_seal_key: bool,
     /// A newer version, after a rotation. `None` if the newest one encrypts.
     pub next_version: Option<NextVersion>,
 }
@@ -217,6 +220,7 @@ fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
         problem: text("kek", false),
         archived: kek.archived(),
         outage: text("outage protection", true),
+        can_replace_seal_key: kek.can_replace_seal_key(),
         next_version: kek
             .next_version()
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),

@@ -119,9 +119,7 @@ impl Kek {
         let last_success = stored.record.last_success;
         let age = last_success.and_then(|at| u64::try_from(node_time().0 - at.0).ok());
         let last_success = age.and_then(|age| Instant::now().checked_sub(Duration::from_secs(age)));
-        let KekSettings { name, namespace, mount, transit_key, epoch, .. } = &*settings;
-        let identity = format!("{:?}", (name.as_str(), namespace, mount, transit_key, epoch));
-        let local_keys = LocalKeys::new(outage, identity);
+        let local_keys = LocalKeys::new(outage, record_identity(&settings));
         let kek = Self {
             settings,
             rotation,
@@ -153,6 +151,7 @@ impl Kek {
         state.local_keys.protect(outage, &mut state.history.known.active);
         if outage.is_none() {
             metrics::set(Metric::ProtectedUntil, f64::NAN, &self.label());
+            metrics::set(Metric::SealKeyLost, f64::NAN, &self.label());
         }
     }
 
@@ -602,6 +601,15 @@ impl Kek {
     pub(super) fn only_decrypts(&self) -> bool {
         self.state.lock().history.metadata.as_ref().is_some_and(only_decrypts)
     }
+}
+
+/// Identifies the Transit key in the associated data of the sealed records in `state.json`.
+///
+/// Rust does not guarantee that `Debug` output stays the same. If it changed, no existing record could be
+/// decrypted, so the test `the_identity_of_sealed_records_is_frozen` pins these bytes.
+pub(super) fn record_identity(settings: &KekSettings) -> String {
+    let KekSettings { name, namespace, mount, transit_key, epoch, .. } = settings;
+    format!("{:?}", (name.as_str(), namespace, mount, transit_key, epoch))
 }
 
 // === impl Kek: successes and failures ===

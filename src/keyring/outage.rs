@@ -22,7 +22,6 @@
 //! encrypted. So they survive a reboot.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,8 +30,8 @@ use tokio::time::Instant;
 use super::KeyringError;
 use super::local_key::{self, LocalKey};
 use super::rotation::KeyVersion;
+use super::seal_key::SealKey;
 use crate::config::settings::OutageSettings;
-use crate::file;
 use crate::secret::Plaintext;
 use crate::transit::{Refusal, VaultCiphertext};
 
@@ -54,8 +53,7 @@ const AGE_STEP: u64 = 60;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub(super) settings: OutageSettings,
-    /// `None` if nobody has set one up. The error says why it cannot be used.
-    pub(super) seal_key: Result<Option<Plaintext>, String>,
+    pub(super) seal_key: SealKey,
 }
 
 /// The local keys of a KEK.
@@ -140,19 +138,8 @@ struct Record {
 impl Outage {
     /// Reads the seal key.
     pub fn new(settings: &OutageSettings) -> Self {
-        let seal_key = read_seal_key(&settings.seal_key_file);
+        let seal_key = SealKey::read(&settings.seal_key_file);
         Self { settings: settings.clone(), seal_key }
-    }
-}
-
-fn read_seal_key(path: &Path) -> Result<Option<Plaintext>, String> {
-    let advice = "`systemctl status vault-kms-proxy-seal` says more";
-    match file::read(path, 33) {
-        Ok((bytes, _)) if bytes.len() == 32 => Ok(Some(Plaintext::new(bytes))),
-        Ok(_) => Err(format!("{} does not contain 32 bytes; {advice}", path.display())),
-        // The unit that decrypts the key creates this folder, even if it fails.
-        Err(_) if path.parent().is_some_and(|folder| !folder.exists()) => Ok(None),
-        Err(error) => Err(format!("cannot read {}: {error}; {advice}", path.display())),
     }
 }
 
@@ -175,7 +162,10 @@ impl LocalKeys {
     }
 
     fn seal_key(&self) -> Option<&Plaintext> {
-        self.outage.as_ref()?.seal_key.as_ref().ok()?.as_ref()
+        match &self.outage.as_ref()?.seal_key {
+            SealKey::Present(key) => Some(key),
+            SealKey::Absent(_) | SealKey::Lost(_) => None,
+        }
     }
 
     /// The local keys for the state file. `active` is the version that encrypts.

@@ -866,6 +866,17 @@ async fn a_state_file_that_is_read_late_does_not_stop_encryption() {
     assert_eq!(late.keyring.status().unwrap().key_id, bench.keyring.status().unwrap().key_id);
 }
 
+// Never change these values: a new release must decrypt the records of an earlier one.
+#[tokio::test(start_paused = true)]
+async fn the_identity_of_sealed_records_is_frozen() {
+    let mut settings = (*protected().await.keyring.keks[0].settings).clone();
+    assert_eq!(kek::record_identity(&settings), r#"("kube", None, "transit", "kube", None)"#);
+    settings.namespace = Some("team/a".to_owned());
+    settings.epoch = Some("it's \"2\" \\ \u{e9}".to_owned());
+    let expected = r#"("kube", Some("team/a"), "transit", "kube", Some("it's \"2\" \\ é"))"#;
+    assert_eq!(kek::record_identity(&settings), expected);
+}
+
 /// For example, the TPM did not answer at this boot.
 #[tokio::test(start_paused = true)]
 async fn a_start_without_the_seal_key_loses_no_local_key() {
@@ -884,6 +895,34 @@ async fn a_start_without_the_seal_key_loses_no_local_key() {
         assert_eq!(bench.encrypt_v2().await.unwrap().key_id, made.key_id);
         assert_eq!(bench.decrypt(&made.ciphertext).await.unwrap(), seed());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_seal_key_is_named_and_kept_until_vault_responds() {
+    let (bench, seal_key) = protected_with_seal_key().await;
+    bench.script(0).down = true;
+    std::fs::remove_file(&seal_key).unwrap();
+    let restarted = bench.restart();
+    restarted.wait(5).await;
+    let reason = format!("cannot read {}", seal_key.display());
+    assert!(protection(&restarted).contains(&reason), "{}", protection(&restarted));
+    assert!(!restarted.keyring.keks[0].can_replace_seal_key());
+
+    restarted.script(0).down = false;
+    restarted.wait(60).await;
+    assert!(restarted.keyring.keks[0].can_replace_seal_key());
+}
+
+/// `state.json` may hold the only copy of the local key.
+#[tokio::test(start_paused = true)]
+async fn the_seal_key_is_kept_while_the_transit_key_is_lost() {
+    let (bench, seal_key) = protected_with_seal_key().await;
+    bench.encrypt_v2().await.unwrap();
+    std::fs::remove_file(&seal_key).unwrap();
+    bench.script(0).key = None;
+    let restarted = bench.restart();
+    restarted.wait(120).await;
+    assert!(!restarted.keyring.keks[0].can_replace_seal_key());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,15 @@
 //! Creates the unix socket.
 
-use std::fs::{self, Metadata, Permissions};
+use std::fs::{self, Metadata, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, lchown};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{
+    FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
+};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::OFlags;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::Instant;
 
@@ -49,12 +53,34 @@ pub async fn bind(settings: &SocketSettings) -> Result<BoundSocket, BindError> {
     let metadata = path.symlink_metadata().map_err(io_error("look at", path))?;
     // From here on, an error removes the file.
     let socket = BoundSocket { listener, path: path.clone(), file: Some(file_id(&metadata)) };
-    if user.is_some() || group.is_some() {
-        lchown(path, user, group).map_err(io_error("change the owner or group of", path))?;
-    }
-    let mode = Permissions::from_mode(settings.mode);
-    fs::set_permissions(path, mode).map_err(io_error("set the mode of", path))?;
+    set_access(path, user, group, settings.mode)?;
     Ok(socket)
+}
+
+/// Sets the owner, the group and the mode of the socket that this process has created at `path`.
+///
+/// Another user may be able to replace the socket with a link, which a daemon that runs as root must not follow. So
+/// the socket is opened and inspected first, and then changed through its descriptor.
+fn set_access(
+    path: &Path,
+    user: Option<u32>,
+    group: Option<u32>,
+    mode: u32,
+) -> Result<(), BindError> {
+    let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed();
+    let opened = OpenOptions::new().read(true).custom_flags(flags).open(path);
+    let opened = opened.map_err(io_error("open", path))?;
+    let metadata = opened.metadata().map_err(io_error("look at", path))?;
+    if !metadata.file_type().is_socket() || metadata.nlink() != 1 {
+        return Err(BindError(format!("another process has replaced {}", path.display())));
+    }
+    // `fchmod` rejects a descriptor that was opened with O_PATH, and a socket cannot be opened in any other way.
+    let descriptor = format!("/proc/self/fd/{}", opened.as_raw_fd());
+    if user.is_some() || group.is_some() {
+        chown(&descriptor, user, group).map_err(io_error("change the owner or group of", path))?;
+    }
+    fs::set_permissions(&descriptor, Permissions::from_mode(mode))
+        .map_err(io_error("set the mode of", path))
 }
 
 /// The ID of the configured owner or group. Names are looked up in `/etc/passwd` and `/etc/group`

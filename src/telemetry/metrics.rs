@@ -121,6 +121,9 @@ metrics! {
     /// Until when the KEK encrypts without Vault, in seconds since 1970. 0 if it cannot. Only with
     /// `outage.enabled`.
     ProtectedUntil = Kind::Gauge, "vault_kms_proxy.outage.protected_until.timestamp", "s", ["kek"];
+    /// 1 if this node has a seal key that cannot be used, so that outage protection does not survive a reboot.
+    /// Only with `outage.enabled`.
+    SealKeyLost = Kind::Gauge, "vault_kms_proxy.outage.seal_key_lost", "{state}", ["kek"];
     /// Reloads of the configuration.
     Reloads = Kind::Counter, "vault_kms_proxy.reloads", "{reload}", ["result"];
     /// Panics in calls and background tasks. Each one is a bug.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use lab::{Authority, Cluster, Config, Daemon, Identity, PATIENCE, Validity, policy_for};
+use lab::{Authority, Cluster, Config, Daemon, PATIENCE, Validity, policy_for};
 use serde_json::{Value, json};
 
 use crate::support::{Run as _, cli};
@@ -186,108 +186,5 @@ async fn a_ca_replaced_with_overlap_needs_no_reload() -> lab::Result {
     replace(&bao.trusted(), next.pem())?;
     daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
     check_round_trip(&daemon).await?;
-    Ok(())
-}
-
-/// Nodes of a cluster whose Vault team uses `config/vault.sh`.
-struct Nodes {
-    bao: Bao,
-    ca: Authority,
-}
-
-// === impl Nodes ===
-
-impl Nodes {
-    async fn start() -> lab::Result<Self> {
-        let nodes = Self { bao: Bao::start().await?, ca: Authority::new("etcd-ca")? };
-        nodes.run_script("prod-1=CA", &[]).await?;
-        Ok(nodes)
-    }
-
-    /// Runs the script. `CA` is the file of the etcd CA.
-    async fn run_script(&self, arguments: &str, nodes: &[(&str, &Identity)]) -> lab::Result {
-        let file = |name: &str| self.bao.folder.path().join(name).display().to_string();
-        fs::write(file("etcd-ca.crt"), self.ca.pem())?;
-        let script = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("config/vault.sh");
-        let mut command = tokio::process::Command::new("sh");
-        command.arg(&script).args(arguments.replace("CA", &file("etcd-ca.crt")).split(' '));
-        for (name, identity) in nodes {
-            fs::write(file(name), &identity.cert_pem)?;
-            command.arg(format!("{name}={}", file(name)));
-        }
-        let bao = &self.bao;
-        command.env("VAULT", lab::install::bao()?).env("VAULT_ADDR", bao.cluster.node(0).address());
-        command.env("VAULT_CACERT", bao.trusted()).env("VAULT_TOKEN", bao.cluster.root_token());
-        let output = command.output().await?;
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    }
-
-    /// A certificate as kubeadm creates it.
-    fn certificate(&self) -> lab::Result<Identity> {
-        self.ca.client("kube-apiserver-etcd-client", Validity::Now)
-    }
-
-    fn config(&self) -> Config {
-        let config = self.bao.config().keys(&["prod-1"]).with("transitPath", "kms");
-        config.with("outage", json!({ "enabled": true }))
-    }
-
-    /// Whether a daemon with this certificate can use the key.
-    async fn is_let_in(&self, identity: &Identity) -> lab::Result<bool> {
-        replace(&self.bao.combined(), &format!("{}{}", identity.cert_pem, identity.key_pem))?;
-        let config = self.config().with("admin", json!({ "listen": "off" }));
-        let file = self.bao.folder.path().join("checked.yaml");
-        replace(&file, &config.to_string())?;
-        let output = cli(["check", "--online", "--config"]).arg(file).run().await?;
-        assert!(matches!(output.code, 0 | 2), "{output}");
-        Ok(output.code == 0)
-    }
-}
-
-/// What `config/vault.sh` creates is all that a node of kubeadm needs, and only for its own cluster.
-#[tokio::test]
-async fn the_script_for_the_vault_team_is_enough() -> lab::Result {
-    let nodes = Nodes::start().await?;
-    nodes.run_script("prod-1=CA", &[]).await?;
-    assert!(nodes.is_let_in(&nodes.certificate()?).await?);
-    let of_another_cluster = Authority::new("etcd-ca")?;
-    let other = of_another_cluster.client("kube-apiserver-etcd-client", Validity::Now)?;
-    assert!(!nodes.is_let_in(&other).await?);
-    Ok(())
-}
-
-/// The steps of docs/login.md. Each control-plane node has the key of the etcd CA, so its thief can sign certificates.
-#[tokio::test]
-async fn the_thief_of_a_node_is_locked_out() -> lab::Result {
-    let mut nodes = Nodes::start().await?;
-    let [first, second, third] = [(); 3].map(|()| nodes.certificate());
-    let (first, second, third) = (first?, second?, third?);
-    assert!(nodes.is_let_in(&third).await?);
-    let daemon = Daemon::start(DAEMON, nodes.config()).await?;
-    daemon.wait_ready(PATIENCE).await?;
-
-    nodes.run_script("--only prod-1", &[("cp2", &second), ("cp3", &third)]).await?;
-    for stolen in [&first, &nodes.certificate()?] {
-        assert!(!nodes.is_let_in(stolen).await?);
-    }
-    assert!(nodes.is_let_in(&third).await?);
-    check_round_trip(&daemon).await?;
-
-    nodes.run_script("--only prod-1", &[("cp3", &third)]).await?;
-    // Somebody repeats the first command.
-    nodes.run_script("prod-1=CA", &[]).await?;
-    for stolen in [&first, &second, &nodes.certificate()?] {
-        assert!(!nodes.is_let_in(stolen).await?);
-    }
-    assert!(nodes.is_let_in(&third).await?);
-
-    let old = std::mem::replace(&mut nodes.ca, Authority::new("etcd-ca")?);
-    nodes.run_script("--new-ca prod-1=CA", &[]).await?;
-    assert!(nodes.is_let_in(&nodes.certificate()?).await?);
-    let forged = old.client("kube-apiserver-etcd-client", Validity::Now)?;
-    for stolen in [&third, &forged] {
-        assert!(!nodes.is_let_in(stolen).await?);
-    }
     Ok(())
 }

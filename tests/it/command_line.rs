@@ -36,7 +36,7 @@ async fn the_help_fits_on_one_screen() -> lab::Result {
 async fn removed_commands_and_options_name_what_to_use() -> lab::Result {
     for (arguments, instead) in [
         (&["rotate"][..], "run `vault write -f"),
-        (&["policy", "--cluster", "a"], "vault.sh --policy"),
+        (&["policy", "--cluster", "a"], "vault.sh policy"),
         (&["reencrypt", "--dry-run"], "`census` shows"),
         (&["reencrypt", "--label=team=infra"], "leave it out"),
         (&["reencrypt", "--leave-vault"], "`rollout --to identity --apply`"),

@@ -59,53 +59,6 @@ fn both_packages_contain_the_same_files() -> lab::Result {
     Ok(())
 }
 
-/// The machines of the kubeadm tests have no TPM, so this test runs the package's script with stand-ins for the
-/// systemd commands.
-#[test]
-fn the_package_creates_the_seal_key_once() -> lab::Result {
-    let directory = tempfile::tempdir()?;
-    let root = directory.path().display().to_string();
-    let script = std::fs::read_to_string(config_folder().join("packages/postinst"))?
-        .replace("/run/systemd/system", &root)
-        .replace("/etc/vault-kms-proxy", &root);
-    let credential = directory.path().join("seal-key.cred");
-    let install_with = |systemd_creds: &str| -> lab::Result<String> {
-        let stand_ins = [
-            ("systemctl", ""),
-            ("systemd-sysusers", ""),
-            ("systemd-tmpfiles", ""),
-            ("systemd-creds", systemd_creds),
-        ];
-        for (name, body) in stand_ins {
-            let program = directory.path().join(name);
-            // A shell writes the file. If this process did, a child that another test forks at that moment would
-            // inherit the open file, and executing it would fail with ETXTBSY.
-            let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#;
-            let status = Command::new("sh").args(["-c", write]).arg(program).arg(body).status()?;
-            assert!(status.success());
-        }
-        let path = format!("{root}:{}", std::env::var("PATH")?);
-        let output = Command::new("sh").args(["-c", &script]).env("PATH", path).output()?;
-        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-        Ok(String::from_utf8(output.stdout)?)
-    };
-
-    let without_tpm = "echo 'TPM2 support not installed' >&2; exit 1";
-    let printed = install_with(without_tpm)?;
-    assert!(printed.contains("needs a TPM 2"), "{printed}");
-    assert!(!credential.exists());
-
-    // The last argument of `systemd-creds encrypt` is the output file.
-    let with_tpm = r#"for file; do :; done; cat >"$file""#;
-    assert_eq!(install_with(with_tpm)?, "");
-    let created = std::fs::read(&credential)?;
-    assert_eq!(created.len(), 32);
-
-    assert_eq!(install_with(with_tpm)?, "");
-    assert!(std::fs::read(&credential)? == created, "an upgrade replaced the seal key");
-    Ok(())
-}
-
 #[tokio::test]
 async fn the_version_is_followed_by_the_commit() -> lab::Result {
     let printed = cli(["--version"]).run().await?.stdout;
@@ -167,14 +120,13 @@ async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
 #[test]
 fn the_tests_use_the_policy_of_the_script() -> lab::Result {
     let mut script = Command::new(config_folder().join("vault.sh"));
-    let printed = String::from_utf8(script.args(["--policy", "kube"]).output()?.stdout)?;
+    let printed = String::from_utf8(script.args(["policy", "kube"]).output()?.stdout)?;
     let printed = rules(&printed);
     let outage = "path\"kms/hmac/kube\"{capabilities=[\"update\"]";
     assert!(printed.contains(outage), "{printed:?}");
-    // Vault's policy `default` grants these.
-    let is_default = |rule: &String| rule.contains("auth/token/") || rule.contains("sys/");
     let mut expected = rules(&lab::policy_for_mount("kms", &["kube"]));
-    expected.retain(|rule| !is_default(rule));
+    // Vault's policy `default` grants the rules for the token. Only AppRoles get the rule for secret IDs.
+    expected.retain(|rule| !rule.contains("auth/") && !rule.contains("sys/"));
     expected.insert(outage.to_owned());
     assert_eq!(printed, expected);
     Ok(())

@@ -1,16 +1,20 @@
 //! Tests on real control plane nodes that kubeadm sets up, and the steps that these tests share.
 //!
 //! Two cores can run at most three machines. `.ci/run` therefore runs [`three_nodes`] alone, and the other
-//! tests two at a time.
+//! tests two at a time. Only `.ci/run full` runs those in [`long`].
 
 use lab::{Context, Machine};
 
 mod documents;
 mod failed_restart;
+mod key_access;
+mod long;
+mod seal_key;
 mod three_nodes;
 
 const README: &str = include_str!("../../README.md");
 const ENABLE: &str = include_str!("../../docs/enable.md");
+const PREPARE_VAULT: &str = include_str!("../../docs/get-started/prepare-vault.md");
 
 const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
                                   --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
@@ -36,18 +40,21 @@ fn block(page: &str, heading: &str, words: &str) -> lab::Result<String> {
     found.context(format!("{heading} has no commands that begin with {words}"))
 }
 
-/// Installs the package, and changes the three values in its configuration, as the README says.
+/// Installs the package and its configuration, as the README says.
 async fn install(node: &Machine) -> lab::Result {
-    let install = "apt install ./vault-kms-proxy_*.deb";
-    assert!(README.contains(install));
-    node.run(install).await?;
-    let values = block(README, "## On every control-plane node", "keyNames")?;
-    node.run(&format!(
-        "cd /etc/vault-kms-proxy && install -m 0644 ~/ca.pem .\n\
-         sed -i '/^keyNames\\|^addr/d' vault-plugin.yaml\ncat >>vault-plugin.yaml <<EOF\n{values}\nEOF"
-    ))
-    .await
-    .map(drop)
+    node.run(&block(README, "## On every control-plane node", "apt install")?).await.map(drop)
+}
+
+/// Installs the role ID and the secret ID that are in `/root`.
+async fn install_approle(node: &Machine) -> lab::Result {
+    node.run(&block(PREPARE_VAULT, "## Use AppRole", "install")?).await.map(drop)
+}
+
+/// Waits until the output of `vault-kms-proxy status` contains `words`, wherever its lines are wrapped.
+async fn wait_for_status(node: &Machine, words: &str) -> lab::Result {
+    let status = "(vault-kms-proxy status || true) | tr -s ' \\n' ' '";
+    wait_for(node, &format!("status=$( {status}); echo \"$status\"; [[ $status == *'{words}'* ]]"))
+        .await
 }
 
 /// The command of the README.

@@ -59,6 +59,7 @@ mod traces;
 mod useless_address;
 mod vault_answers;
 mod vault_down;
+mod vault_setup;
 mod vault_side;
 
 use std::os::unix::fs::PermissionsExt;

@@ -16,7 +16,7 @@ use super::{POLL, node};
 use crate::cli::reencrypt::Timeline;
 use crate::cli::{MANIFEST, read_manifest};
 use crate::cluster::kubernetes::{Kubernetes, Server};
-use crate::file;
+use crate::file::{self, Access};
 use crate::rollout::kubeadm;
 use crate::rollout::manifest::{Manifest, to_yaml};
 
@@ -153,7 +153,7 @@ impl Flags {
             self.change_lease(Method::DELETE, json!({})).await?;
             return Err(format!("another program has changed {MANIFEST}; run this command again"));
         }
-        file::replace(Path::new(BACKUP), self.present.text.as_bytes(), None)
+        file::replace(Path::new(BACKUP), self.present.text.as_bytes(), Access::PRIVATE)
             .map_err(|error| format!("{BACKUP}: {error}"))?;
         replace_manifest(&self.present.text, &self.next.text, timeline)?;
         let Err(failure) = self.wait_for_restart(timeline).await else {
@@ -298,7 +298,7 @@ fn remove_backup() -> Result<(), String> {
 
 fn replace_manifest(old: &str, new: &str, timeline: &Timeline) -> Result<(), String> {
     let write = || -> io::Result<()> {
-        file::replace(Path::new(MANIFEST), new.as_bytes(), Some(&fs::metadata(MANIFEST)?))
+        file::replace(Path::new(MANIFEST), new.as_bytes(), Access::like(&fs::metadata(MANIFEST)?))
     };
     write().map_err(|error| format!("{MANIFEST}: {error}"))?;
     node::record(MANIFEST, old, new, timeline);

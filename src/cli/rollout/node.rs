@@ -13,7 +13,7 @@ use std::process::Command;
 use crate::cli::check::DAEMON_USER;
 use crate::cli::reencrypt::Timeline;
 use crate::encryption_config::hash;
-use crate::file::{self, User};
+use crate::file::{self, Access, User};
 use crate::rollout::manifest::{FILE_FLAG, address, flag};
 use crate::text::one_line;
 
@@ -32,7 +32,8 @@ pub(super) fn lock(path: &Path) -> Result<File, String> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let path = path.with_file_name(format!(".{name}.lock"));
     let mut options = OpenOptions::new();
-    let lock = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
+    options.write(true).create(true).truncate(false).mode(0o600);
+    let lock = file::resolve_trusted(&path).and_then(|path| options.open(path));
     let lock = lock.map_err(|error| format!("{}: {error}", path.display()))?;
     match lock.try_lock() {
         Ok(()) => Ok(lock),
@@ -128,6 +129,7 @@ pub(super) fn record(what: &str, old: &str, new: &str, timeline: &Timeline) {
 
 /// Creates the file of kube-apiserver, and its folder, for root only.
 pub(super) fn create(path: &Path, text: &str) -> io::Result<()> {
+    file::resolve_trusted(path)?;
     let folder = path.parent().unwrap_or(path);
     // On a new node, this is /etc/kubernetes, in which the daemon will read its certificate.
     if let Some(above) = folder.parent().filter(|above| !above.exists()) {
@@ -135,7 +137,7 @@ pub(super) fn create(path: &Path, text: &str) -> io::Result<()> {
         fs::set_permissions(above, Permissions::from_mode(0o755))?;
     }
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    file::replace(path, text.as_bytes(), None)
+    file::replace(path, text.as_bytes(), Access::PRIVATE)
 }
 
 /// Checks that every kube-apiserver on this machine sees the socket, which needs a volume in a pod. With a
@@ -176,9 +178,10 @@ pub(super) fn replace(path: &Path, text: &str, is_first: bool, socket: &Path) ->
              off; give the file and its folder to root, with the mode 0600 and 0700"
         )));
     }
+    file::resolve_trusted(path)?;
     let (old, present) = (fs::metadata(path)?, fs::read_to_string(path)?);
     let copy = PathBuf::from(format!("{}.before-{}", path.display(), &hash(&present)[..8]));
-    file::replace(&copy, present.as_bytes(), Some(&old))?;
+    file::replace(&copy, present.as_bytes(), Access::like(&old))?;
     if is_mounted(path, socket) {
         // After a power cut, only the copy may be complete.
         let mut file = OpenOptions::new().write(true).open(path)?;
@@ -186,7 +189,7 @@ pub(super) fn replace(path: &Path, text: &str, is_first: bool, socket: &Path) ->
         file.set_len(text.len() as u64)?;
         file.sync_all()?;
     } else {
-        file::replace(path, text.as_bytes(), Some(&old))?;
+        file::replace(path, text.as_bytes(), Access::like(&old))?;
     }
     if is_first { Ok(()) } else { fs::remove_file(copy) }
 }
@@ -208,6 +211,25 @@ mod tests {
         let held = lock(&path).unwrap();
         assert_eq!(held.metadata().unwrap().mode() & 0o777, 0o600);
         assert_eq!(lock(&path).unwrap_err(), "this command already runs on this node");
+    }
+
+    #[test]
+    fn no_link_of_another_user_is_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = directory.path().join("open");
+        let victim = directory.path().join("victim");
+        fs::create_dir(&open).unwrap();
+        fs::set_permissions(&open, Permissions::from_mode(0o777)).unwrap();
+        fs::create_dir(&victim).unwrap();
+        fs::write(victim.join("config.yaml"), "old").unwrap();
+        std::os::unix::fs::symlink(&victim, open.join("encryption")).unwrap();
+
+        let path = open.join("encryption/config.yaml");
+        lock(&path).unwrap_err();
+        create(&path, "new").unwrap_err();
+        replace(&path, "new", true, Path::new("/nowhere")).unwrap_err();
+        assert_eq!(fs::read_dir(&victim).unwrap().count(), 1);
+        assert_eq!(fs::read_to_string(victim.join("config.yaml")).unwrap(), "old");
     }
 
     /// Whether [`check_visible`] is misled by a process with the name of kube-apiserver that does not see `socket`.

@@ -11,6 +11,7 @@ use crate::clock::node_time;
 use crate::config::settings::KekSettings;
 use crate::keyring::outage::Verdict;
 use crate::keyring::rotation::{KeyVersion, only_decrypts, usable_versions};
+use crate::keyring::seal_key::SealKey;
 use crate::keyring::{KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::rounded;
@@ -131,18 +132,27 @@ impl Kek {
             None => 0.0,
         };
         metrics::set(Metric::ProtectedUntil, until, &self.label());
+        let seal_key_loss = match &outage.seal_key {
+            SealKey::Lost(why) => Some(why),
+            SealKey::Present(_) | SealKey::Absent(_) => None,
+        };
+        metrics::set(Metric::SealKeyLost, f64::from(seal_key_loss.is_some()), &self.label());
 
         let does_not = "does not survive a reboot";
         let reboot = match &outage.seal_key {
-            Ok(Some(_)) if keys.is_saved() && state.history.known.vault_needed.is_some() => {
+            SealKey::Present(_)
+                if keys.is_saved() && state.history.known.vault_needed.is_some() =>
+            {
                 format!(
                     "{does_not} until `vault-kms-proxy reencrypt` has run on this node: an older object needs Vault"
                 )
             }
-            Ok(Some(_)) if keys.is_saved() => "survives a reboot".to_owned(),
-            Ok(Some(_)) => format!("{does_not}: `stateDir` cannot be written, or is in memory"),
-            Ok(None) => does_not.to_owned(),
-            Err(why) => format!("{does_not}: {why}"),
+            SealKey::Present(_) if keys.is_saved() => "survives a reboot".to_owned(),
+            SealKey::Present(_) => {
+                format!("{does_not}: `stateDir` cannot be written, or is in memory")
+            }
+            SealKey::Absent(None) => does_not.to_owned(),
+            SealKey::Absent(Some(why)) | SealKey::Lost(why) => format!("{does_not}: {why}"),
         };
         let known = active.and_then(|active| keys.of(active));
         let (level, text) = match (left.map(rounded), known) {
@@ -167,8 +177,11 @@ impl Kek {
             _ if keys.refused.is_some() || (left.is_none() && !only_decrypts) => {
                 let why = keys.refused.clone();
                 let why = why.or(active.and_then(|active| keys.why_not(active)));
-                let why = why.or(outage.seal_key.as_ref().err().cloned());
                 let why = why.unwrap_or_else(|| "it was not derived yet".to_owned());
+                let why = match seal_key_loss {
+                    Some(loss) => format!("{why}, and {loss}"),
+                    None => why,
+                };
                 let is_starting = !self.reads.borrow().is_prepared;
                 let level = if is_starting { Level::Pending } else { Level::Warning };
                 (level, format!("not protected: no local key: {why}"))
@@ -178,12 +191,34 @@ impl Kek {
                     keys.usable().map(|(it, _)| it.wrapped.version()).collect();
                 versions.sort_unstable();
                 let versions: Vec<_> = versions.iter().map(|it| format!("v{it}")).collect();
-                let is_as_intended = outage.seal_key == Ok(None) || keys.is_saved();
+                let is_as_intended =
+                    matches!(outage.seal_key, SealKey::Absent(_)) || keys.is_saved();
                 let level = if is_as_intended { Level::Ok } else { Level::Warning };
                 (level, format!("ready, with the local keys of {}; {reboot}", versions.join(", ")))
             }
         };
         Some(Finding::new(format!("outage protection {}", self.name()), level, text))
+    }
+
+    /// Whether a new seal key can replace the current one without losing a local key.
+    ///
+    /// While Vault is down, or has lost a key version, the records in `state.json` may be the only copy of a local
+    /// key. So this is true only while Vault responds, and has supplied the local key of every version in use.
+    pub fn can_replace_seal_key(&self) -> bool {
+        let versions = self.versions_in_use();
+        let state = self.state.lock();
+        let keys = &state.local_keys;
+        if keys.outage.is_none() {
+            return true;
+        }
+        let vault_has_the_key = state.history.metadata.is_some()
+            && state.read_error.is_none()
+            && state.history.known.fault.is_none()
+            && state.history.archived(true).is_empty();
+        let is_supplied = |version| {
+            keys.of(version).is_some_and(|key| key.verdict == Verdict::Decrypted && !key.is_silent)
+        };
+        vault_has_the_key && versions.into_iter().all(is_supplied)
     }
 
     /// The versions that Vault no longer decrypts, and what is still possible.

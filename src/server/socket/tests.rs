@@ -189,3 +189,13 @@ async fn rejects_an_unknown_owner_or_group() {
     assert!(error(&settings).await.contains("`no-such-user`"));
     assert!(!path.exists());
 }
+
+#[test]
+fn a_link_in_place_of_the_socket_is_not_followed() {
+    let directory = tempfile::tempdir().unwrap();
+    let victim = tempfile::NamedTempFile::new().unwrap();
+    let socket = directory.path().join("kms.sock");
+    std::os::unix::fs::symlink(victim.path(), &socket).unwrap();
+    set_access(&socket, None, None, 0o660).unwrap_err();
+    assert_eq!(victim.path().metadata().unwrap().mode() & 0o777, 0o600);
+}

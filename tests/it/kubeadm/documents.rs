@@ -105,7 +105,7 @@ async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
         assert_eq!(one.run(file).await?, two.run(file).await?);
 
         // These machines have no TPM.
-        let seal = block(OUTAGE, "## Survive a reboot", "head")?.replace("=tpm2", "=host");
+        let seal = block(OUTAGE, "## Survive a reboot", "head")?;
         tokio::try_join!(one.run(&seal), two.run(&seal))?;
         let seal_key = "sha256sum /etc/vault-kms-proxy/seal-key.cred";
         let created = one.run(seal_key).await?;

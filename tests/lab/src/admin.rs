@@ -45,8 +45,16 @@ pub struct Reply {
 
 impl Admin {
     pub(crate) fn new(addresses: &[String], authority: &Authority, token: &str) -> Result<Self> {
+        Self::with_tls(addresses, authority.client_config()?, token)
+    }
+
+    pub(crate) fn with_tls(
+        addresses: &[String],
+        tls: rustls::ClientConfig,
+        token: &str,
+    ) -> Result<Self> {
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(authority.client_config()?)
+            .tls_backend_preconfigured(tls)
             .redirect(reqwest::redirect::Policy::none())
             // Do not pool connections: a pooled connection dies with the runtime of the test that
             // opened it, and tests share clusters.

@@ -187,6 +187,21 @@ impl Cluster {
         &self.admin
     }
 
+    /// An API client without a token that presents this client certificate.
+    pub fn client_as(&self, identity: &crate::Identity) -> Result<Admin> {
+        Admin::with_tls(&self.addresses(), self.ca().client_config_as(identity)?, "")
+    }
+
+    /// Returns a command with the environment of an administrator of this cluster. `VAULT` names the CLI.
+    pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Result<tokio::process::Command> {
+        let mut command = tokio::process::Command::new(program);
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("HOME", self.folder()).env("VAULT", crate::install::bao()?);
+        command.env("VAULT_ADDR", self.node(0).address()).env("VAULT_CACERT", self.ca_file());
+        command.env("VAULT_TOKEN", self.root_token()).kill_on_drop(true);
+        Ok(command)
+    }
+
     /// The root token.
     pub fn root_token(&self) -> &str {
         &self.root_token

@@ -88,6 +88,25 @@ const CONTAINERS: [debian::Package; 3] = [
     },
 ];
 
+/// The Debian packages of a software TPM, its tools, and the libraries with which systemd uses a TPM.
+const TPM_PACKAGES: [&str; 11] = [
+    "swtpm",
+    "swtpm-libs",
+    "libtpms0",
+    "tpm2-tools",
+    "libtss2-esys-3.0.2-0",
+    "libtss2-fapi1",
+    "libtss2-mu0",
+    "libtss2-rc0",
+    "libtss2-sys1",
+    "libtss2-tcti-swtpm0",
+    "libtss2-tctildr0",
+];
+
+/// The commit whose package the upgrade test installs first. It is the last one that bound the seal key to PCR 7, and
+/// whose `vault.sh` used the shared mount `auth/cert`.
+const PREVIOUS_COMMIT: &str = "f6f80ca";
+
 const PROMETHEUS: debian::Package = debian::Package {
     name: "prometheus",
     programs: &["usr/bin/prometheus"],
@@ -279,6 +298,7 @@ pub fn install_kubeadm() -> Result<PathBuf> {
     if !tools.success() {
         fail!(".ci/package tools: {tools}");
     }
+    swtpm()?;
     let etcd = build_etcd()?;
     let kubernetes = match std::env::var_os(KUBERNETES_VARIABLE) {
         Some(folder) => std::path::absolute(folder)?,
@@ -300,6 +320,49 @@ pub fn install_kubeadm() -> Result<PathBuf> {
         }
         Ok(())
     })
+}
+
+/// Returns a directory with one subdirectory for each package of the software TPM, which are downloaded on first use.
+pub fn swtpm() -> Result<PathBuf> {
+    once(&lab_folder(), "swtpm", "swtpm/usr/bin/swtpm", |partial| {
+        for name in TPM_PACKAGES {
+            let directory = partial.join(name);
+            fs::create_dir(&directory)?;
+            let remedy = "skip the tests with kubeadm";
+            debian::Package { name, programs: &["usr"], remedy }.unpack(&directory)?;
+        }
+        Ok(())
+    })
+}
+
+/// Returns a directory with `vault-kms-proxy.deb` and `vault.sh` of an earlier version. On first use, they are built
+/// from the repository's history, which takes about five minutes.
+pub fn previous_package() -> Result<PathBuf> {
+    let directory = format!("package-{PREVIOUS_COMMIT}");
+    once(&lab_folder(), &directory, "vault-kms-proxy.deb", |partial| {
+        let script = workspace().join("tests/lab/kubeadm/previous-package.sh");
+        let mut command = Command::new(script);
+        let status = command.arg(workspace()).arg(PREVIOUS_COMMIT).arg(partial).status()?;
+        if !status.success() {
+            fail!("cannot build the package of {PREVIOUS_COMMIT}: {status}");
+        }
+        Ok(())
+    })
+}
+
+/// Returns OpenTofu from conda-forge. The providers that our module needs are in `../plugins`, relative to its directory.
+pub fn opentofu() -> Result<PathBuf> {
+    conda("opentofu=1.11.5 terraform-provider-vault=5.9.0 terraform-provider-tls=4.3.0", "bin/tofu")
+}
+
+/// Returns a Python interpreter that has the package `cryptography`: the system's, or one from conda-forge.
+pub fn python_with_cryptography() -> Result<PathBuf> {
+    let system = PathBuf::from("/usr/bin/python3");
+    let import = Command::new(&system).args(["-I", "-c", "import cryptography"]).output();
+    if import.is_ok_and(|output| output.status.success()) {
+        return Ok(system);
+    }
+    conda("python=3.13 cryptography=46", "bin/python3")
 }
 
 /// Returns `prometheus`: the one on PATH, or the one of Debian's package, which is downloaded and unpacked on

@@ -148,6 +148,25 @@ impl Machine {
         std::fs::copy(file, self.path(to)?).map(drop).context(format!("cannot copy it to {to}"))
     }
 
+    /// Gives the machine a software TPM, and the libraries that systemd needs to use it. The TPM keeps its state across
+    /// power cuts. `kubeadm/tpm.sh` describes how a test controls it.
+    pub async fn add_tpm(&self) -> Result {
+        for package in std::fs::read_dir(install::swtpm()?)? {
+            let mut command = Command::new("cp");
+            command.args(["--recursive", "--no-dereference"]).arg(package?.path().join("usr/."));
+            command.arg(self.path("usr")?);
+            run(command).await?;
+        }
+        self.copy(&install::workspace().join("tests/lab/kubeadm/tpm.sh"), "root/tpm.sh")?;
+        self.run("./tpm.sh").await.map(drop)
+    }
+
+    /// Cuts the power, and boots the machine again.
+    pub async fn reboot(&mut self) -> Result {
+        self.power_cut().await?;
+        self.start().await
+    }
+
     /// Makes it the first control-plane node of a cluster.
     pub async fn init(&self) -> Result {
         let version = install::KUBEADM;
@@ -195,30 +214,84 @@ impl Site {
         let mut command = Command::new(install::workspace().join(".ci/package"));
         command.arg("deb").env("BINARY", binary).env("OUT", folder.path());
         run(command).await?;
+        let script = install::workspace().join("config/vault.sh");
+        std::os::unix::fs::symlink(script, folder.path().join("vault.sh"))?;
         let mut files = std::fs::read_dir(folder.path())?.filter_map(|it| Some(it.ok()?.path()));
         let package = files.find(|file| file.extension().is_some_and(|it| it == "deb"));
         Ok(Self { vault, proxies, package: package.context("no package")?, folder })
     }
 
-    /// Boots a new machine, with the package and the CA of Vault in `/root`.
+    /// Boots a new machine, with the package and the CA of Vault in `/root`. Once Vault is prepared, the
+    /// cluster's `vault-plugin.yaml` is there too.
     pub async fn boot(&self, number: usize) -> Result<Machine> {
         let machine = Machine::boot(number).await?;
         machine.copy(&self.package, "root/vault-kms-proxy_0.deb")?;
         machine.copy(self.vault.ca_file(), "root/ca.pem")?;
+        if self.plugin_config().exists() {
+            machine.copy(&self.plugin_config(), "root/vault-plugin.yaml")?;
+        }
         Ok(machine)
     }
 
-    /// Gives the cluster of this machine the Transit key `prod-1` and a login, with `config/vault.sh`.
+    /// Prepares Vault for the cluster `prod-1` with certificate auth, and gives the machine its `vault-plugin.yaml`.
     pub async fn grant(&self, machine: &Machine) -> Result {
-        let ca = self.folder.path().join("prod-1.crt");
-        std::fs::write(&ca, machine.run("cat /etc/kubernetes/pki/etcd/ca.crt").await?)?;
-        let mut command = Command::new(install::workspace().join("config/vault.sh"));
-        command.arg(format!("prod-1={}", ca.display())).env("VAULT", install::bao()?);
-        command.env("VAULT_ADDR", self.vault.leader().await?.address());
-        command
-            .env("VAULT_TOKEN", self.vault.root_token())
-            .env("VAULT_CACERT", self.vault.ca_file());
-        run(command).await
+        self.fetch(machine, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
+        let config = self.administer("./vault.sh setup prod-1 etcd-ca.crt").await?;
+        self.deliver_config(machine, &config)
+    }
+
+    /// Like [`Site::grant`], with AppRoles for `cp1` and `cp2`. The machine also gets `role-id` and `secret-id`.
+    pub async fn grant_approle(&self, machine: &Machine) -> Result {
+        let config = self.administer("./vault.sh approle prod-1 cp1 cp2").await?;
+        let role = format!("auth/kms-prod-1.approle/role/{}", machine.name);
+        self.administer(&format!(
+            "vault read -field=role_id {role}/role-id >role-id\n\
+             vault write -f -field=secret_id {role}/secret-id >secret-id"
+        ))
+        .await?;
+        self.deliver(machine, "role-id")?;
+        self.deliver(machine, "secret-id")?;
+        self.deliver_config(machine, &config)
+    }
+
+    /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. Returns their standard
+    /// output.
+    ///
+    /// # Errors
+    /// When one of them fails.
+    pub async fn administer(&self, script: &str) -> Result<String> {
+        let mut command = self.vault.command("bash")?;
+        let with_cli = format!("vault() {{ \"$VAULT\" \"$@\"; }}\n{script}");
+        command.args(["-euo", "pipefail", "-c", &with_cli]).current_dir(self.folder.path());
+        let output = command.output().await?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        println!("vault$ {script}\n{stderr}");
+        if !output.status.success() {
+            fail!("{}: {script}\n{stderr}", output.status);
+        }
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Copies a file from a machine to the administrator's directory.
+    pub fn fetch(&self, machine: &Machine, path: &str, name: &str) -> Result {
+        std::fs::copy(machine.path(path)?, self.folder.path().join(name)).map(drop).context(path)
+    }
+
+    /// Copies a file from the administrator's directory to `/root` on a machine.
+    pub fn deliver(&self, machine: &Machine, name: &str) -> Result {
+        machine.copy(&self.folder.path().join(name), &format!("root/{name}"))
+    }
+
+    /// Gives a machine the `vault-plugin.yaml` that `vault.sh` has printed, with the addresses by which it reaches Vault.
+    pub fn deliver_config(&self, machine: &Machine, config: &str) -> Result {
+        let addresses = [0, 1, 2].map(|n| format!("https://vault-{n}.example:8200")).join("\", \"");
+        let config = config.replace(self.vault.node(0).address(), &addresses);
+        std::fs::write(self.plugin_config(), config)?;
+        self.deliver(machine, "vault-plugin.yaml")
+    }
+
+    fn plugin_config(&self) -> PathBuf {
+        self.folder.path().join("vault-plugin.yaml")
     }
 
     /// Whether the machines cannot reach Vault.

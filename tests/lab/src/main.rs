@@ -155,6 +155,9 @@ enum Component {
     Vault,
     KubeApiserver,
     Kubeadm,
+    Opentofu,
+    Cryptography,
+    PreviousPackage,
 }
 
 #[tokio::main]
@@ -251,6 +254,9 @@ fn install(components: &[Component]) -> lab::Result {
                 }
             },
             Component::Kubeadm => install::install_kubeadm(),
+            Component::Opentofu => install::opentofu(),
+            Component::Cryptography => install::python_with_cryptography(),
+            Component::PreviousPackage => install::previous_package(),
         };
         println!("{component:?}: {}", path?.display());
     }
@@ -283,7 +289,9 @@ async fn kubeadm(nodes: usize, daemon: Option<PathBuf>) -> lab::Result {
     for machine in std::iter::once(&first).chain(&others) {
         println!("  {}", machine.shell()?.join(" "));
     }
-    println!("The package and the CA of Vault are in /root. Press Ctrl-C to end it.");
+    println!(
+        "The package, the CA of Vault and vault-plugin.yaml are in /root. Press Ctrl-C to end it."
+    );
     std::future::pending().await
 }
 

@@ -35,7 +35,7 @@ pub struct AppRole {
 }
 
 /// Returns the smallest policy that the daemon needs for these keys in `transit` and an AppRole
-/// login. A test verifies that `vault.sh` has the same rules.
+/// login. A test verifies that `vault.sh` has the same rules for a key.
 pub fn policy_for(keys: &[&str]) -> String {
     policy_for_mount("transit", keys)
 }

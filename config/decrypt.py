@@ -1,0 +1,146 @@
+#!/usr/bin/env python3
+"""Decrypts a value from etcd using only Vault or OpenBao, without vault-kms-proxy or kube-apiserver.
+
+    etcdctl get --write-out=json /registry/secrets/default/example | ./decrypt.py >example.pb
+
+The output is the object as kube-apiserver serialized it: protobuf for built-in resources, and JSON for
+custom resources. docs/reference/ciphertext-formats.md specifies every step.
+
+Requires the `cryptography` package. Reads VAULT_ADDR and VAULT_TOKEN, and optionally VAULT_CACERT and
+VAULT_NAMESPACE. The token needs `update` on MOUNT/decrypt/KEY.
+"""
+
+import argparse
+import base64
+import json
+import os
+import ssl
+import sys
+import urllib.error
+import urllib.parse
+import urllib.request
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF, HKDFExpand
+
+LOCAL_KEY_MARKER = b"vkp local key 2\n"
+MESSAGE_LABEL = b"vault-kms-proxy/local-key/v1/message"
+
+# The fields of kube-apiserver's EncryptedObject message, and the value of SOURCE_TYPE for a seed.
+ENCRYPTED_DATA, ENCRYPTED_DEK_SOURCE, SOURCE_TYPE = 1, 3, 5
+SEED = 1
+
+
+def transit_decrypt(mount, key, ciphertext):
+    """Asks Vault to decrypt a ciphertext of the form vault:vN:PAYLOAD."""
+    address = os.environ["VAULT_ADDR"].rstrip("/")
+    request = urllib.request.Request(
+        f"{address}/v1/{mount}/decrypt/{urllib.parse.quote(key, safe='')}",
+        data=json.dumps({"ciphertext": ciphertext}).encode(),
+        headers={
+            "X-Vault-Token": os.environ["VAULT_TOKEN"],
+            "X-Vault-Namespace": os.environ.get("VAULT_NAMESPACE", ""),
+        },
+    )
+    context = ssl.create_default_context(cafile=os.environ.get("VAULT_CACERT"))
+    # Python 3.13 rejects certificates that Vault's own client accepts, such as a CA without a key identifier.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    with urllib.request.urlopen(request, context=context, timeout=30) as response:
+        return base64.b64decode(json.load(response)["data"]["plaintext"])
+
+
+def unwrap(ciphertext, mount, key):
+    """Decrypts what the plugin returned to kube-apiserver: a data encryption key (DEK) or a seed."""
+    name, version, *rest = ciphertext.decode().split(":")
+    if len(rest) == 1:
+        return transit_decrypt(mount, key or name, f"vault:{version}:{rest[0]}")
+
+    form, wrapped, _fingerprint, sealed = rest
+    if form not in ("local1", "local2"):
+        raise ValueError("the DEK has an unknown format")
+    local_key = transit_decrypt(mount, key or name, f"vault:{version}:{wrapped}")
+    if form == "local2":
+        local_key = local_key[len(LOCAL_KEY_MARKER) :]
+    head = ciphertext[: -len(sealed)]
+    sealed = base64.b64decode(sealed)
+    message_key = HKDF(SHA256(), 32, salt=sealed[:32], info=MESSAGE_LABEL).derive(local_key)
+    return AESGCM(message_key).decrypt(bytes(12), sealed[32:], head)
+
+
+def read_varint(data, position):
+    """Returns a protobuf varint, and the position after it."""
+    value = shift = 0
+    while True:
+        byte = data[position]
+        position += 1
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        if byte < 0x80:
+            return value, position
+
+
+def read_fields(data):
+    """Returns the fields of a protobuf message that has only varints and length-delimited fields."""
+    fields = {}
+    position = 0
+    while position < len(data):
+        tag, position = read_varint(data, position)
+        value, position = read_varint(data, position)
+        is_length_delimited = tag & 7 == 2
+        if is_length_delimited:
+            end = position + value
+            value = data[position:end]
+            position = end
+        fields[tag >> 3] = value
+    return fields
+
+
+def decrypt(etcd_key, value, mount, key):
+    """Decrypts an etcd value. Its etcd key is the associated data."""
+    if not value.startswith((b"k8s:enc:kms:v1:", b"k8s:enc:kms:v2:")):
+        raise ValueError("no KMS provider has encrypted this value")
+    _, _, _, api_version, _provider, body = value.split(b":", 5)
+
+    if api_version == b"v1":
+        end = 2 + int.from_bytes(body[:2], "big")
+        dek = unwrap(body[2:end], mount, key)
+        data = body[end:]
+    else:
+        fields = read_fields(body)
+        dek = unwrap(fields[ENCRYPTED_DEK_SOURCE], mount, key)
+        data = fields[ENCRYPTED_DATA]
+        if fields.get(SOURCE_TYPE) == SEED:
+            dek = HKDFExpand(SHA256(), 32, info=data[:32]).derive(dek)
+            data = data[32:]
+    return AESGCM(dek).decrypt(data[:12], data[12:], etcd_key)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--mount", default="kms", help="the path of the Transit mount (default: kms)")
+    parser.add_argument("--key", help="the name of the Transit key (default: the name in the ciphertext)")
+    options = parser.parse_args()
+    if not os.environ.get("VAULT_ADDR") or not os.environ.get("VAULT_TOKEN"):
+        parser.error("set VAULT_ADDR and VAULT_TOKEN")
+
+    try:
+        entries = json.load(sys.stdin).get("kvs", [])
+        if len(entries) != 1:
+            raise ValueError(f"the input has {len(entries)} etcd keys instead of one")
+        etcd_key = base64.b64decode(entries[0]["key"])
+        value = base64.b64decode(entries[0]["value"])
+        sys.stdout.buffer.write(decrypt(etcd_key, value, options.mount, options.key))
+    except urllib.error.HTTPError as error:
+        sys.exit(f"error: Vault responded with {error.code}: {error.read().decode().strip()}")
+    except InvalidTag:
+        sys.exit("error: the value is damaged, or was not encrypted with AES-GCM under this etcd key")
+    except (LookupError, TypeError):
+        sys.exit("error: the value is damaged")
+    except (OSError, ValueError) as error:
+        sys.exit(f"error: {error}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,15 @@
+terraform {
+  required_version = ">= 1.9"
+
+  required_providers {
+    vault = {
+      source  = "hashicorp/vault"
+      version = "~> 5.9"
+    }
+    # Only parses certificates.
+    tls = {
+      source  = "hashicorp/tls"
+      version = "~> 4.3"
+    }
+  }
+}

@@ -1,0 +1,31 @@
+//! Scenarios that take too long for `.ci/run`. `.ci/run full` runs them.
+
+mod compromised_node;
+mod tpm;
+mod upgrade;
+
+use lab::{Machine, Site};
+
+use super::{READY, wait_for};
+
+/// Changes the Secure Boot state, and cuts the power while Vault is unreachable. Afterwards, kube-apiserver must read
+/// the Secret `before`, and write a new one.
+async fn survive_firmware_update_without_vault(site: &Site, node: &mut Machine) -> lab::Result {
+    let pcr_7 = "tpm2 pcrread --tcti=swtpm:host=127.0.0.1,port=2321 sha256:7";
+    let before = node.run(pcr_7).await?;
+    node.run("echo updated >/etc/firmware").await?;
+    site.set_away(true).await?;
+    node.reboot().await?;
+    assert_ne!(node.run(pcr_7).await?, before);
+
+    wait_for(node, READY).await?;
+    node.run("kubectl get secret before").await?;
+    node.run("kubectl create secret generic after --from-literal=a=b").await?;
+    assert!(stored_secret(node, "after").await?.contains(":local2:"));
+    site.set_away(false).await
+}
+
+/// The readable parts of a Secret's value in etcd.
+async fn stored_secret(node: &Machine, name: &str) -> lab::Result<String> {
+    super::etcdctl(node, &format!("get /registry/secrets/default/{name} | strings")).await
+}
