@@ -1,29 +1,29 @@
-//! The command line. Each subcommand has a module.
+//! The command line. Each subcommand has a module, which turns arguments into options, calls the library, and turns the
+//! outcome into text and an exit code.
 //!
 //! Exit codes: 0 for success, 1 for a failure or a problem that was found, 64 (`EX_USAGE`) for an
-//! invalid command line or configuration. `census`, `check`, `reencrypt` and `rollout` also use 2.
+//! invalid command line or configuration. Some commands also use 2 and 3, as their help explains.
 
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use tokio::runtime::{Builder, Runtime};
 
 use crate::config::load::{FileForm, Flags, Sources};
-use crate::rollout::manifest::Manifest;
+use crate::control_plane::paths::DAEMON_CONFIG;
 
-pub mod census;
 pub mod check;
-pub mod etcd;
+mod control_plane;
 pub mod oracle;
 pub mod package;
 pub mod probe;
-pub mod reencrypt;
-pub mod rollout;
-mod running;
+mod reencrypt;
+mod results;
+mod rollout;
+mod scan;
 pub mod serve;
 pub mod status;
 
@@ -33,37 +33,15 @@ pub const EXIT_USAGE: u8 = 64;
 /// The environment variable for the path of the configuration file. `--config` overrides it.
 const CONFIG_VARIABLE: &str = "VAULT_KMS_PROXY_CONFIG";
 
-/// The configuration file that is read when `--config` is not given, if it exists.
-const DEFAULT_CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
-
-/// The EncryptionConfiguration of kube-apiserver, if no other file is named.
-const ENCRYPTION_CONFIG: &str = "/etc/kubernetes/encryption/config.yaml";
-
-/// The manifest of kube-apiserver on a node of kubeadm.
-const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
-
-/// Removed options, each with a value, that the unit of a timer may still have. There they are ignored.
-const IGNORED_IN_UNITS: [&str; 2] = ["--label", "--server"];
-
-/// Commands and options of release 0.3, and what to use instead.
-const REMOVED: [(&str, &str); 7] = [
-    ("rotate", "run `vault write -f MOUNT/keys/KEY/rotate`, and then `reencrypt`"),
-    ("policy", "`vault.sh policy CLUSTER` prints the policy"),
-    ("--encryption-config", "`census` shows what etcd contains"),
-    ("--dry-run", "`census` shows which objects would be rewritten"),
-    ("--leave-vault", "run `rollout --to identity --apply`"),
-    ("--label", "leave it out: no test Secret is written any more"),
-    ("--server", "leave it out: `rollout` finds the kube-apiserver that uses --file"),
-];
-
 /// A KMS plugin for kube-apiserver that keeps its keys in Vault or OpenBao.
 #[derive(Debug, Parser)]
 #[command(
     name = "vault-kms-proxy",
     version = env!("VERSION_AND_COMMIT"),
+    disable_help_subcommand = true, // --help does the same, and the list must fit on one screen
     after_help = "Examples:\n  \
         vault-kms-proxy check --online\n  \
-        vault-kms-proxy rollout --to kms\n\n\
+        vault-kms-proxy enable\n\n\
         The flags of the Oracle plugin also work: -socketFile PATH -vaultConfig FILE\n\
         Exit codes: 0 success, 1 failure, 64 invalid command line or configuration."
 )]
@@ -79,9 +57,10 @@ enum Command {
     Status(status::Status),
     #[command(hide = true)]
     Probe(probe::Probe),
-    Census(census::Census),
+    Enable(rollout::Enable),
+    Disable(rollout::Disable),
+    Scan(scan::Scan),
     Reencrypt(reencrypt::Reencrypt),
-    Rollout(rollout::Rollout),
     #[command(subcommand, hide = true)]
     Package(package::Package),
     /// Print the completion script for a shell.
@@ -101,11 +80,7 @@ enum Command {
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     // The only possible error is that a provider is already installed.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    // systemd sets this variable.
-    if std::env::var_os("INVOCATION_ID").is_some() {
-        IGNORED_IN_UNITS.iter().for_each(|name| ignore_option(&mut arguments, name));
-    }
+    let arguments: Vec<OsString> = arguments.into_iter().collect();
     // `Err` means that the command has printed an error.
     let result = match oracle::parse(&arguments) {
         Ok(Some(sources)) => serve::run(sources),
@@ -116,13 +91,6 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
                 // own exit code would be 2.
                 let code = if error.use_stderr() { EXIT_USAGE } else { 0 };
                 let _ = error.print();
-                for (name, instead) in REMOVED {
-                    let is_it =
-                        |word: &OsString| word.to_string_lossy().split('=').next() == Some(name);
-                    if code != 0 && arguments.iter().any(is_it) {
-                        print_error(format_args!("`{name}` was removed: {instead}"));
-                    }
-                }
                 Err(ExitCode::from(code))
             }
         },
@@ -133,28 +101,16 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Removes an option and its value.
-fn ignore_option(arguments: &mut Vec<OsString>, name: &str) {
-    let is_it = |word: &OsString| word.to_string_lossy().split('=').next() == Some(name);
-    while let Some(at) = arguments.iter().position(is_it) {
-        if arguments.remove(at) == name && at < arguments.len() {
-            arguments.remove(at);
-        }
-        print_error(format_args!(
-            "warning: `{name}` has no effect any more; remove it from this unit"
-        ));
-    }
-}
-
 fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
     match command {
         Command::Serve(serve) => serve::run(serve.into_sources()),
         Command::Check(check) => check::run(check),
         Command::Status(status) => status::run(status),
         Command::Probe(probe) => probe::run(&probe),
-        Command::Census(census) => census::run(&census),
+        Command::Enable(enable) => rollout::enable(&enable),
+        Command::Disable(disable) => rollout::disable(&disable),
+        Command::Scan(scan) => scan::run(&scan),
         Command::Reencrypt(reencrypt) => reencrypt::run(&reencrypt),
-        Command::Rollout(rollout) => rollout::run(&rollout),
         Command::Package(package) => package::run(package),
         Command::Completion { shell } => {
             let mut script = Vec::new();
@@ -186,6 +142,11 @@ fn invalid(problem: impl fmt::Display) -> ExitCode {
 /// closed the pipe.
 fn print(text: impl fmt::Display) {
     let _ = write!(io::stdout().lock(), "{text}");
+}
+
+/// Writes one line to standard output. Names in etcd and error messages may contain line breaks, which are replaced.
+fn print_line(text: impl fmt::Display) {
+    print(format_args!("{}\n", crate::text::one_line(&text.to_string())));
 }
 
 /// Writes text to standard error. Like [`print`], it does not panic. Names in etcd and answers of
@@ -224,7 +185,7 @@ fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: &[[String; N]
 /// configuration file is used if it exists.
 fn sources(file: Option<PathBuf>, is_oracle: bool) -> Sources {
     let default = || {
-        let path = PathBuf::from(DEFAULT_CONFIG);
+        let path = PathBuf::from(DAEMON_CONFIG);
         // After an error, use the path: reading the file will report what is wrong.
         path.try_exists().unwrap_or(true).then_some(path)
     };
@@ -236,21 +197,6 @@ fn sources(file: Option<PathBuf>, is_oracle: bool) -> Sources {
     }
 }
 
-/// Reads a manifest of kube-apiserver. `None` if there is no such file.
-fn read_manifest(path: &Path) -> Result<Option<Manifest>, String> {
-    let manifest = match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text.map_err(|error| error.to_string()).and_then(Manifest::parse),
-    };
-    manifest.map(Some).map_err(|why| format!("{}: {why}", path.display()))
-}
-
-/// The EncryptionConfiguration of this node: the `named` one, or that in the manifest of kubeadm, or the usual one.
-fn encryption_config(named: Option<&Path>) -> PathBuf {
-    let in_manifest = || read_manifest(Path::new(MANIFEST)).ok()??.file().ok()?;
-    named.map(Path::to_owned).or_else(in_manifest).unwrap_or_else(|| ENCRYPTION_CONFIG.into())
-}
-
 /// The environment variables. Invalid UTF-8 is replaced, so that a damaged setting is reported and
 /// not ignored.
 fn environment() -> Vec<(String, String)> {
@@ -258,7 +204,9 @@ fn environment() -> Vec<(String, String)> {
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
 
-/// The runtime for all commands except `serve`.
-fn runtime() -> io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(4).enable_all().build()
+/// Runs the work of a command other than `serve`. Each command calls this once.
+fn block_on<T>(work: impl Future<Output = T>) -> Result<T, ExitCode> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
+    Ok(runtime.map_err(|error| fail(&error))?.block_on(Box::pin(work)))
 }

@@ -185,6 +185,18 @@ impl User {
         Some(Self { name: String::new(), uid: ids("Uid:").next()?, gids })
     }
 
+    /// A user who has no name on this machine, such as that of a container.
+    pub(crate) fn with_ids(uid: u32, gids: Vec<u32>) -> Self {
+        Self { name: String::new(), uid, gids }
+    }
+
+    /// Whether the modes of `file` and of its directory let this user read it. A container that mounts the directory
+    /// does not pass through the directories above.
+    pub(crate) fn can_read_mounted(&self, file: &Path) -> bool {
+        let can_enter = file.parent().is_none_or(|directory| self.has_bit(directory, 1));
+        file.exists() && can_enter && self.has_bit(file, 4)
+    }
+
     /// The primary group.
     pub(crate) fn gid(&self) -> Option<u32> {
         self.gids.first().copied()

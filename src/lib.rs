@@ -2,12 +2,13 @@
 //! `ARCHITECTURE.md` describes the modules, which of them may use which, and the life of a request.
 
 pub(crate) mod causes;
+pub(crate) mod check;
 pub mod cli;
 pub mod clock;
-pub(crate) mod cluster;
 pub mod config;
+pub(crate) mod control_plane;
 pub mod daemon;
-pub mod encryption_config;
+pub(crate) mod encryption_config;
 pub mod etcd;
 pub(crate) mod file;
 #[cfg(any(test, fuzzing))]
@@ -15,7 +16,9 @@ pub(crate) mod file;
 pub mod fuzzed;
 pub mod keyring;
 pub(crate) mod package;
-pub mod rollout;
+pub(crate) mod reencrypt;
+pub(crate) mod rollout;
+pub(crate) mod scan;
 pub mod secret;
 pub mod server;
 pub mod task;

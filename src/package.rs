@@ -2,3 +2,4 @@
 
 pub(crate) mod credential;
 pub(crate) mod key_access;
+pub(crate) mod removal;

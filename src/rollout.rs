@@ -1,134 +1,178 @@
-//! The rules of a rollout: what a node does next, so that every kube-apiserver can always read every object.
+//! `enable` and `disable`: move a running cluster from one provider to another without a failed request.
 //!
-//! Each node decides for itself, from what all kube-apiservers show. The tests explore every state that
-//! two nodes can reach, with crashes, restored files, and nodes that go off, return or join. Change a rule only
-//! together with them: the obvious rules have made objects unreadable, or waited for ever.
+//! The same command runs on every control plane node, and each node decides for itself. In a loop, the [`driver`]
+//! observes the cluster, the [`rules`] choose a step, the [`guards`] may hold it back, and the driver performs it.
+//!
+//! | Module | Role |
+//! |---|---|
+//! | [`files`], [`manifest`], [`kubeadm`] | Pure edits of the EncryptionConfiguration, the manifest and kubeadm's ConfigMap |
+//! | [`rules`] | The next step. Pure, and checked by exploring every state of two nodes |
+//! | [`guards`] | What refuses a rollout or delays a step. Pure |
+//! | [`driver`], [`restart`], [`host`] | Observation and effects |
+//! | [`preview`], [`describe`] | What would change, and the progress messages |
 
-pub mod files;
-pub mod kubeadm;
-pub mod manifest;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use files::{FIRST, Files, READ, WRITE};
+use self::files::{Direction, Goal, Removals, Sequence, SequenceError};
+use self::guards::Refusal;
+use self::kubeadm::KubeadmError;
+use self::manifest::EditError;
+use self::restart::RestartError;
+use self::rules::Blocker;
+use crate::config::settings::Settings;
+use crate::control_plane::daemon::DaemonError;
+use crate::control_plane::drift::Drift;
+use crate::control_plane::kubernetes::ApiError;
+use crate::control_plane::manifest::{FILE_FLAG, RELOAD_FLAG};
+use crate::control_plane::node::Node;
+use crate::control_plane::{self, Location};
+use crate::etcd::EtcdError;
+use crate::reencrypt::engine::{self, Limits};
 
-/// What a node sees before it decides.
+mod describe;
+pub(crate) mod driver;
+pub(crate) mod files;
+pub(crate) mod guards;
+pub(crate) mod host;
+pub(crate) mod kubeadm;
+pub(crate) mod manifest;
+pub(crate) mod preview;
+pub(crate) mod restart;
+pub(crate) mod rules;
+
+/// What the operator has asked for.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) direction: Direction,
+    /// The resource whose entry in the EncryptionConfiguration changes.
+    pub(crate) resource: String,
+    /// The name of the daemon's provider. `None` keeps the one in the file.
+    pub(crate) provider_name: Option<String>,
+    pub(crate) removals: Removals,
+}
+
 #[derive(Debug)]
-pub struct View<'a> {
-    /// The files that follow from the one on this node's disk.
-    pub files: &'a Files,
-    /// The kube-apiserver of this node.
-    pub own: &'a Server,
-    /// The other kube-apiservers that answer.
-    pub others: &'a [Server],
-    /// Whether the manifest of this node lacks a flag or a volume.
-    pub lacks_flags: bool,
-    /// Which kube-apiserver does not answer, but may continue with its old file.
-    pub off: Option<&'a str>,
-    /// Why a kube-apiserver would not load another file.
-    pub problem: Option<&'a str>,
-    /// Whether a control-plane node has no kube-apiserver any more. Its Node lasts longer than its Lease.
-    pub is_node_missing: bool,
-    /// Whether all objects were rewritten while the kube-apiservers used their present files.
-    pub is_rewritten: bool,
-    /// Whether to remove the providers of other plugins.
-    pub clean: bool,
-    /// Whether a timer runs this, and not a person. It never begins, and never removes a provider.
-    pub is_unattended: bool,
+pub(crate) struct Options<'a> {
+    pub(crate) request: Request,
+    pub(crate) settings: &'a Settings,
+    pub(crate) location: Location,
+    pub(crate) limits: Limits,
+    /// Whether to edit kube-apiserver's manifest and kubeadm's ConfigMap.
+    pub(crate) manages_flags: bool,
+    /// Whether to enable the package's systemd units.
+    pub(crate) manages_units: bool,
 }
 
-/// What a kube-apiserver shows.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Server {
-    /// Its host and port.
-    pub name: String,
-    /// The SHA-256 of the file that it uses. `None` if it has no flag for one, and so stores plain text.
-    pub loaded: Option<String>,
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    Finished {
+        /// The last scan.
+        result: Box<engine::Outcome>,
+        /// Whether the file still names any KMS plugin.
+        has_kms_provider: bool,
+        /// Whether etcd's files may still contain objects that were unencrypted before this run.
+        leaves_unencrypted_revisions: bool,
+        /// Whether this run removed `identity` for good.
+        removed_identity: bool,
+        /// Drift that this command could not repair.
+        drift: Vec<Drift>,
+    },
+    /// The command gave up waiting, and must be run on these `nodes`.
+    Blocked { blocker: Blocker, nodes: Vec<String>, drift: Vec<Drift> },
+    /// Some objects could not be re-encrypted.
+    Incomplete(Box<engine::Outcome>),
 }
 
-/// What a node has to do next.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
-    /// Give the kube-apiserver of this node its flags, when no other one restarts.
-    Restart,
-    /// Replace the file on this node by that with this number.
-    Write(usize),
-    /// Let kube-apiserver write the objects again that need another provider or key.
-    Rewrite,
-    /// A kube-apiserver has to do something first.
-    Wait(String),
-    /// A person has to do something first.
-    Stop(String),
-    Done,
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    ControlPlane(#[from] control_plane::Error),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("{path}: {source}")]
+    Sequence { path: PathBuf, source: SequenceError },
+    #[error(
+        "kube-apiserver's manifest cannot be edited: {0}. Add the lines that `vault-kms-proxy enable \
+         --print` shows yourself, and run this command with --no-flags"
+    )]
+    Manifest(#[from] EditError),
+    #[error(transparent)]
+    Kubeadm(#[from] KubeadmError),
+    #[error(transparent)]
+    Restart(#[from] RestartError),
+    #[error(transparent)]
+    Reencrypt(#[from] engine::Error),
+    #[error(
+        "another program has changed {0}. If Puppet or a similar tool manages this file, pause it, \
+         and afterwards update its source to match the generated file"
+    )]
+    FileChanged(PathBuf),
+    #[error("Vault does not respond, so it is unknown whether this node can decrypt the objects")]
+    VaultUnavailable,
+    #[error("some {0} are still unencrypted, so the temporary `identity` provider must stay")]
+    StillUnencrypted(String),
+    #[error("`systemctl {arguments}` failed: {source}. See `journalctl -u vault-kms-proxy`")]
+    Systemctl { arguments: String, source: io::Error },
 }
 
-const OTHER_FILE: &str = "uses another file than this node. Add the providers of one file to the end of the other \
-    one, write a new comment into it, copy it to every node, and run this command again";
+control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError);
 
-const NOT_IN_USE: &str = "kube-apiserver does not use the file on this node, and a restart with it could make \
-    Secrets unreadable. Put back the one that it uses; if it uses none, move the file away";
+/// What `--print` shows.
+pub(crate) struct NextFile {
+    /// The file that follows the current one. It may contain static keys. `None` if the current one is the last.
+    pub(crate) text: Option<String>,
+    /// Whether the next file removes a provider, so that objects must be re-encrypted first.
+    pub(crate) removes_provider: bool,
+    /// The flags that kube-apiserver needs.
+    pub(crate) flags: [String; 2],
+    /// The directories that its pod must mount.
+    pub(crate) directories: [PathBuf; 2],
+}
 
-const NOT_BEGUN: &str = "nobody has given this goal for the file on this node; if the file is right, run this \
-    command by hand";
+/// Computes the file that follows from the `named` one, or from that of this node. Contacts no server.
+pub(crate) fn next_file(
+    request: &Request,
+    named: Option<&Path>,
+    socket: &Path,
+) -> Result<NextFile, Error> {
+    let node = Node::inspect(named, socket).unwrap_or_else(|_| Node::unknown(named, socket));
+    let current = match named {
+        Some(_) => node.require_file()?.text,
+        None => node.read_file()?.map_or(files::UNENCRYPTED.to_owned(), |file| file.text),
+    };
+    let sequence = request.sequence(&current, &node)?;
+    let next = sequence.current + 1;
+    let text = match next <= sequence.last(request.removals) {
+        true => sequence.text(next),
+        false => sequence.without_temporary_identity().map(str::to_owned),
+    };
+    // A file that was named for this command may be a working copy.
+    let installed = match named {
+        Some(_) => Node::inspect(None, socket).unwrap_or_else(|_| Node::unknown(None, socket)).file,
+        None => node.file,
+    };
+    Ok(NextFile {
+        text,
+        removes_provider: next > files::WRITE || sequence.has_temporary_identity(),
+        flags: [format!("--{FILE_FLAG}={}", installed.display()), format!("--{RELOAD_FLAG}=true")],
+        directories: [&installed, socket].map(|path| path.parent().unwrap_or(path).to_owned()),
+    })
+}
 
-const NODE_MISSING: &str = "a control-plane node has no kube-apiserver. If it returns with its old file, the others \
-    cannot read what it writes. Start it, or delete its Node: see `kubectl get nodes`";
+// === impl Request ===
 
-// === impl View ===
-
-impl View<'_> {
-    /// Decides what this node does next.
-    pub fn next(&self) -> Step {
-        let Self { files, own, others, .. } = *self;
-        let all = || others.iter().chain([own]);
-        let number = |server: &Server| files.number(server.loaded.as_ref()?);
-        let is_unknown = |server: &Server| server.loaded.is_some() && number(server).is_none();
-
-        // Somebody already writes with the new provider, and this node may be unable to read that.
-        if files.present < WRITE && all().any(|it| number(it) >= Some(WRITE)) {
-            return Step::Write(WRITE);
-        }
-        if let Some(other) = others.iter().find(|it| is_unknown(it)) {
-            return Step::Stop(format!("{} {OTHER_FILE}", other.name));
-        }
-
-        // With a restart, kube-apiserver begins to use the file on this node.
-        if self.lacks_flags {
-            let is_plain = |server: &Server| server.loaded.is_none();
-            let is_early = is_plain(own) && others.iter().any(is_plain) && !files.is_plain;
-            return match self.off {
-                _ if is_early || is_unknown(own) => Step::Stop(NOT_IN_USE.to_owned()),
-                Some(why) => Step::Wait(why.to_owned()),
-                None => Step::Restart,
-            };
-        }
-
-        // A person or an earlier release may already have written the file of the goal.
-        let removal = files.next_removal(self.clean).filter(|_| !self.is_unattended);
-        let has_begun = all().any(|it| number(it) > Some(FIRST));
-        let must_begin = files.present == FIRST
-            && (!files.encrypts_with_target || removal.is_some() || has_begun);
-        if must_begin && self.is_unattended {
-            return Step::Stop(NOT_BEGUN.to_owned());
-        }
-
-        if let Some(why) = self.off.or(self.problem) {
-            return Step::Wait(why.to_owned());
-        }
-        if let Some(behind) = all().find(|it| number(it) < Some(files.present)) {
-            return Step::Wait(format!(
-                "{} loads its next file within a minute after this command has written it there",
-                behind.name
-            ));
-        }
-        match removal {
-            _ if must_begin => Step::Write(READ),
-            _ if files.present == READ => Step::Write(WRITE),
-            Some(_) if self.is_node_missing => Step::Stop(NODE_MISSING.to_owned()),
-            _ if !self.is_rewritten => Step::Rewrite,
-            Some(next) => Step::Write(next),
-            None => Step::Done,
-        }
+impl Request {
+    /// The files that follow from `current` on this `node`.
+    fn sequence(&self, current: &str, node: &Node) -> Result<Sequence, Error> {
+        let goal = Goal {
+            direction: self.direction,
+            resource: &self.resource,
+            socket: &node.socket.to_string_lossy(),
+            provider_name: self.provider_name.as_deref(),
+        };
+        Sequence::new(current, goal)
+            .and_then(|sequence| sequence.check(self.removals).map(|()| sequence))
+            .map_err(|source| Error::Sequence { path: node.file.clone(), source })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -8,7 +8,7 @@
 pub mod findings;
 pub mod logs;
 pub mod metrics;
-pub(crate) mod recount;
+pub(crate) mod scan_report;
 pub mod traces;
 
 use std::io;

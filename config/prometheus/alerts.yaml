@@ -157,35 +157,51 @@ groups:
             After a rotation, all nodes normally switch at the same time.
           runbook_url: docs/runbook.md#vaultkmsproxykeysdiffer
 
-      # `rollout` and `reencrypt` count all objects. Their timers run at least once a day.
-      - alert: VaultKmsProxyRecountMissing
-        expr: time() - max by (job) (vault_kms_proxy_recount_timestamp_seconds) > 2 * 86400
-        for: 1h
+      # The timer on each node checks for drift every hour.
+      - alert: VaultKmsProxyDrift
+        expr: vault_kms_proxy_drift{kind!="never_scanned"} == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The control plane no longer matches its encryption configuration.
+          description: >-
+            The timer on {{ $labels.instance }} found drift: {{ $labels.kind }}. `vault-kms-proxy status` on that node
+            has the details. Run `{{ $labels.command }}`, which repairs it or says what to change.
+          runbook_url: docs/runbook.md#vaultkmsproxydrift
+
+      # These series are absent or 0 where encryption is not enabled, or a scan cannot work. One failed run does not fire.
+      - alert: VaultKmsProxyScanMissing
+        expr: |
+          max by (job, instance) (vault_kms_proxy_drift{kind="never_scanned"}) == 1
+          or time() - max by (job, instance) (vault_kms_proxy_scan_timestamp_seconds) > 86400
+        for: 2h
         labels:
           severity: warning
         annotations:
-          summary: Nobody checks whether all objects are encrypted with the current key.
+          summary: Unencrypted objects and drift would go unnoticed.
           description: >-
-            On no node of {{ $labels.job }} has a command counted the objects for {{ $value | humanizeDuration }}.
-            A timer is off, or fails.
-          runbook_url: docs/runbook.md#vaultkmsproxyrecountmissing
+            No scan of etcd has completed on {{ $labels.instance }} in the last day. To see why, run
+            `vault-kms-proxy reencrypt` on that node.
+          runbook_url: docs/runbook.md#vaultkmsproxyscanmissing
 
-      # The last count of all nodes decides.
-      - alert: VaultKmsProxyOldObjects
+      # The most recent scan of all nodes decides.
+      - alert: VaultKmsProxyStaleObjects
         expr: |
-          vault_kms_proxy_recount_old_objects > 0
+          vault_kms_proxy_scan_stale_objects > 0
           and on (job, instance) (
-            vault_kms_proxy_recount_timestamp_seconds
-            == on (job) group_left max by (job) (vault_kms_proxy_recount_timestamp_seconds)
+            vault_kms_proxy_scan_timestamp_seconds
+            == on (job) group_left max by (job) (vault_kms_proxy_scan_timestamp_seconds)
           )
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Objects in etcd are in plain text, or need an old key.
+          summary: Objects in etcd are unencrypted, or need an old key.
           description: >-
-            A command on {{ $labels.instance }} could not rewrite all objects. Left: {{ $value }}.
-          runbook_url: docs/runbook.md#vaultkmsproxyoldobjects
+            Objects that {{ $labels.instance }} could not re-encrypt: {{ $value }}. To see why, run
+            `vault-kms-proxy reencrypt` on that node.
+          runbook_url: docs/runbook.md#vaultkmsproxystaleobjects
 
       # A reload that removes a key is rejected for up to ten minutes after the last use of the key.
       - alert: VaultKmsProxyReloadRejected

@@ -294,34 +294,64 @@ tests:
   - name: clusters whose objects are not all encrypted are named
     interval: 1m
     input_series:
-      - { series: 'vault_kms_proxy_recount_timestamp_seconds{job="off", instance="a"}', values: 0x3700 }
-      - { series: 'vault_kms_proxy_recount_old_objects{job="off", instance="a"}', values: 0x3700 }
-      - { series: 'vault_kms_proxy_recount_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
-      - { series: 'vault_kms_proxy_recount_old_objects{job="plain", instance="b"}', values: 1x3700 }
+      - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="off", instance="a"}', values: 0x3700 }
+      - { series: 'vault_kms_proxy_scan_stale_objects{job="off", instance="a"}', values: 0x3700 }
+      - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
+      - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="b"}', values: 1x3700 }
       # An earlier result.
-      - { series: 'vault_kms_proxy_recount_timestamp_seconds{job="plain", instance="c"}', values: 0x3700 }
-      - { series: 'vault_kms_proxy_recount_old_objects{job="plain", instance="c"}', values: 7x3700 }
+      - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="c"}', values: -60+60x3700 }
+      - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="c"}', values: 7x3700 }
     alert_rule_test:
-      - alertname: VaultKmsProxyRecountMissing
-        eval_time: 2d
+      - alertname: VaultKmsProxyScanMissing
+        eval_time: 1d
         exp_alerts: []
-      - alertname: VaultKmsProxyRecountMissing
-        eval_time: 60h
+      - alertname: VaultKmsProxyScanMissing
+        eval_time: 27h
         exp_alerts:
-          - exp_labels: { job: "off", severity: warning }
-            exp_annotations:
-              summary: Nobody checks whether all objects are encrypted with the current key.
+          - exp_labels: { job: "off", instance: a, severity: warning }
+            exp_annotations: &scan_missing
+              summary: Unencrypted objects and drift would go unnoticed.
               description: >-
-                On no node of off has a command counted the objects for 2d 12h 0m 0s. A timer is off, or fails.
-              runbook_url: docs/runbook.md#vaultkmsproxyrecountmissing
-      - alertname: VaultKmsProxyOldObjects
+                No scan of etcd has completed on a in the last day. To see why, run `vault-kms-proxy reencrypt` on that
+                node.
+              runbook_url: docs/runbook.md#vaultkmsproxyscanmissing
+      - alertname: VaultKmsProxyStaleObjects
         eval_time: 2h
         exp_alerts:
           - exp_labels: { job: plain, instance: b, severity: warning }
             exp_annotations:
-              summary: Objects in etcd are in plain text, or need an old key.
-              description: 'A command on b could not rewrite all objects. Left: 1.'
-              runbook_url: docs/runbook.md#vaultkmsproxyoldobjects
+              summary: Objects in etcd are unencrypted, or need an old key.
+              description: >-
+                Objects that b could not re-encrypt: 1. To see why, run `vault-kms-proxy reencrypt` on that node.
+              runbook_url: docs/runbook.md#vaultkmsproxystaleobjects
+
+  # Node a has never completed a scan, b has lost its flags, the first scan on c failed once, and d cannot scan.
+  - name: drift is reported with the command that repairs it
+    interval: 1m
+    input_series:
+      - { series: 'vault_kms_proxy_drift{job="j", instance="a", kind="never_scanned"}', values: 1x200 }
+      - series: 'vault_kms_proxy_drift{job="j", instance="b", kind="manifest_lost_flags", command="vault-kms-proxy enable --apply"}'
+        values: 1x200
+      - { series: 'vault_kms_proxy_drift{job="j", instance="c", kind="never_scanned"}', values: 1x70 0x130 }
+      - { series: 'vault_kms_proxy_drift{job="j", instance="d", kind="never_scanned"}', values: 0x200 }
+      - { series: 'vault_kms_proxy_drift{job="j", instance="d", kind="files_differ"}', values: 0x200 }
+    alert_rule_test:
+      - alertname: VaultKmsProxyDrift
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels:
+              { job: j, instance: b, kind: manifest_lost_flags, command: vault-kms-proxy enable --apply, severity: critical }
+            exp_annotations:
+              summary: The control plane no longer matches its encryption configuration.
+              description: >-
+                The timer on b found drift: manifest_lost_flags. `vault-kms-proxy status` on that node has the details. Run
+                `vault-kms-proxy enable --apply`, which repairs it or says what to change.
+              runbook_url: docs/runbook.md#vaultkmsproxydrift
+      - alertname: VaultKmsProxyScanMissing
+        eval_time: 3h
+        exp_alerts:
+          - exp_labels: { job: j, instance: a, severity: warning }
+            exp_annotations: *scan_missing
 
   - name: the last reload was rejected
     interval: 15s

@@ -6,17 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_USAGE, fail, invalid, print, runtime, sources};
+use super::{EXIT_USAGE, block_on, invalid, print, sources};
+use crate::check::{self, Report, running};
 use crate::config::diagnostics::{Place, Problem, REMOVED_SETTING};
 use crate::config::load::{self, Loaded};
+use crate::control_plane::paths::DAEMON_USER;
 use crate::file::User;
-use crate::vault;
-
-mod online;
-mod report;
-mod running;
-
-use report::Report;
 
 /// Check a configuration before the daemon uses it.
 ///
@@ -63,16 +58,13 @@ pub struct Check {
     timeout: Duration,
 }
 
-/// The daemon's user in the systemd unit. The packages create it.
-pub(super) const DAEMON_USER: &str = "vault-kms-proxy";
-
 /// The exit code after which a new secret ID, password or token may help.
 const EXIT_LOGIN_REFUSED: u8 = 2;
 
 /// Runs the checks and prints the results.
 pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
-    let mut report = Report::default();
-    let ran = check.run(&mut report);
+    let mut report = Report::new(|text| print(text));
+    let ran = block_on(check.run(&mut report))?;
     report.finish();
     ran.map(|()| match report.failures {
         0 => ExitCode::SUCCESS,
@@ -120,14 +112,8 @@ fn summary(file: Option<&Path>, loaded: &Loaded) -> String {
 // === impl Check ===
 
 impl Check {
-    /// The options of `check --online`.
-    pub(super) fn online() -> Self {
-        let timeout = Duration::from_secs(5);
-        Self { config: None, oracle: false, file_only: false, online: true, running: None, timeout }
-    }
-
     /// Runs the checks. An invalid configuration is an error with exit code 64.
-    fn run(&self, report: &mut Report) -> Result<(), ExitCode> {
+    async fn run(&self, report: &mut Report) -> Result<(), ExitCode> {
         let mut sources = sources(self.config.clone(), self.oracle);
         let loaded = if self.file_only {
             sources.environment.clear();
@@ -157,15 +143,10 @@ impl Check {
         if self.file_only {
             return Ok(());
         }
-        running::compare(report, self.running.as_deref(), &sources, &loaded.settings);
+        running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
         if self.online {
-            let runtime = runtime().map_err(|error| fail(&error))?;
-            for cluster in &loaded.settings.clusters {
-                let steps = online::check(report, &loaded.settings, cluster, self.timeout);
-                runtime.block_on(steps);
-            }
-            runtime.block_on(vault::closed());
-            running::check_status(report, &sources, &loaded.settings);
+            check::vault(report, &loaded.settings, self.timeout).await;
+            running::check_status(report, &sources, &loaded.settings, &[]).await;
         }
         Ok(())
     }

@@ -13,11 +13,23 @@ use crate::config::load::{FileForm, Flags, Sources};
 const FLAGS: &str = "-socketFile -vaultConfig -alsologtostderr -logtostderr -log_backtrace_at -log_dir \
                      -stderrthreshold -v -vmodule";
 
+/// Why a command line is not one of the Oracle plugin.
+#[derive(Debug, thiserror::Error)]
+pub enum FlagError {
+    #[error(
+        "`{0}` is not a flag of the Oracle plugin; if the command is that of another plugin, write \
+         a configuration file: docs/taking-over.md lists the settings"
+    )]
+    Unknown(String),
+    #[error("{0} is missing; add it with a value")]
+    Missing(String),
+}
+
 /// Returns what the flags configure. `None` if none of them identifies the plugin.
 ///
 /// # Errors
 /// When a flag is unknown, or a required one is missing.
-pub fn parse(arguments: &[OsString]) -> Result<Option<Sources>, String> {
+pub fn parse(arguments: &[OsString]) -> Result<Option<Sources>, FlagError> {
     let mut words = arguments.iter().skip(1).map_while(|it| it.to_str()).peekable();
     let mut given = Vec::new();
     while let Some(word) = words.next() {
@@ -31,14 +43,11 @@ pub fn parse(arguments: &[OsString]) -> Result<Option<Sources>, String> {
         return Ok(None);
     }
     if let Some((flag, _)) = given.iter().find(|(name, _)| FLAGS.split(' ').all(|it| it != *name)) {
-        return Err(format!(
-            "`{flag}` is not a flag of the Oracle plugin; if the command is that of another plugin, write \
-             a configuration file: docs/taking-over.md lists the settings"
-        ));
+        return Err(FlagError::Unknown((*flag).to_owned()));
     }
     let value = |flag: &str| match given.iter().rfind(|(name, _)| *name == flag) {
         Some((_, value)) if !value.is_empty() => Ok((*value).to_owned()),
-        _ => Err(format!("{flag} is missing; add it with a value")),
+        _ => Err(FlagError::Missing(flag.to_owned())),
     };
     let file = Some(value("-vaultConfig")?.into());
     let flags = Flags { socket: Some(value("-socketFile")?), ..Flags::default() };
@@ -54,7 +63,7 @@ mod tests {
     fn parsed(words: &str) -> Result<Option<Sources>, String> {
         let arguments: Vec<OsString> =
             std::iter::once("vault-kms-proxy").chain(words.split(' ')).map(Into::into).collect();
-        parse(&arguments)
+        parse(&arguments).map_err(|error| error.to_string())
     }
 
     #[test]

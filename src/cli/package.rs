@@ -1,6 +1,5 @@
 //! `package`: what the systemd unit and the scripts of the packages need to know.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,18 +8,14 @@ use clap::Subcommand;
 use sd_notify::NotifyState;
 use tokio::time::Instant;
 
-use super::census::DEFAULT_SOCKET;
-use super::check::DAEMON_USER;
-use super::rollout::node::files_in_use;
-use super::{MANIFEST, fail, print, print_error, read_manifest, running, runtime, sources};
+use super::{block_on, fail, print, print_error, sources};
 use crate::config::load;
 use crate::config::settings::Settings;
-use crate::daemon::statusz::DaemonStatus;
-use crate::encryption_config::{parse, providers, socket};
-use crate::file::{User, is_same};
+use crate::control_plane::daemon;
+use crate::control_plane::paths::{DAEMON_SOCKET, DAEMON_USER};
+use crate::file::User;
 use crate::package::credential::{self, Outcome};
-use crate::package::key_access;
-use crate::rollout::manifest::FILE_FLAG;
+use crate::package::{key_access, removal};
 
 /// How long a start waits for the key of a node that has not joined yet. The unit allows 30 seconds.
 const KEY_WAIT: Duration = Duration::from_secs(25);
@@ -31,27 +26,6 @@ const TPM_WAIT: Duration = Duration::from_secs(25);
 /// The first and the longest delay between two attempts to recover a lost seal key.
 const FIRST_RETRY: Duration = Duration::from_secs(2);
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
-
-/// The time limit for the daemon's status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// RKE2 writes this at each start, from its configuration.
-const RKE2_MANIFEST: &str = "/var/lib/rancher/rke2/agent/pod-manifests/kube-apiserver.yaml";
-
-/// The files and folders in which k3s and RKE2 get flags for kube-apiserver.
-const CONFIGURATIONS: [&str; 5] = [
-    "/etc/rancher/k3s/config.yaml",
-    "/etc/rancher/k3s/config.yaml.d",
-    "/etc/rancher/rke2/config.yaml",
-    "/etc/rancher/rke2/config.yaml.d",
-    "/etc/systemd/system/k3s.service",
-];
-
-/// The files that they use without a flag.
-const OWN_FILES: [&str; 2] = [
-    "/var/lib/rancher/k3s/server/cred/encryption-config.json",
-    "/var/lib/rancher/rke2/server/cred/encryption-config.json",
-];
 
 /// Steps of the systemd unit and of the packages.
 #[derive(Clone, Debug, Subcommand)]
@@ -76,8 +50,7 @@ type AnyError = Box<dyn std::error::Error>;
 
 /// Runs the command.
 pub fn run(command: Package) -> Result<ExitCode, ExitCode> {
-    let runtime = runtime().map_err(|error| fail(&error))?;
-    let result = runtime.block_on(async {
+    let result = block_on(async {
         match command {
             Package::KeyAccess { config } => update_key_access(&config).await,
             Package::SealKey => provide_seal_key().await,
@@ -85,9 +58,9 @@ pub fn run(command: Package) -> Result<ExitCode, ExitCode> {
                 test_tpm().await;
                 Ok(())
             }
-            Package::BeforeRemoval => before_removal(),
+            Package::BeforeRemoval => before_removal().await,
         }
-    });
+    })?;
     result.map(|()| ExitCode::SUCCESS).map_err(|error| fail(&error))
 }
 
@@ -163,7 +136,7 @@ async fn provide_seal_key() -> Result<(), AnyError> {
     while matches!(outcome, Outcome::Lost(_)) {
         tokio::time::sleep(delay).await;
         delay = LONGEST_RETRY.min(delay * 2);
-        let may_replace = tokio::task::spawn_blocking(can_replace_seal_key).await?;
+        let may_replace = can_replace_seal_key().await;
         let next = credential::provide(gid, may_replace).await?;
         if next.to_string() != outcome.to_string() {
             report(&next)?;
@@ -180,9 +153,9 @@ fn report(outcome: &Outcome) -> std::io::Result<()> {
 }
 
 /// Asks the running daemon whether Vault has supplied all local keys. `false` if the daemon does not respond.
-fn can_replace_seal_key() -> bool {
-    let Some(url) = settings(None).as_ref().and_then(running::url) else { return false };
-    running::fetch::<DaemonStatus>(&url, "/statusz", STATUS_TIMEOUT).is_ok_and(|status| {
+async fn can_replace_seal_key() -> bool {
+    let Some(settings) = settings(None) else { return false };
+    daemon::status(&settings).await.is_some_and(|status| {
         !status.keks.is_empty() && status.keks.iter().all(|kek| kek.can_replace_seal_key)
     })
 }
@@ -197,9 +170,9 @@ async fn test_tpm() {
     }
 }
 
-fn before_removal() -> Result<(), AnyError> {
-    let socket = settings(None).map_or(DEFAULT_SOCKET.into(), |settings| settings.socket.path);
-    check_unused(&socket)?;
+async fn before_removal() -> Result<(), AnyError> {
+    let socket = settings(None).map_or(DAEMON_SOCKET.into(), |settings| settings.socket.path);
+    removal::check(&socket).await?;
     // This must not block the removal.
     match User::find(DAEMON_USER).as_ref().map(key_access::revoke_all) {
         Some(Ok(keys)) => print_revoked(&keys),
@@ -207,67 +180,4 @@ fn before_removal() -> Result<(), AnyError> {
         None => {}
     }
     Ok(())
-}
-
-/// Checks that no EncryptionConfiguration that kube-apiserver uses, or would use after a restart, names `daemon`.
-fn check_unused(daemon: &Path) -> Result<(), String> {
-    let unknown =
-        |why: String| format!("cannot find out whether kube-apiserver needs this package: {why}");
-    for file in find_files(daemon).map_err(unknown)? {
-        let text = fs::read_to_string(&file).map_err(|error| error.to_string());
-        let config = text.and_then(|text| parse(&text));
-        let config = config.map_err(|why| unknown(format!("{}: {why}", file.display())))?;
-        // A pod may see the folder of the socket at another place.
-        let is_ours =
-            |path: &str| is_same(Path::new(path), daemon) || path.contains("/vault-kms-proxy/");
-        if providers(&config).filter_map(socket).any(is_ours) {
-            return Err(format!(
-                "kube-apiserver needs this package, because {} names its socket. First run on every control-plane \
-                 node: vault-kms-proxy rollout --to identity --apply",
-                file.display()
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// The EncryptionConfigurations that the manifests, the configurations of k3s and RKE2, and running processes name.
-fn find_files(daemon: &Path) -> Result<Vec<PathBuf>, String> {
-    let mut files = Vec::new();
-    for path in [MANIFEST, RKE2_MANIFEST] {
-        let Some(manifest) = read_manifest(Path::new(path))? else { continue };
-        files.extend(manifest.file().map_err(|why| format!("{path}: {why}"))?);
-    }
-    for path in CONFIGURATIONS.map(PathBuf::from) {
-        let inside = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
-        for path in inside.chain([path.clone()]).filter(|path| path.is_file()) {
-            let text = fs::read_to_string(&path)
-                .map_err(|error| format!("{}: {error}", path.display()))?;
-            files.extend(named_files(&text));
-        }
-    }
-    files.extend(OWN_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists()));
-    files.extend(files_in_use(daemon));
-    Ok(files)
-}
-
-/// The values of kube-apiserver's flag in a configuration or a unit of k3s or RKE2.
-fn named_files(text: &str) -> impl Iterator<Item = PathBuf> {
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', ']', '\\']));
-    words.filter_map(|word| word.split_once(FILE_FLAG)?.1.strip_prefix('=').map(PathBuf::from))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_the_flag_in_files_of_k3s_and_rke2() {
-        let text = "kube-apiserver-arg: [encryption-provider-config=/a, v=2]\n\
-                    # - encryption-provider-config=/old\n\
-                    - \"encryption-provider-config-automatic-reload=true\"\n\
-                    \t'--kube-apiserver-arg=encryption-provider-config=/b' \\\n";
-        assert_eq!(named_files(text).collect::<Vec<_>>(), ["/a", "/b"].map(PathBuf::from));
-    }
 }

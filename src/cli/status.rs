@@ -8,9 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::{fail, print, print_error, running, sources, table};
+use super::{block_on, fail, print, print_error, sources, table};
 use crate::clock::node_time;
 use crate::config::load;
+use crate::control_plane::daemon::{self, AdminError};
 use crate::daemon::statusz::{DaemonStatus, EndpointStatus, KekStatus, NextVersion};
 use crate::file::is_same;
 use crate::telemetry::logs::rounded;
@@ -66,22 +67,8 @@ pub struct Status {
 /// Asks the daemon and prints its state.
 pub fn run(status: Status) -> Result<ExitCode, ExitCode> {
     let (url, file) = status.daemon();
-    let started = Instant::now();
-    let mut last_reload = started;
-    let now = loop {
-        let now = running::fetch::<DaemonStatus>(&url, "/statusz", TIMEOUT)
-            .map_err(|why| fail(&format_args!("no daemon answers at {url}: {why}\n{NO_DAEMON}")))?;
-        if now.is_reloading {
-            last_reload = Instant::now();
-        }
-        // A running reload is also one of the problems.
-        let is_final = now.problems.is_empty() || last_reload.elapsed() > SETTLE_TIME;
-        if is_final || !status.wait || started.elapsed() > LONGEST_RELOAD {
-            break now;
-        }
-        #[allow(clippy::disallowed_methods)] // this command runs no task
-        std::thread::sleep(POLL);
-    };
+    let now = block_on(fetch(&url, status.wait))?
+        .map_err(|why| fail(&format_args!("no daemon answers at {url}: {why}\n{NO_DAEMON}")))?;
     if let (Some(used), Some(file)) = (&now.file, &file)
         && !is_same(Path::new(used), file)
     {
@@ -95,6 +82,24 @@ pub fn run(status: Status) -> Result<ExitCode, ExitCode> {
     Ok(if now.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Reads the state. With `wait`, repeats that until a reload has ended and its problems have had time to clear.
+async fn fetch(url: &str, wait: bool) -> Result<DaemonStatus, AdminError> {
+    let started = Instant::now();
+    let mut last_reload = started;
+    loop {
+        let now: DaemonStatus = daemon::fetch(url, "/statusz", TIMEOUT).await?;
+        if now.is_reloading {
+            last_reload = Instant::now();
+        }
+        // A running reload is also one of the problems.
+        let is_final = now.problems.is_empty() || last_reload.elapsed() > SETTLE_TIME;
+        if is_final || !wait || started.elapsed() > LONGEST_RELOAD {
+            return Ok(now);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 // === impl Status ===
 
 impl Status {
@@ -106,7 +111,7 @@ impl Status {
         }
         let sources = sources(self.config.clone(), false);
         let loaded = load::load_without_login(&sources);
-        let why = match loaded.map(|loaded| running::url(&loaded.settings)) {
+        let why = match loaded.map(|loaded| daemon::admin_url(&loaded.settings)) {
             Ok(Some(url)) => return (url, sources.file),
             Ok(None) => "`admin.listen` contains no loopback address with a port".to_owned(),
             // Without a file, the daemon is configured by its own environment, which this command

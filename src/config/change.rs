@@ -66,7 +66,7 @@ pub fn forbidden(
                 "retired",
                 format!("an object may have needed the key `{name}` in the last ten minutes"),
                 format!(
-                    "find the objects that need it: `vault-kms-proxy census --require-none-on \
+                    "find the objects that need it: `vault-kms-proxy scan --require-none-on \
                      {name}`. If there are none, a reload is accepted from {from}"
                 ),
             );

@@ -32,10 +32,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::current::Current;
 use super::statusz::ClusterStatus;
-use crate::clock::Deadline;
+use crate::clock::{Deadline, node_time};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{Metric, render, set};
-use crate::telemetry::recount;
+use crate::telemetry::scan_report::ScanReport;
 
 /// The most connections at the same time. A further one closes the oldest, so that clients which
 /// send nothing cannot delay a health check.
@@ -196,7 +196,7 @@ fn metrics(current: &Current) -> Response {
 fn measure(current: &Current) -> HashSet<String> {
     let (findings, status) = (current.findings(), current.status());
     set(Metric::Ready, f64::from(is_ready(&findings)), &[]);
-    recount::measure(&current.state_dir);
+    ScanReport::read(&current.state_dir).measure(node_time());
     let mut parts = HashSet::new();
     for Finding { subject, level, .. } in findings {
         parts.insert(format!("check={subject}"));

@@ -44,6 +44,8 @@ pub(super) struct Reported {
     pub(super) missing_keks: Vec<String>,
     /// The problem of `stateDir`, if there is one.
     pub(super) state_dir: Option<Finding>,
+    /// The drift that the timer has found, if there is any.
+    pub(super) encryption: Option<Finding>,
 }
 
 /// The result of a reload, for `/configz` and `/statusz`.
@@ -77,6 +79,7 @@ impl Current {
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,
+                encryption: None,
             }),
             first_attempt: CancellationToken::new(),
         }

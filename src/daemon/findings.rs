@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use super::current::Current;
 use super::state::StateFile;
+use crate::clock::node_time;
 use crate::file;
 use crate::server::layers;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
-use crate::telemetry::recount;
+use crate::telemetry::scan_report::ScanReport;
 
 /// The time between two looks at the findings, which send no requests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -25,13 +26,9 @@ pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         current.reported.lock().state_dir = state.finding();
-        let folder = current.state_dir.clone();
-        if let Ok(Some((time, 0))) = file::on_thread(move || recount::read(&folder)).await {
-            let generation = current.generation();
-            generation
-                .iter()
-                .flat_map(|it| &it.keyring.keks)
-                .for_each(|kek| kek.note_recount(time));
+        let state_dir = current.state_dir.clone();
+        if let Ok(report) = file::on_thread(move || ScanReport::read(&state_dir)).await {
+            current.note_scan_report(&report);
         }
         let mut findings = current.findings();
         findings.retain(|it| it.subject != CONFIGURATION); // each reload logs its own result
@@ -42,6 +39,14 @@ pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
 // === impl Current ===
 
 impl Current {
+    fn note_scan_report(&self, report: &ScanReport) {
+        self.reported.lock().encryption = report.finding(node_time());
+        let clean_scan = report.last_scan.filter(|scan| scan.all_on_current_key);
+        if let Some((scan, generation)) = clean_scan.zip(self.generation()) {
+            generation.keyring.keks.iter().for_each(|kek| kek.note_clean_scan(scan.time));
+        }
+    }
+
     /// The state of everything. The first finding decides whether the daemon is ready: it is the KMS
     /// v2 Status, because one unreachable cluster must not take a control-plane node out of service.
     /// This sends no request to Vault, because every request of `/readyz` calls it.
@@ -83,6 +88,7 @@ impl Current {
             findings.push(Finding::new("missing keys", Level::Error, text));
         }
         findings.extend(reported.state_dir.clone());
+        findings.extend(reported.encryption.clone());
 
         let quiet = layers::seconds_since_last_call().min(self.started.elapsed().as_secs());
         if quiet >= UNUSED_SECONDS {

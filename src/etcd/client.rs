@@ -139,39 +139,44 @@ impl Etcd {
         Ok(())
     }
 
-    /// Checks that every member answers a read, which needs its leader. If only one is known, it names the others.
+    /// Checks that every member serves a read, which needs a leader. If only one member is configured, asks it for the
+    /// others.
     ///
     /// # Errors
-    /// The text names the first one that does not.
-    pub async fn check_health(&self) -> Result<(), String> {
+    /// [`EtcdError::Unhealthy`], for the first member that does not.
+    pub async fn check_health(&self) -> Result<(), EtcdError> {
         let mut members = self.members.clone();
-        if let [Member { url, .. }] = &self.members[..] {
-            let uri = url.parse().map_err(|_| format!("{url} is no URL"))?;
-            let mut cluster = ClusterClient::with_origin(self.http.clone(), uri);
-            let list = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}));
-            let list = list.await.map_err(|_| format!("the etcd member {url} does not answer"))?;
-            let list =
-                list.map_err(|status| format!("the etcd member {url}: {}", explain(url, &status)))?;
-            // A single member may announce an address that only other machines can reach.
-            for member in list.get_ref().members.iter().filter(|_| list.get_ref().members.len() > 1)
-            {
-                let uri = member.client_ur_ls.first().and_then(|url| url.parse().ok());
-                let peer = member.peer_ur_ls.join(", ");
-                let uri = uri.ok_or_else(|| format!("the etcd member {peer} has never started"))?;
-                members.push(Member::new(&self.http, &uri));
-            }
+        if let [only] = &self.members[..] {
+            members.extend(self.list_members(only).await?);
         }
         for member in &mut members {
             let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
-            member.send(request).await.map_err(|why| {
-                format!(
-                    "the etcd member {} is not healthy ({why}); if this node reaches it at another address, name all \
-                     members with --endpoints",
-                    member.url
-                )
-            })?;
+            member.send(request).await.map_err(|error| unhealthy(&member.url, &error))?;
         }
         Ok(())
+    }
+
+    /// The members that `known` reports. Empty if it is the only one, because a single member may advertise an address
+    /// that only other machines can reach.
+    async fn list_members(&self, known: &Member) -> Result<Vec<Member>, EtcdError> {
+        let url = &known.url;
+        let uri = url.parse().map_err(|error| unhealthy(url, &error))?;
+        let mut cluster = ClusterClient::with_origin(self.http.clone(), uri);
+        let response = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}))
+            .await
+            .map_err(|elapsed| unhealthy(url, &elapsed))?
+            .map_err(|status| unhealthy(url, &explain(url, &status)))?;
+        let listed = response.into_inner().members;
+        if listed.len() == 1 {
+            return Ok(Vec::new());
+        }
+        let members = listed.iter().map(|member| {
+            match member.client_ur_ls.first().and_then(|url| url.parse().ok()) {
+                Some(uri) => Ok(Member::new(&self.http, &uri)),
+                None => Err(unhealthy(&member.peer_ur_ls.join(", "), &"it has never started")),
+            }
+        });
+        members.collect()
     }
 
     /// Checks that the member at `index` has the same cluster ID as the members that answered
@@ -216,6 +221,10 @@ impl Etcd {
             }
         }
     }
+}
+
+fn unhealthy(member: &str, cause: &dyn std::fmt::Display) -> EtcdError {
+    EtcdError::Unhealthy { member: member.to_owned(), cause: cause.to_string() }
 }
 
 /// The first key of a range. etcd rejects an empty key, so the lowest key is a single zero byte.

@@ -39,6 +39,11 @@ pub enum EtcdError {
          and may the user of the client certificate (--cert, --key) read all keys?"
     )]
     Rejected { member: String, message: String },
+    #[error(
+        "the etcd member {member} is not healthy ({cause}); if this node reaches it at another \
+         address, name all members with --endpoints"
+    )]
+    Unhealthy { member: String, cause: String },
 }
 
 /// Explains the error that `member` returned.

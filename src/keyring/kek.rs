@@ -231,7 +231,7 @@ impl Kek {
     }
 
     /// At `time`, every object had the current key. So earlier requests no longer show that one needs Vault.
-    pub fn note_recount(&self, time: UnixSeconds) {
+    pub fn note_clean_scan(&self, time: UnixSeconds) {
         self.state.lock().history.known.vault_needed.take_if(|needed| *needed < time);
     }
 

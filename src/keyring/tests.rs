@@ -1073,7 +1073,7 @@ async fn objects_from_before_the_outage_protection_need_vault() {
     bench.decrypt(&made.ciphertext).await.unwrap();
     let text = protection(&bench);
     assert!(text.contains("not survive a reboot until") && !text.contains("survives"), "{text}");
-    bench.keyring.keks[0].note_recount(crate::clock::node_time().plus(Duration::from_secs(1)));
+    bench.keyring.keks[0].note_clean_scan(crate::clock::node_time().plus(Duration::from_secs(1)));
     assert!(protection(&bench).ends_with("; survives a reboot"), "{}", protection(&bench));
 }
 

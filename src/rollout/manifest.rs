@@ -1,220 +1,143 @@
-//! The manifest of kube-apiserver's static pod, and the lines that it needs for encryption.
+//! Adds the flags and volumes for encryption to kube-apiserver's manifest.
 //!
 //! The lines are inserted as text. `kubeadm init phase control-plane apiserver` would drop what people have added by
-//! hand, and a YAML library their comments.
+//! hand, and a YAML library would drop their comments.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::encryption_config::items;
+use crate::control_plane::kubernetes::items;
+use crate::control_plane::manifest::{FILE_FLAG, Manifest, ManifestError, RELOAD_FLAG};
 
-/// The flag that names the EncryptionConfiguration.
-pub const FILE_FLAG: &str = "encryption-provider-config";
+/// The type of the `hostPath` volumes. With `Directory`, kubelet would not start the pod while the directory is missing.
+pub(crate) const PATH_TYPE: &str = "DirectoryOrCreate";
 
-/// The flag with which kube-apiserver loads a changed file without a restart.
-pub const RELOAD_FLAG: &str = "encryption-provider-config-automatic-reload";
-
-/// With `Directory`, kubelet would not start the pod while the folder is missing.
-pub const PATH_TYPE: &str = "DirectoryOrCreate";
-
-/// A manifest of kube-apiserver.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Manifest {
-    /// Its bytes.
-    pub text: String,
-    pod: Value,
-}
-
-/// A folder or file of the node that the pod mounts. In JSON, it is an item of kubeadm's `extraVolumes`.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Volume {
-    pub name: String,
-    pub host_path: PathBuf,
-    pub mount_path: PathBuf,
-    pub read_only: bool,
-    pub path_type: String,
+/// Why a manifest needs more than additional lines.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EditError {
+    #[error(transparent)]
+    Invalid(#[from] ManifestError),
+    #[error("it starts kube-apiserver through a wrapper, which may ignore additional arguments")]
+    Wrapper,
+    #[error("it has --{RELOAD_FLAG}={0}; remove that line")]
+    ReloadDisabled(String),
+    #[error("its volume `{name}` does not contain {path}")]
+    VolumeNameTaken { name: String, path: PathBuf },
+    #[error("it has no line `{0}` with a list below it")]
+    MissingList(String),
+    #[error("it has an unusual layout")]
+    UnusualLayout,
+    #[error("it has no IP address in --advertise-address")]
+    NoAddress,
 }
 
 /// Formats a value as kubeadm does.
-pub fn to_yaml(value: &Value) -> String {
+pub(crate) fn to_yaml(value: &Value) -> String {
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
-    serde_saphyr::to_string_with_options(value, options).expect("JSON is a part of YAML")
+    serde_saphyr::to_string_with_options(value, options).expect("JSON is a subset of YAML")
 }
 
-// === impl Manifest ===
-
-impl Manifest {
-    /// Parses a manifest.
-    ///
-    /// # Errors
-    /// When it is no pod with a command.
-    pub fn parse(text: String) -> Result<Self, String> {
-        let pod: Value = serde_saphyr::from_str(&text).map_err(|_| "it is not valid YAML")?;
-        match pod["spec"]["containers"][0]["command"].is_array() {
-            true => Ok(Self { text, pod }),
-            false => Err("it is no pod with a `command`".to_owned()),
-        }
+/// Returns `manifest` with whatever it lacks of two flags and two volumes, and no other change. `file` is the
+/// EncryptionConfiguration to use if it names none yet, and `socket` is the daemon's.
+pub(crate) fn with_flags(
+    manifest: &Manifest,
+    file: &Path,
+    socket: &Path,
+) -> Result<Manifest, EditError> {
+    let mut next = manifest.clone();
+    if manifest.file()?.is_none() {
+        add_flag(&mut next, FILE_FLAG, &file.to_string_lossy())?;
+        add_volume(&mut next, "encryption", file)?;
     }
-
-    fn container(&self) -> &Value {
-        &self.pod["spec"]["containers"][0]
+    match manifest.split_command_line().flag(RELOAD_FLAG) {
+        None => add_flag(&mut next, RELOAD_FLAG, "true")?,
+        Some("true") => {}
+        Some(other) => return Err(EditError::ReloadDisabled(other.to_owned())),
     }
+    add_volume(&mut next, "vault-kms-proxy", socket)?;
+    let_kubelet_create(&mut next, socket);
 
-    /// The value of a flag. `name` has no dashes at its beginning.
-    pub fn flag(&self, name: &str) -> Option<&str> {
-        let words = items(&self.container()["command"]).chain(items(&self.container()["args"]));
-        flag(words.filter_map(Value::as_str), name)
+    // Every edit changed both the text and the parsed pod. If they still agree, the text edits hit the right places.
+    let is_consistent = Manifest::parse(next.text.clone()).is_ok_and(|parsed| parsed == next);
+    let is_first_container = next.pod["spec"]["containers"][0] == *next.container();
+    if !is_consistent || (!is_first_container && next != *manifest) {
+        return Err(EditError::UnusualLayout);
     }
+    Ok(next)
+}
 
-    /// The address of this kube-apiserver in the EndpointSlice. `None` if its flags do not show it.
-    pub fn address(&self) -> Option<SocketAddr> {
-        address(|name| self.flag(name))
+fn add_flag(manifest: &mut Manifest, name: &str, value: &str) -> Result<(), EditError> {
+    if !manifest.command_line().runs_apiserver_directly() {
+        return Err(EditError::Wrapper);
     }
+    let sorts_later = |word: &Value| {
+        let flag = word.as_str().and_then(|word| word.strip_prefix("--"));
+        flag.is_some_and(|flag| flag.split('=').next() > Some(name))
+    };
+    insert(manifest, "/spec/containers/0/command", format!("--{name}={value}").into(), sorts_later)
+}
 
-    /// The volume that contains this path of the pod.
-    pub fn volume(&self, path: &Path) -> Option<Volume> {
-        let volumes = items(&self.container()["volumeMounts"]).filter_map(|mount| {
-            let volume =
-                items(&self.pod["spec"]["volumes"]).find(|it| it["name"] == mount["name"])?;
-            Some(Volume {
-                name: mount["name"].as_str()?.to_owned(),
-                host_path: volume["hostPath"]["path"].as_str()?.into(),
-                mount_path: mount["mountPath"].as_str()?.into(),
-                read_only: mount["readOnly"] == true,
-                path_type: volume["hostPath"]["type"].as_str().unwrap_or_default().to_owned(),
-            })
-        });
-        let containing = volumes.filter(|it| path.starts_with(&it.mount_path));
-        containing.max_by_key(|it| it.mount_path.components().count())
+/// Mounts the directory of `path`, unless the pod already sees it at the same place.
+fn add_volume(manifest: &mut Manifest, name: &str, path: &Path) -> Result<(), EditError> {
+    if manifest.host_path(path).is_some_and(|on_host| on_host == path) {
+        return Ok(());
     }
-
-    /// Where the node has this path of the pod.
-    pub fn host_path(&self, path: &Path) -> Option<PathBuf> {
-        let Volume { host_path, mount_path, .. } = self.volume(path)?;
-        Some(host_path.iter().chain(path.strip_prefix(mount_path).ok()?).collect())
+    if items(&manifest.pod["spec"]["volumes"]).any(|volume| volume["name"] == name) {
+        return Err(EditError::VolumeNameTaken { name: name.to_owned(), path: path.to_owned() });
     }
+    let directory = path.parent().unwrap_or(path).to_string_lossy();
+    let sorts_later = |item: &Value| item["name"].as_str() > Some(name);
+    let mount = json!({ "mountPath": directory, "name": name, "readOnly": true });
+    insert(manifest, "/spec/containers/0/volumeMounts", mount, sorts_later)?;
+    let volume = json!({ "hostPath": { "path": directory, "type": PATH_TYPE }, "name": name });
+    insert(manifest, "/spec/volumes", volume, sorts_later)
+}
 
-    /// Where the node has the EncryptionConfiguration. `None` if kube-apiserver uses none.
-    ///
-    /// # Errors
-    /// When it is in no volume.
-    pub fn file(&self) -> Result<Option<PathBuf>, String> {
-        let Some(path) = self.flag(FILE_FLAG) else { return Ok(None) };
-        let found = self.host_path(Path::new(path));
-        found.map(Some).ok_or_else(|| format!("no `hostPath` volume contains {path}"))
-    }
-
-    /// This manifest with what is missing of two flags and two volumes, and no other change. `file` is the
-    /// EncryptionConfiguration, if it names none yet, and `socket` that of the daemon.
-    ///
-    /// # Errors
-    /// When this needs more than new lines, or the text has another form than that of kubeadm.
-    pub fn completed(&self, file: &Path, socket: &Path) -> Result<Self, String> {
-        let mut next = self.clone();
-        if self.file()?.is_none() {
-            next.add_flag(FILE_FLAG, &file.to_string_lossy())?;
-            next.add_volume("encryption", file)?;
-        }
-        match self.flag(RELOAD_FLAG) {
-            None => next.add_flag(RELOAD_FLAG, "true")?,
-            Some("true") => {}
-            Some(other) => return Err(format!("it has --{RELOAD_FLAG}={other}; remove this line")),
-        }
-        next.add_volume("vault-kms-proxy", socket)?;
-
-        // The folder of the socket is missing after a reboot without the package.
-        if let Some(volume) = next.volume(socket).filter(|it| it.path_type == "Directory") {
-            let line = format!("path: {}\n      type: ", volume.host_path.display());
-            let (old, new) = (format!("{line}Directory\n"), format!("{line}{PATH_TYPE}\n"));
-            next.text = next.text.replacen(&old, &new, 1);
-            let volumes = next.pod["spec"]["volumes"].as_array_mut().into_iter().flatten();
-            for it in volumes.filter(|it| it["name"] == volume.name) {
-                it["hostPath"]["type"] = PATH_TYPE.into();
-            }
-        }
-
-        match Self::parse(next.text.clone()) {
-            Ok(parsed) if parsed == next => Ok(next),
-            _ => Err("it has another form than those of kubeadm".to_owned()),
-        }
-    }
-
-    fn add_flag(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let is_later = |word: &Value| {
-            let flag = word.as_str().and_then(|word| word.strip_prefix("--"));
-            flag.is_some_and(|flag| flag.split('=').next() > Some(name))
-        };
-        self.insert("/spec/containers/0/command", format!("--{name}={value}").into(), is_later)
-    }
-
-    /// Mounts the folder of `path`, unless the pod already sees it at the same place.
-    fn add_volume(&mut self, name: &str, path: &Path) -> Result<(), String> {
-        if self.host_path(path).is_some_and(|there| there == path) {
-            return Ok(());
-        }
-        if items(&self.pod["spec"]["volumes"]).any(|it| it["name"] == name) {
-            return Err(format!("its volume `{name}` does not contain {}", path.display()));
-        }
-        let folder = path.parent().unwrap_or(path).to_string_lossy();
-        let is_later = |item: &Value| item["name"].as_str() > Some(name);
-        let mount = json!({ "mountPath": folder, "name": name, "readOnly": true });
-        self.insert("/spec/containers/0/volumeMounts", mount, is_later)?;
-        let volume = json!({ "hostPath": { "path": folder, "type": PATH_TYPE }, "name": name });
-        self.insert("/spec/volumes", volume, is_later)
-    }
-
-    /// Inserts an item into the list at `pointer`, in both the pod and the text. kubeadm sorts each list, so it stands
-    /// before the first one that `is_later`.
-    fn insert(
-        &mut self,
-        pointer: &str,
-        item: Value,
-        is_later: impl Fn(&Value) -> bool,
-    ) -> Result<(), String> {
-        let key = format!("{}:", pointer.rsplit('/').next().unwrap_or_default());
-        let missing = || format!("it has no line `{key}` with a list below it");
-        let list =
-            self.pod.pointer_mut(pointer).and_then(Value::as_array_mut).ok_or_else(missing)?;
-        let index = list.iter().position(is_later).unwrap_or(list.len());
-
-        let mut lines: Vec<_> = self.text.lines().map(str::to_owned).collect();
-        let head = lines.iter().position(|line| line.trim_matches([' ', '-']) == key);
-        let is_content = |n: &usize| !matches!(lines[*n].trim().chars().next(), None | Some('#'));
-        let mut below = (head.ok_or_else(missing)? + 1..lines.len()).filter(is_content).peekable();
-        let first = &lines[*below.peek().ok_or_else(missing)?];
-        let indent = " ".repeat(first.len() - first.trim_start().len());
-        // Each of these lines begins an item, or ends the list.
-        let mut borders = below.filter(|n| !lines[*n].starts_with(&format!("{indent} ")));
-        let at = borders.nth(index).unwrap_or(lines.len());
-
-        let new = to_yaml(&json!([item]));
-        lines.splice(at..at, new.lines().map(|line| format!("{indent}{line}")));
-        self.text = lines.join("\n") + "\n";
-        list.insert(index, item);
-        Ok(())
+/// Changes the type of the socket's volume, because its directory is missing after a reboot without the package.
+fn let_kubelet_create(manifest: &mut Manifest, socket: &Path) {
+    let Some(volume) = manifest.volume(socket).filter(|volume| volume.path_type == "Directory")
+    else {
+        return;
+    };
+    let lines =
+        |path_type| format!("path: {}\n      type: {path_type}\n", volume.host_path.display());
+    manifest.text = manifest.text.replacen(&lines("Directory"), &lines(PATH_TYPE), 1);
+    let volumes = manifest.pod["spec"]["volumes"].as_array_mut().into_iter().flatten();
+    for item in volumes.filter(|item| item["name"] == volume.name) {
+        item["hostPath"]["type"] = PATH_TYPE.into();
     }
 }
 
-/// The value of a flag in a command line of kube-apiserver. The last one counts.
-pub fn flag<'a>(words: impl Iterator<Item = &'a str>, name: &str) -> Option<&'a str> {
-    let (mut words, mut found) = (words.peekable(), None);
-    while let Some(word) = words.next() {
-        match word.strip_prefix("--").and_then(|flag| flag.strip_prefix(name)) {
-            Some("") => found = words.next_if(|next| !next.starts_with('-')).or(Some("true")),
-            Some(rest) => found = rest.strip_prefix('=').or(found),
-            None => {}
-        }
-    }
-    found
-}
+/// Inserts `item` into the list at `pointer`, in both the pod and the text. kubeadm sorts each list, so the item goes
+/// before the first one that `sorts_later`.
+fn insert(
+    manifest: &mut Manifest,
+    pointer: &str,
+    item: Value,
+    sorts_later: impl Fn(&Value) -> bool,
+) -> Result<(), EditError> {
+    let key = format!("{}:", pointer.rsplit('/').next().unwrap_or_default());
+    let missing = || EditError::MissingList(key.clone());
+    let list =
+        manifest.pod.pointer_mut(pointer).and_then(Value::as_array_mut).ok_or_else(missing)?;
+    let index = list.iter().position(sorts_later).unwrap_or(list.len());
 
-/// The address of a kube-apiserver whose flags have these values.
-pub fn address<'a>(flag: impl Fn(&str) -> Option<&'a str>) -> Option<SocketAddr> {
-    let port = flag("secure-port").unwrap_or("6443").parse().ok()?;
-    Some(SocketAddr::new(flag("advertise-address")?.parse().ok()?, port))
+    let mut lines: Vec<_> = manifest.text.lines().map(str::to_owned).collect();
+    let head = lines.iter().position(|line| line.trim_matches([' ', '-']) == key);
+    let is_content = |n: &usize| !matches!(lines[*n].trim().chars().next(), None | Some('#'));
+    let mut below = (head.ok_or_else(missing)? + 1..lines.len()).filter(is_content).peekable();
+    let first_item = &lines[*below.peek().ok_or_else(missing)?];
+    let indent = " ".repeat(first_item.len() - first_item.trim_start().len());
+    // Each of these lines begins an item, or ends the list.
+    let mut boundaries = below.filter(|n| !lines[*n].starts_with(&format!("{indent} ")));
+    let position = boundaries.nth(index).unwrap_or(lines.len());
+
+    let new_lines = to_yaml(&json!([item]));
+    lines.splice(position..position, new_lines.lines().map(|line| format!("{indent}{line}")));
+    manifest.text = lines.join("\n") + "\n";
+    list.insert(index, item);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -269,9 +192,9 @@ pub(super) mod tests {
         [text(&[' ']), text(&[' ', '+'])]
     }
 
-    fn completed(text: &str) -> Result<String, String> {
+    fn completed(text: &str) -> Result<String, EditError> {
         let manifest = Manifest::parse(text.to_owned())?;
-        manifest.completed(Path::new(FILE), Path::new(SOCKET)).map(|it| it.text)
+        Ok(with_flags(&manifest, Path::new(FILE), Path::new(SOCKET))?.text)
     }
 
     #[test]
@@ -279,11 +202,14 @@ pub(super) mod tests {
         let [before, after] = texts();
         assert_eq!(completed(&before).unwrap(), after);
         assert_eq!(completed(&after).unwrap(), after);
-        assert_eq!(Manifest::parse(after).unwrap().address(), "[fd00::1]:6443".parse().ok());
+        assert_eq!(
+            Manifest::parse(after).unwrap().command_line().address(),
+            "[fd00::1]:6443".parse().ok()
+        );
     }
 
     #[test]
-    fn kubelet_may_create_the_folder_of_the_socket() {
+    fn kubelet_may_create_the_directory_of_the_socket() {
         let [_, after] = texts();
         let old =
             after.replace("proxy\n      type: DirectoryOrCreate", "proxy\n      type: Directory");
@@ -298,7 +224,8 @@ pub(super) mod tests {
         let after = Manifest::parse(completed(&before).unwrap()).unwrap();
         assert_eq!(after.file(), Ok(Some("/etc/kubernetes/pki/enc.yaml".into())));
         assert!(
-            after.flag(RELOAD_FLAG) == Some("true") && !after.text.contains("name: encryption")
+            after.command_line().flag(RELOAD_FLAG) == Some("true")
+                && !after.text.contains("name: encryption")
         );
     }
 
@@ -306,13 +233,14 @@ pub(super) mod tests {
     fn other_changes_are_refused() {
         let [before, _] = texts();
         for (from, to, expected) in [
-            ("# a comment", "- --encryption-provider-config-automatic-reload=false", "remove this"),
+            ("# a comment", "- --encryption-provider-config-automatic-reload=false", "remove that"),
             ("# a comment", "- --encryption-provider-config=/enc.yaml", "no `hostPath` volume"),
             ("k8s-certs", "encryption", "its volume `encryption` does not contain"),
             ("  volumes:\n", "  volumes: # mine\n", "no line `volumes:`"),
-            ("spec:\n", "spec:\n  initContainers:\n  - command:\n    - sh\n", "another form"),
+            ("spec:\n", "spec:\n  initContainers:\n  - command:\n    - sh\n", "unusual layout"),
+            ("- kube-apiserver\n", "- sh\n    - -c\n", "through a wrapper"),
         ] {
-            let why = completed(&before.replace(from, to)).unwrap_err();
+            let why = completed(&before.replace(from, to)).unwrap_err().to_string();
             assert!(why.contains(expected), "{to}: {why}");
         }
     }

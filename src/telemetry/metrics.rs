@@ -138,10 +138,12 @@ metrics! {
     KeyLost = Kind::Gauge, "vault_kms_proxy.kek.lost", "{state}", ["kek"];
     /// Whether the last reload succeeded: 1, or 0 when it was rejected.
     LastReloadOk = Kind::Gauge, "vault_kms_proxy.config.last_reload_successful", "{state}", [];
-    /// Time at which `rollout` or `reencrypt` on this node last counted all objects in etcd, in seconds since 1970.
-    RecountTime = Kind::Gauge, "vault_kms_proxy.recount.timestamp", "s", [];
-    /// Objects that were then not stored as the EncryptionConfiguration and the current key say.
-    OldObjects = Kind::Gauge, "vault_kms_proxy.recount.old_objects", "{object}", [];
+    /// When `reencrypt` or `enable` last completed a scan of etcd on this node, in seconds since 1970. Absent where encryption is not enabled, or a scan cannot work.
+    ScanTime = Kind::Gauge, "vault_kms_proxy.scan.timestamp", "s", [];
+    /// Objects in that scan that did not match the EncryptionConfiguration and the current key.
+    StaleObjects = Kind::Gauge, "vault_kms_proxy.scan.stale_objects", "{object}", [];
+    /// 1 if the last run of the timer found this `kind` of drift, otherwise 0. `command` is the command to run.
+    Drift = Kind::Gauge, "vault_kms_proxy.drift", "{state}", ["kind", "command"];
     /// Number of calls in one request to Vault.
     BatchSize = Kind::Histogram(SIZES), "vault_kms_proxy.batch.size", "{call}",
         ["cluster", "verb"];
@@ -174,6 +176,9 @@ static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(|| {
     instruments
 });
 
+/// Stands for NaN in a gauge. The SDK ignores NaN, and would keep the previous value.
+const UNSET: f64 = f64::MIN;
+
 /// Adds `value` to a counter or an up-down counter. Counters accept no negative value.
 pub fn add(metric: Metric, value: i64, labels: &[KeyValue]) {
     INSTRUMENTS.add(metric, value, labels);
@@ -184,7 +189,7 @@ pub fn record(metric: Metric, value: f64, labels: &[KeyValue]) {
     INSTRUMENTS.record(metric, value, labels);
 }
 
-/// Sets a gauge.
+/// Sets a gauge. NaN removes its series.
 pub fn set(metric: Metric, value: f64, labels: &[KeyValue]) {
     INSTRUMENTS.record(metric, value, labels);
 }
@@ -227,6 +232,7 @@ impl Instruments {
     fn record(&self, metric: Metric, value: f64, labels: &[KeyValue]) {
         match &self.by_metric[metric as usize] {
             Instrument::Histogram(histogram) => histogram.record(value, labels),
+            Instrument::Gauge(gauge) if value.is_nan() => gauge.record(UNSET, labels),
             Instrument::Gauge(gauge) => gauge.record(value, labels),
             _ => debug_assert!(false, "{metric:?} is a counter"),
         }
@@ -241,7 +247,7 @@ impl Instruments {
                 let labels = labels.filter(|label| PARTS.contains(&label.name()));
                 let labels = labels.map(|label| format!("{}={}", label.name(), label.value()));
                 let part = labels.collect::<Vec<_>>().join(",");
-                let is_set = !series.get_gauge().get_value().is_nan();
+                let is_set = series.get_gauge().get_value() != UNSET;
                 is_set && (part.is_empty() || exists(&part))
             });
         }

@@ -4,3 +4,9 @@ mod decrypt_script;
 mod migration;
 mod reencrypt;
 mod rollout;
+
+/// Makes a file look as if it was last changed `age` ago.
+fn backdate(path: &std::path::Path, age: std::time::Duration) -> lab::Result {
+    let file = std::fs::File::open(path)?;
+    Ok(file.set_modified(file.metadata()?.modified()? - age)?)
+}

@@ -1,4 +1,4 @@
-//! `census --verify --snapshot`: whether a backup of etcd can still be restored, after its keys were
+//! `scan --verify --snapshot`: whether a backup of etcd can still be restored, after its keys were
 //! rotated, archived, trimmed, and brought back in another Vault.
 
 use std::path::Path;
@@ -17,7 +17,7 @@ const OBJECTS: usize = 300;
 
 /// Lets the daemon verify the snapshot. Returns the exit code and the output.
 async fn verify(daemon: &Daemon, snapshot: &Path, more: &[&str]) -> lab::Result<(i32, String)> {
-    let mut command = cli(["census", "--verify", "--snapshot"]);
+    let mut command = cli(["scan", "--verify", "--snapshot"]);
     command.arg(snapshot).arg("--socket").arg(daemon.socket()).args(more);
     Ok(command.run().await?.code_and_text())
 }
@@ -27,8 +27,8 @@ async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
     let revision = format!("at revision {}\n", etcd.client().revision().await?);
     lab::eventually("etcd has written its database", PATIENCE, || async {
         copy(etcd, file)?;
-        let census = cli(["census", "--snapshot"]).arg(file).run().await?;
-        Ok(census.stdout.contains(&revision).then_some(()))
+        let scan = cli(["scan", "--snapshot"]).arg(file).run().await?;
+        Ok(scan.stdout.contains(&revision).then_some(()))
     })
     .await
 }

@@ -31,30 +31,10 @@ async fn the_help_fits_on_one_screen() -> lab::Result {
     Ok(())
 }
 
-/// For one release, so that a script of an operator says what it needs.
 #[tokio::test]
-async fn removed_commands_and_options_name_what_to_use() -> lab::Result {
-    for (arguments, instead) in [
-        (&["rotate"][..], "run `vault write -f"),
-        (&["policy", "--cluster", "a"], "vault.sh policy"),
-        (&["reencrypt", "--dry-run"], "`census` shows"),
-        (&["reencrypt", "--label=team=infra"], "leave it out"),
-        (&["reencrypt", "--leave-vault"], "`rollout --to identity --apply`"),
-        (&["check", "--encryption-config", "a"], "`census` shows"),
-    ] {
-        let output = cli(arguments).run().await?;
-        assert_eq!(output.code, 64, "{output}");
-        assert!(output.to_string().contains(instead), "{output}");
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_unit_of_a_timer_may_have_removed_options() -> lab::Result {
-    let rollout = ["rollout", "--server", "10.0.0.1:6443", "--label=a=b", "--to", "kms", "--print"];
-    let output = cli(rollout).env("INVOCATION_ID", "1").run().await?;
-    assert!(output.to_string().contains("`--server` has no effect"), "{output}");
-    assert_eq!(output.code, 3, "{output}");
+async fn a_password_in_an_etcd_url_is_not_repeated() -> lab::Result {
+    let output = cli(["scan", "--endpoints=https://admin:hunter2@etcd:2379"]).run().await?;
+    assert!(output.code == 64 && !output.to_string().contains("hunter2"), "{output}");
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 //! Reads a real etcd: with TLS and client certificates, in pages, after a compaction, and when a
-//! member is down. `census` counts what is stored in it.
+//! member is down. `scan` counts what is stored in it.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     }
 
     let options = ["--endpoints", &both.join(","), "--require-none-on=kube"];
-    let output = cli(["census"]).args(options).run().await?;
+    let output = cli(["scan"]).args(options).run().await?;
     assert_eq!(output.code, 2, "one cluster is down: {output}");
     Ok(())
 }
@@ -169,8 +169,8 @@ async fn run(server: &Server, what: &str, arguments: &[&str]) -> lab::Result<(i3
     Ok((child.wait().await?.code().unwrap_or(-1), text, peak))
 }
 
-/// Runs `census` with a configuration of four keys.
-async fn census(server: &Server, arguments: &[&str]) -> lab::Result<(i32, String, u64)> {
+/// Runs `scan` with a configuration of four keys.
+async fn scan(server: &Server, arguments: &[&str]) -> lab::Result<(i32, String, u64)> {
     let file = server.folder().join("vault-plugin.yaml");
     let token = server.folder().join("token");
     let text = format!(
@@ -180,17 +180,17 @@ async fn census(server: &Server, arguments: &[&str]) -> lab::Result<(i32, String
     );
     std::fs::write(&file, text)?;
     let file = file.display().to_string();
-    run(server, "census", &[&["--config", &file], arguments].concat()).await
+    run(server, "scan", &[&["--config", &file], arguments].concat()).await
 }
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
+async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     let server = Server::start_with_tls().await?;
     let objects: Vec<_> = (0..5_000).map(lab::apiserver::sample::object).collect();
     server.client().put_all(&objects).await?;
 
-    let (code, text, peak) = census(&server, &[]).await?;
+    let (code, text, peak) = scan(&server, &[]).await?;
     assert!(code == 0 && text.starts_with("5,000 objects in etcd "), "{text}");
     let on = |kek: &str, api: &str| -> u64 {
         let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -204,34 +204,34 @@ async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     // All objects together have 10 MiB; a page has 4 MiB.
     assert!(peak < 100 << 10, "{peak} KiB");
 
-    let (code, text, _) = census(&server, &["--require-none-on", "kube-2025"]).await?;
+    let (code, text, _) = scan(&server, &["--require-none-on", "kube-2025"]).await?;
     assert_eq!(code, 2, "{text}");
     assert!(text.contains(
         "--require-none-on kube-2025: failed\n  objects that need it: 2,500, such as /registry/"
     ));
     assert!(text.contains("Not counted: backups"), "{text}");
-    assert_eq!(census(&server, &["--require-none-on=kube-2030:v2"]).await?.0, 0);
+    assert_eq!(scan(&server, &["--require-none-on=kube-2030:v2"]).await?.0, 0);
 
     let gate = "--require-none-on=kube-2030";
-    assert_eq!(census(&server, &[gate]).await?.0, 0);
+    assert_eq!(scan(&server, &[gate]).await?.0, 0);
     let spelt_wrong = "--require-none-on=kube-2052";
-    let (code, text, _) = census(&server, &[spelt_wrong]).await?;
+    let (code, text, _) = scan(&server, &[spelt_wrong]).await?;
     assert!(code == 2 && text.contains("is it spelt right?"), "{code}: {text}");
-    let (code, text, _) = run(&server, "census", &[spelt_wrong]).await?;
+    let (code, text, _) = run(&server, "scan", &[spelt_wrong]).await?;
     assert!(code == 2 && text.contains("(--config FILE)"), "{code}: {text}");
     // Another name of the same Transit key.
-    let (code, text, _) = census(&server, &["--require-none-on=again"]).await?;
+    let (code, text, _) = scan(&server, &["--require-none-on=again"]).await?;
     assert!(code == 2 && text.contains("objects that may need it: 2,500"), "{code}: {text}");
-    let (code, text, _) = census(&server, &["--require-none-on=kube-2026"]).await?;
+    let (code, text, _) = scan(&server, &["--require-none-on=kube-2026"]).await?;
     assert!(code == 2 && text.contains("which encrypts new objects"), "{code}: {text}");
-    assert_eq!(census(&server, &["--require-none-on=k8s:enc:kms:v3"]).await?.0, 64);
+    assert_eq!(scan(&server, &["--require-none-on=k8s:enc:kms:v3"]).await?.0, 64);
 
     // The second apiserver of OpenShift has its own prefix, and a provider name can contain any
     // character.
     let provider = format!("a\t{}", "b".repeat(290));
     let value = lab::apiserver::sample::v1(&provider, "kube-2030:v1:AAAA");
     server.client().put_all(&[("/openshift.io/oauthclients/a".to_owned(), value)]).await?;
-    let (code, text, _) = census(&server, &[gate]).await?;
+    let (code, text, _) = scan(&server, &[gate]).await?;
     let expected = "objects that need it: 1, such as /openshift.io/";
     assert!(code == 2 && text.contains(expected) && !text.contains('\t'), "{code}: {text}");
 
@@ -239,26 +239,26 @@ async fn census_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     let damaged =
         ("/registry/secrets/default/damaged".to_owned(), b"k8s:enc:kms:v2:vault:\x0a".to_vec());
     server.client().put_all(&[damaged]).await?;
-    let (code, text, _) = census(&server, &["--require-none-on=kube-2030"]).await?;
+    let (code, text, _) = scan(&server, &["--require-none-on=kube-2030"]).await?;
     assert_eq!(code, 2, "{text}");
     let damaged = "objects that may need it: 1, such as /registry/secrets/default/damaged";
     assert!(text.contains(damaged), "{text}");
 
     let (key, _) = &objects[0];
-    let (code, text, _) = census(&server, &["--object", key]).await?;
+    let (code, text, _) = scan(&server, &["--object", key]).await?;
     println!("{text}");
     assert_eq!(code, 0, "{text}");
     assert!(text.lines().count() == 2 && text.contains("  kube-202"), "{text}");
-    assert_eq!(census(&server, &["--object", "/registry/none"]).await?.0, 1);
+    assert_eq!(scan(&server, &["--object", "/registry/none"]).await?.0, 1);
 
     server.kill();
-    assert_eq!(census(&server, &[]).await?.0, 1);
+    assert_eq!(scan(&server, &[]).await?.0, 1);
     Ok(())
 }
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn census_shows_names_with_colons() -> lab::Result {
+async fn scan_shows_names_with_colons() -> lab::Result {
     let server = Server::start().await?;
     let names =
         ["aescbckey-2026-01-02T03:04:05+01:00", "aescbckey-2026-01-02T03:30:00Z", "corp:key1"];
@@ -271,7 +271,7 @@ async fn census_shows_names_with_colons() -> lab::Result {
     let file = server.folder().join("encryption.yaml");
     let entry = "secrets: {aescbc: {keys: [{name: 'corp:key1'}]}}";
     std::fs::write(&file, lab::encryption_config(entry, "".as_ref()))?;
-    let (_, text, _) = census(&server, &[&format!("--file={}", file.display())]).await?;
+    let (_, text, _) = scan(&server, &[&format!("--file={}", file.display())]).await?;
     let has = |name: &str| text.contains(&format!(" {name} "));
     assert!(names.into_iter().all(has) && has("corp:vault") && !has("UNKNOWN"), "{text}");
     Ok(())
@@ -280,28 +280,28 @@ async fn census_shows_names_with_colons() -> lab::Result {
 /// kube-apiserver accepts `secret` without the `s`, and encrypts nothing.
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn census_notices_a_file_that_does_not_name_secrets() -> lab::Result {
+async fn scan_notices_a_file_that_does_not_name_secrets() -> lab::Result {
     let server = Server::start().await?;
     server.client().put_all(&[("/registry/secrets/a/b".to_owned(), b"k8s\0".to_vec())]).await?;
     let file = server.folder().join("encryption.yaml");
     std::fs::write(&file, lab::encryption_config("secret: V2, PLAIN", "/kms.sock".as_ref()))?;
-    let (code, text, _) = census(&server, &[&format!("--file={}", file.display())]).await?;
-    assert!(code == 2 && text.contains("Secrets are stored in PLAIN TEXT"), "{code}: {text}");
+    let (code, text, _) = scan(&server, &[&format!("--file={}", file.display())]).await?;
+    assert!(code == 2 && text.contains("Secrets are stored unencrypted"), "{code}: {text}");
     Ok(())
 }
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn census_finds_a_secret_in_plain_text() -> lab::Result {
+async fn scan_finds_a_secret_in_plain_text() -> lab::Result {
     let server = Server::start().await?;
     // Among them are unencrypted pods, which are no problem.
     let objects: Vec<_> = (0..8).map(lab::apiserver::sample::object).collect();
     server.client().put_all(&objects).await?;
     let gate = ["--require-none-on=identity"];
-    assert_eq!(census(&server, &gate).await?.0, 0);
+    assert_eq!(scan(&server, &gate).await?.0, 0);
     let plain = ("/registry/secrets/default/plain".to_owned(), b"k8s\0Secret".to_vec());
     server.client().put_all(&[plain]).await?;
-    let (code, text, _) = census(&server, &gate).await?;
+    let (code, text, _) = scan(&server, &gate).await?;
     let expected = "objects that need it: 1, such as /registry/secrets/default/plain";
     assert!(code == 2 && text.contains(expected), "{code}: {text}");
     Ok(())

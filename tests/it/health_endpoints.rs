@@ -117,10 +117,7 @@ async fn livez_answers_beside_200_silent_clients() -> lab::Result {
 #[tokio::test]
 async fn the_liveness_probe_needs_no_vault_and_no_admin_port() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault("off")).await?;
-    let probe = async |socket: &Path| {
-        // The last two are in the manifests of earlier releases.
-        cli(["probe", "--socket"]).arg(socket).args(["--api=v1", "--count=0"]).run().await
-    };
+    let probe = async |socket: &Path| cli(["probe", "--socket"]).arg(socket).run().await;
     assert_eq!(probe(daemon.socket()).await?.code, 0);
     assert_eq!(probe(Path::new("/nowhere/kms.sock")).await?.code, 1);
     Ok(())

@@ -21,6 +21,11 @@ const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/roo
 
 const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz";
 
+const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
+
+/// Runs what the timer runs.
+const TIMER: &str = "systemctl start vault-kms-proxy-reencrypt.service";
+
 const SECRET: &str = "kubectl create secret generic before --from-literal=password=hunter2";
 
 /// Returns the code block below `heading` that begins with `words`.
@@ -65,7 +70,8 @@ fn encrypt() -> lab::Result<String> {
 /// Prepares a node that has no kube-apiserver, and lets it join.
 async fn join(node: &Machine, first: &Machine) -> lab::Result {
     install(node).await?;
-    node.run(&block(ENABLE, "## Before a node joins", "vault-kms")?).await?;
+    node.copy(&first.path("etc/kubernetes/encryption/config.yaml")?, "root/config.yaml")?;
+    node.run(&block(ENABLE, "## Before a node joins", "install")?).await?;
     node.join(first).await?;
     wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
 }

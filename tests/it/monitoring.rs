@@ -85,7 +85,10 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(PATIENCE).await?;
     daemon.reload(&config, RELOADED).await?; // some metrics exist only after a reload
-    std::fs::write(daemon.config_file().with_file_name("state/recount"), "0")?;
+    let now = vault_kms_proxy::clock::node_time();
+    let scan = json!({ "time": now, "staleObjects": 0, "allOnCurrentKey": true });
+    let report = json!({ "expectedSince": now, "lastScan": scan });
+    std::fs::write(daemon.config_file().with_file_name("state/scan.json"), report.to_string())?;
     let prometheus = Prometheus::start(&scrape_config(&daemon).await?).await?;
 
     let mut queries = dashboard_queries()?;

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::DAEMON;
 
-/// The time limit for a command. `rollout` and `reencrypt` wait for kube-apiserver several times.
+/// The time limit for a command. `enable` and `reencrypt` wait for kube-apiserver several times.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// Returns a `vault-kms-proxy` command with an empty environment, so that variables such as `VAULT_ADDR` in

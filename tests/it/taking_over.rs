@@ -1,5 +1,5 @@
 //! Ciphertexts of other KMS plugins are decrypted with a real OpenBao, or the error names the
-//! plugin. `census` identifies the values in etcd.
+//! plugin. `scan` identifies the values in etcd.
 
 use std::collections::HashMap;
 
@@ -78,7 +78,7 @@ async fn ciphertexts_of_other_plugins_are_read_or_identified() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn census_identifies_what_an_apiserver_stored() -> lab::Result {
+async fn scan_identifies_what_an_apiserver_stored() -> lab::Result {
     let (_bao, daemon) = start().await?;
     let mut stored = Store::new();
     v1::Server::new(daemon.kms().v1(), "old")
@@ -91,21 +91,21 @@ async fn census_identifies_what_an_apiserver_stored() -> lab::Result {
     stored.insert("/registry/c/c".to_owned(), damaged);
     let etcd = Etcd::start().await?;
     etcd.client().put_all(&stored.into_iter().collect::<Vec<_>>()).await?;
-    let census = async |key: &str, socket: &str| -> lab::Result<(i32, String)> {
-        let mut command = cli(["census", "--verify", "--object", key, "--socket", socket]);
+    let scan = async |key: &str, socket: &str| -> lab::Result<(i32, String)> {
+        let mut command = cli(["scan", "--verify", "--object", key, "--socket", socket]);
         Ok(command.args(etcd.options()).run().await?.code_and_text())
     };
     let socket = daemon.socket().display().to_string();
     for (key, provider) in [("/registry/a/a", "old       v1"), ("/registry/b/b", "new       v2")] {
-        let (code, text) = census(key, &socket).await?;
+        let (code, text) = scan(key, &socket).await?;
         assert_eq!(code, 0, "{text}");
         for part in [provider, "kube-2026  v1", "This object can be decrypted"] {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("hunter2"), "{text}");
     }
-    assert_eq!(census("/registry/c/c", &socket).await?.0, 2, "damaged");
-    assert_eq!(census("/registry/a/a", "/nobody-listens-here").await?.0, 1);
-    assert_eq!(census("/registry/a/a", "tcp://a").await?.0, 64);
+    assert_eq!(scan("/registry/c/c", &socket).await?.0, 2, "damaged");
+    assert_eq!(scan("/registry/a/a", "/nobody-listens-here").await?.0, 1);
+    assert_eq!(scan("/registry/a/a", "tcp://a").await?.0, 64);
     Ok(())
 }

@@ -129,3 +129,13 @@ fn docs_metrics_md_is_up_to_date() {
          run UPDATE_DOCS=1 cargo test --lib telemetry::metrics"
     );
 }
+
+#[test]
+fn nan_removes_a_gauge_that_had_a_value() {
+    let instruments = Instruments::new();
+    let is_shown = || instruments.render(|_| true).contains("vault_kms_proxy_scan_stale_objects");
+    instruments.record(Metric::StaleObjects, 1.0, &[]);
+    assert!(is_shown());
+    instruments.record(Metric::StaleObjects, f64::NAN, &[]);
+    assert!(!is_shown());
+}

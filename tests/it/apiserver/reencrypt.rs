@@ -13,6 +13,7 @@ use tokio::process::Command;
 use crate::DAEMON;
 use crate::support::Run as _;
 
+mod drift;
 mod keys;
 mod resources;
 mod servers;
@@ -67,7 +68,7 @@ async fn rotate(bed: &Testbed) -> lab::Result {
 async fn no_object_needs_the_old_version_afterwards() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;
-        a_census_shows_what_is_old(&bed).await?;
+        a_scan_shows_what_is_old(&bed).await?;
         a_kubeconfig_with_a_token_is_rejected(&bed).await?;
         a_killed_run_can_be_started_again(&bed).await?;
         no_change_by_other_clients_is_lost(&bed).await?;
@@ -78,14 +79,14 @@ async fn no_object_needs_the_old_version_afterwards() -> lab::Result {
     .await
 }
 
-async fn a_census_shows_what_is_old(bed: &Testbed) -> lab::Result {
-    let mut census = bed.command("census");
-    census.arg("--file").arg(bed.kubernetes.encryption_file(0));
-    let (code, text) = run(&mut census).await?;
-    assert!(code == 0 && text.contains("Every object is stored as "), "{text}");
+async fn a_scan_shows_what_is_old(bed: &Testbed) -> lab::Result {
+    let mut scan = bed.command("scan");
+    scan.arg("--file").arg(bed.kubernetes.encryption_file(0));
+    let (code, text) = run(&mut scan).await?;
+    assert!(code == 0 && text.contains("secrets, widgets.example.com match "), "{text}");
     rotate(bed).await?;
-    let (code, text) = run(&mut census).await?;
-    assert!(code == 2 && text.contains("Objects that are not stored as "), "{text}");
+    let (code, text) = run(&mut scan).await?;
+    assert!(code == 2 && text.contains("Objects that do not match "), "{text}");
     Ok(())
 }
 
@@ -219,7 +220,7 @@ async fn a_refused_object_is_listed(bed: &Testbed) -> lab::Result {
     let refused = [config_map, secret].map(|name| format!("/registry/{name}"));
     assert_eq!((code, &outdated[..]), (2, &refused[..]), "{text}");
     let metrics = bed.daemon.metrics().await?;
-    assert!(metrics.contains("vault_kms_proxy_recount_old_objects 2\n"), "{metrics}");
+    assert!(metrics.contains("vault_kms_proxy_scan_stale_objects 2\n"), "{metrics}");
     assert!(text.contains(&refused[1]) && text.contains("not today"), "{text}");
 
     kubernetes.call(0, "DELETE", &policy, &Value::Null).await?;

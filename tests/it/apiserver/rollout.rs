@@ -1,4 +1,4 @@
-//! `rollout`, with real kube-apiservers: no request fails while it turns encryption on and off.
+//! `enable` and `disable`, with real kube-apiservers: no request fails while they turn encryption on and off.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Stdio;
@@ -13,17 +13,19 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
+use super::backdate;
 use crate::support::{COMMAND_TIMEOUT, Run as _};
 use crate::{DAEMON, replace};
 
 const OBJECTS: usize = 40;
 
-const TO_KMS: &str = "--to kms --apply";
+const ENABLE: &str = "enable --apply";
 
 /// The command for the node of a kube-apiserver.
 fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
-    let mut command = bed.command("rollout");
-    command.args(arguments.split(' ')).arg("--no-flags");
+    let mut words = arguments.split(' ');
+    let mut command = bed.command(words.next().unwrap_or_default());
+    command.args(words).arg("--no-flags");
     command.arg("--file").arg(bed.kubernetes.encryption_file(n)).arg("--request-timeout=1s");
     command
 }
@@ -42,7 +44,7 @@ async fn roll_out(bed: &Testbed, arguments: &str) -> lab::Result {
     println!("{changes:?}");
     for result in results {
         let (code, text) = result?;
-        assert!(code == 0 && !text.contains("needs you"), "{text}");
+        assert!(code == 0 && !text.contains("Action required"), "{text}");
     }
     assert!(changes.made > 0 && changes.errors.is_empty(), "{changes:?}");
     Ok(())
@@ -66,21 +68,32 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         bed.create(OBJECTS).await?;
 
         let before = std::fs::read(bed.kubernetes.encryption_file(0))?;
-        let (code, text) = run(&bed, 0, "--to kms").await?;
-        assert!(code == 3 && text.contains("learns to read"), "{text}");
-        let (code, text) = run(&bed, 0, "--to kms --apply --unattended --wait 0s").await?;
-        assert!(code == 1 && text.contains("nobody has given this goal"), "{text}");
+        let (code, text) = run(&bed, 0, "enable").await?;
+        assert!(code == 3 && text.contains("let this node read"), "{text}");
         assert_eq!(std::fs::read(bed.kubernetes.encryption_file(0))?, before);
 
-        roll_out(&bed, "--to kms --apply --clean").await?;
+        // On one node alone, it cannot finish.
+        let (code, text) = run(&bed, 0, "enable --apply --wait 2s").await?;
+        let last_line = text.lines().last().unwrap_or_default();
+        assert!(code == 2 && last_line.starts_with("Not finished"), "{text}");
+        assert!(last_line.ends_with("at the same time on: node-0, node-1"), "{text}");
+        bed.daemon.wait_readyz("only half enabled", PATIENCE).await?;
+
+        roll_out(&bed, "enable --apply --remove-old-plugins").await?;
         assert_eq!(bed.outdated().await?, Vec::<String>::new());
         assert!(file(&bed)?.contains("aescbc"), "an older backup needs its key");
 
-        roll_out(&bed, "--to identity --apply").await?;
+        roll_out(&bed, "disable --apply").await?;
         let stored = bed.stored().await?;
         assert!(stored.values().all(|value| !value.starts_with(b"k8s:enc:")));
         let text = file(&bed)?;
         assert!(text.contains("identity") && text.contains("aescbc") && !text.contains("kms.sock"));
+        let metrics = bed.daemon.metrics().await?;
+        let is_alarming = |line: &str| {
+            line.starts_with("vault_kms_proxy_scan_")
+                || (line.starts_with("vault_kms_proxy_drift") && line.ends_with(" 1"))
+        };
+        assert!(!metrics.lines().any(is_alarming), "{metrics}");
         Ok(())
     })
     .await
@@ -96,7 +109,7 @@ async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result 
         // On the first node, it is killed after one line of its output, then after two, and so on.
         let killed = async {
             for lines in 1.. {
-                let mut command = command(&bed, 0, "--to kms --apply");
+                let mut command = command(&bed, 0, "enable --apply");
                 let mut process = command.stdout(Stdio::piped()).spawn()?;
                 let output = process.stdout.take().context("no output")?;
                 let mut output = BufReader::new(output).lines();
@@ -110,7 +123,7 @@ async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result 
             }
             unreachable!("the loop has no end")
         };
-        let others = async { tokio::join!(run(&bed, 1, TO_KMS), run(&bed, 2, TO_KMS)) };
+        let others = async { tokio::join!(run(&bed, 1, ENABLE), run(&bed, 2, ENABLE)) };
         let work = Box::pin(async { tokio::join!(killed, others) });
         let ((killed, others), changes) = bed.change_during(OBJECTS, work).await;
         let (times, status): (i32, _) = killed.map_err(|error: lab::Error| error)?;
@@ -121,11 +134,11 @@ async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result 
         let stored = bed.stored().await?;
         assert!(stored.values().all(|value| value.starts_with(b"k8s:enc:kms:v2:vault-v2:")));
 
-        roll_out(&bed, "--to kms --apply --name vault-2027").await?;
+        roll_out(&bed, "enable --apply --name vault-2027").await?;
         let stored = bed.stored().await?;
         assert!(stored.values().all(|value| value.starts_with(b"k8s:enc:kms:v2:vault-2027:")));
 
-        roll_out(&bed, "--to identity --apply").await?;
+        roll_out(&bed, "disable --apply").await?;
         assert!(!file(&bed)?.contains("kms.sock"));
         Ok(())
     })
@@ -162,21 +175,22 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
         }
         bed.kubernetes.stop(1);
         bed.kubernetes.wait_listed(1).await?;
-        refuses(&bed, TO_KMS, 2, "the kube-apiserver of node-1 is off or not ready").await?;
+        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 does not respond").await?;
 
-        // After an hour, its Lease is gone. The other node goes on, but keeps the provider with which it will write.
+        // After an hour, its Lease is gone. Its Node still shows that it may return with its old file.
         bed.kubernetes.call(0, "DELETE", &lease(&bed, 1).await?, &Value::Null).await?;
-        assert_eq!(run(&bed, 0, TO_KMS).await?.0, 0);
-        refuses(&bed, "--to kms --apply --clean", 1, "delete its Node").await?;
+        refuses(&bed, ENABLE, 2, "delete its Node").await?;
+        bed.kubernetes.call(0, "DELETE", "/api/v1/nodes/node-1", &Value::Null).await?;
+        assert_eq!(run(&bed, 0, ENABLE).await?.0, 0);
 
-        // It runs, but cannot read the Secrets.
+        // It returns all the same, and cannot read the Secrets.
         bed.kubernetes.spawn(1, &[])?;
         lab::eventually("it has a Lease", COMMAND_TIMEOUT, || async {
             lease(&bed, 1).await.map(Some)
         })
         .await?;
-        refuses(&bed, TO_KMS, 2, "or see its log. Only if that node is gone for ever").await?;
-        assert_eq!(run(&bed, 1, "--to kms --apply --unattended").await?.0, 0);
+        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 does not respond").await?;
+        assert_eq!(run(&bed, 1, ENABLE).await?.0, 0);
         bed.kubernetes.wait_listed(2).await
     })
     .await
@@ -198,7 +212,7 @@ async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
         };
         bed.kubernetes.stop(0);
         let all = async {
-            tokio::join!(run(&bed, 0, TO_KMS), run(&bed, 1, TO_KMS), bed.kubernetes.restart(0, &[]))
+            tokio::join!(run(&bed, 0, ENABLE), run(&bed, 1, ENABLE), bed.kubernetes.restart(0, &[]))
         };
         let (first, second, restarted) = tokio::select! {
             results = Box::pin(all) => results,
@@ -216,17 +230,27 @@ async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
 async fn different_or_ambiguous_files_are_refused() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: AES, AES, PLAIN").await?;
-        refuses(&bed, TO_KMS, 1, "cannot tell their objects apart").await?;
+        refuses(&bed, ENABLE, 1, "cannot tell their objects apart").await?;
 
         bed.configure("secrets: V2, PLAIN").await?;
         bed.create(1).await?;
         let other = encryption_config("secrets: PLAIN, V2", bed.daemon.socket());
         bed.kubernetes.configure(1, &other).await?;
-        refuses(&bed, TO_KMS, 1, "write a new comment into it").await?;
+        // The same happens for a minute after both files were edited by hand.
+        let text = refuses(&bed, ENABLE, 2, "on node-1 has not loaded the changed").await?;
+        assert!(!text.contains("append the providers"), "{text}");
+        backdate(&bed.kubernetes.encryption_file(0), Duration::from_secs(3_600))?;
+        refuses(&bed, ENABLE, 1, "append the providers of one to the other").await?;
+
+        bed.configure("secrets, configmap: AES, V2, PLAIN").await?;
+        refuses(&bed, ENABLE, 1, "`configmap` (did you mean `configmaps`?)").await?;
+        refuses(&bed, "enable --apply --resource secret", 1, "did you mean `secrets`?").await?;
 
         // An installer writes its own file on all nodes.
         bed.configure("secrets: PLAIN").await?;
-        refuses(&bed, "--to kms --apply --unattended", 1, "CANNOT READ 1 secrets").await.map(drop)
+        let (_, text) = run(&bed, 0, "enable").await?;
+        assert!(text.contains("cannot read 1 secrets"), "{text}");
+        Ok(())
     })
     .await
 }
@@ -246,8 +270,8 @@ async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
         tokio::try_join!(restart(0), restart(1))?;
         bed.create(OBJECTS).await?;
 
-        roll_out(&bed, TO_KMS).await?;
-        roll_out(&bed, "--to kms --apply --resource configmaps").await?;
+        roll_out(&bed, ENABLE).await?;
+        roll_out(&bed, "enable --apply --resource configmaps").await?;
         let outdated = bed.outdated().await?;
         assert!(outdated.iter().all(|key| key.contains("example.com")), "{outdated:?}");
         Ok(())
@@ -272,9 +296,9 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
         let before = inode()?;
         bed.kubernetes.mount_on_node(0, &path, &path).await?;
 
-        roll_out(&bed, TO_KMS).await?;
+        roll_out(&bed, ENABLE).await?;
         assert!(file(&bed)?.contains("other.sock") && inode()? == before);
-        roll_out(&bed, "--to kms --apply --clean").await?;
+        roll_out(&bed, "enable --apply --remove-old-plugins").await?;
         assert!(!file(&bed)?.contains("other.sock"));
         other.stop().await;
         let stored = bed.stored().await?;
@@ -283,7 +307,7 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
             secrets.map(|(_, it)| it.starts_with(b"k8s:enc:kms:v2:vault-v2:")).collect();
         assert!(prefixes.len() >= 2 && prefixes.iter().all(|is_new| *is_new), "{prefixes:?}");
 
-        roll_out(&bed, "--to identity --apply").await?;
+        roll_out(&bed, "disable --apply").await?;
         assert!(bed.stored().await?.values().all(|value| !value.starts_with(b"k8s:enc:")));
         Ok(())
     })
@@ -306,10 +330,10 @@ async fn a_program_that_restores_the_old_file_is_named() -> lab::Result {
             }
         };
         let (code, text) = tokio::select! {
-            result = run(&bed, 0, "--to kms --apply") => result?,
+            result = run(&bed, 0, "enable --apply") => result?,
             result = restore => return result,
         };
-        assert!(code == 1 && text.contains("encryption.yaml; let it write"), "{text}");
+        assert!(code == 1 && text.contains("encryption.yaml. If Puppet"), "{text}");
         Ok(())
     })
     .await
@@ -330,18 +354,18 @@ async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
 
         // The first step only adds the provider for reading. The second node gets the same file.
         let file = bed.kubernetes.encryption_file(0);
-        let mut rollout = command(&bed, 0, TO_KMS).stdout(Stdio::piped()).spawn()?;
+        let mut rollout = command(&bed, 0, ENABLE).stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(rollout.stdout.take().context("no output")?).lines();
-        let objection = format!("the daemon of {} does not report", bed.kubernetes.address(1));
+        let objection = "the daemon on node-1 does not report";
         loop {
             let line = tokio::time::timeout(PATIENCE, lines.next_line()).await??;
             let line = line.context("the rollout ended without objecting")?;
             println!("{line}");
-            assert!(!line.contains("writes with"), "the first node starts to encrypt");
-            if line.contains(&objection) {
+            assert!(!line.contains("let this node write"), "the first node starts to encrypt");
+            if line.contains(objection) {
                 break;
             }
-            if line.contains("SHA-256") {
+            if line.contains("Updated ") {
                 replace(&bed.kubernetes.encryption_file(1), &std::fs::read_to_string(&file)?)?;
             }
         }
@@ -355,11 +379,48 @@ async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
             Ok(metrics.as_str().is_some_and(|text| text.contains(&other_key_hash)).then_some(()))
         })
         .await?;
-        refuses(&bed, TO_KMS, 2, &objection).await?;
+        refuses(&bed, ENABLE, 2, objection).await?;
         bed.create(1).await?;
         bed.kubernetes.get(1, "/api/v1/namespaces/default/secrets/object-00000").await?;
         assert!(bed.stored().await?.values().all(|value| !value.starts_with(b"k8s:enc:")));
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn identity_is_removed_on_request_and_returns_only_for_a_repair() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, "secrets: AES").await?;
+        bed.create(OBJECTS).await?;
+        roll_out(&bed, ENABLE).await?;
+        assert!(!file(&bed)?.contains("identity"));
+
+        bed.configure("secrets: V2, AES, PLAIN").await?;
+        let unchanged = file(&bed)?;
+        assert_eq!(run(&bed, 0, ENABLE).await?.0, 0);
+        assert!(file(&bed)? == unchanged, "a file that needs no change was reformatted");
+
+        add_unencrypted_secret(&bed, "first").await?;
+        roll_out(&bed, "enable --apply --remove-identity").await?;
+        let without_identity = file(&bed)?;
+        assert!(!without_identity.contains("identity"));
+        bed.kubernetes.get(1, "/api/v1/namespaces/default/secrets/first").await?;
+
+        add_unencrypted_secret(&bed, "second").await?;
+        let (code, text) = run(&bed, 0, ENABLE).await?;
+        assert!(code == 0 && text.contains("remove the temporary `identity`"), "{text}");
+        assert!(file(&bed)? == without_identity, "the repair changed the file");
+        bed.kubernetes.get(1, "/api/v1/namespaces/default/secrets/second").await.map(drop)
+    })
+    .await
+}
+
+/// Does what a kube-apiserver without its flags would.
+async fn add_unencrypted_secret(bed: &Testbed, name: &str) -> lab::Result {
+    let metadata = json!({ "name": name, "namespace": "default", "uid": name });
+    let secret = json!({ "kind": "Secret", "apiVersion": "v1", "metadata": metadata });
+    let key = format!("/registry/secrets/default/{name}");
+    bed.etcd.client().put_all(&[(key, secret.to_string().into())]).await
 }

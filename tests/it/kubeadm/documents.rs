@@ -2,7 +2,7 @@
 
 use lab::{Machine, PATIENCE, Site};
 
-use super::{ENABLE, READY, SECRET, block, encrypt, etcdctl, install, join, wait_for};
+use super::{ENABLE, READY, SECRET, TIMER, block, encrypt, etcdctl, install, join, wait_for};
 use crate::DAEMON;
 use crate::support::GrpcCallers;
 
@@ -18,7 +18,10 @@ systemctl restart vault-kms-proxy
 ss --listening --tcp --numeric --processes | grep 127.0.0.1:9480 | grep systemd
 systemctl kill --signal=STOP vault-kms-proxy";
 
-/// Prints what `rollout` may change on a node.
+const TIMER_IS_ON: &str = "systemctl is-active vault-kms-proxy-reencrypt.timer
+systemctl is-enabled vault-kms-proxy-reencrypt.timer";
+
+/// Prints what `enable` may change on a node.
 const STATE: &str =
     "find /etc/kubernetes /etc/systemd/system -type f,l -printf '%p %m %g %T@\\n' | sort
 kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.metadata.resourceVersion}";
@@ -87,19 +90,23 @@ async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
 
         one.run(&encrypt()?).await?;
         assert!(stored(&one).await?.contains("k8s:enc:kms:v2:vault-v2:"));
-        one.run("systemctl is-active vault-kms-proxy-rollout.timer").await?;
-        one.run("journalctl -t vault-kms-proxy-rollout | grep 'kube-apiserver.yaml: SHA-256'")
+        one.run(TIMER_IS_ON).await?;
+        one.run("journalctl -t vault-kms-proxy | grep 'kube-apiserver.yaml: SHA-256'")
             .await?;
         one.run(SAME_AS_KUBEADM).await?;
         one.run(&encrypt()?.replace(" --apply", "")).await?;
         let (code, refusal) = one.exit_code("apt purge -y vault-kms-proxy").await?;
         assert!(code != 0 && refusal.contains("kube-apiserver needs this package"), "{refusal}");
 
-        // The timer leads the new node to the file of the first one. There, a second run changes nothing.
+        // The new node encrypts from its first write. On the first one, a second run changes nothing.
         let mut two = site.boot(2).await?;
         join(&two, &one).await?;
+        two.run("kubectl --server=https://cp2:6443 create secret generic joined --from-literal=a=hunter2").await?;
+        assert!(!stored(&one).await?.contains("hunter2"));
+        two.run(TIMER_IS_ON).await?;
         let (encrypted, command) = (one.run(STATE).await?, encrypt()?);
-        tokio::try_join!(one.run(&command), two.run("systemctl start vault-kms-proxy-rollout"))?;
+        tokio::try_join!(one.run(&command), two.run(TIMER))?;
+        two.run("journalctl -u vault-kms-proxy-reencrypt | grep 'Done. Encrypted with'").await?;
         assert_eq!(one.run(STATE).await?, encrypted);
         let file = "cat /etc/kubernetes/encryption/config.yaml";
         assert_eq!(one.run(file).await?, two.run(file).await?);
@@ -132,7 +139,7 @@ async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
 
         let back = block(ENABLE, "## Back to plain text", "vault-kms")?;
         let outputs = tokio::try_join!(one.run(&back), two.run(&back))?;
-        let words = "finished; this kube-apiserver no longer needs the daemon";
+        let words = "This kube-apiserver no longer needs the daemon";
         assert!(outputs.0.contains(words) && outputs.1.contains(words), "{outputs:?}");
         assert!(!stored(&one).await?.contains("k8s:enc:"));
         assert_eq!(one.run(KUBEADM).await?, kubeadm);

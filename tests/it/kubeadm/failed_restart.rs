@@ -1,11 +1,35 @@
 //! A kubeadm node keeps working after a failed restart of kube-apiserver, and after the package is removed.
 
-use lab::Site;
+use lab::{Machine, Site};
 
-use super::{READY, encrypt, install, wait_for};
+use super::{MANIFEST, READY, encrypt, install, wait_for};
 use crate::DAEMON;
 
-const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
+/// Each of these commands changes a private copy of /etc/kubernetes so that `enable` must refuse with these words.
+const OBSTACLES: [(&str, &str); 4] = [
+    ("cp kube-apiserver.yaml kube-apiserver.yaml.bak", "kube-apiserver.yaml.bak also defines"),
+    (
+        "sed -i 's/^  securityContext:/&\\n    runAsUser: 998/' kube-apiserver.yaml",
+        "runs as user 998",
+    ),
+    ("rm kube-apiserver.yaml ../admin.conf", "is not kubeadm's static pod"),
+    (
+        "sed -i 's/--allow-privileged=true/--v=1/' kube-apiserver.yaml",
+        "not started from kubeadm's manifest",
+    ),
+];
+
+async fn the_preview_names_obstacles(node: &Machine) -> lab::Result {
+    for (change, cause) in OBSTACLES {
+        let script = format!(
+            "rm -rf /tmp/copy && cp -a /etc/kubernetes /tmp/copy && cd /tmp/copy/manifests && {change}
+             unshare --mount sh -c 'mount --bind /tmp/copy /etc/kubernetes && vault-kms-proxy enable'"
+        );
+        let (code, text) = node.exit_code(&script).await?;
+        assert!(code == 1 && text.contains(cause), "{text}");
+    }
+    Ok(())
+}
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
@@ -16,6 +40,7 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         node.init().await?;
         site.grant(&node).await?;
         install(&node).await?;
+        the_preview_names_obstacles(&node).await?;
 
         // The key is too short.
         let entry = "secrets: PLAIN, {aescbc: {keys: [{name: a, secret: AA==}]}}";
@@ -27,7 +52,7 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         assert!(code == 1 && text.contains("secret is not of the expected length"), "{text}");
         assert!(text.contains("It works again with its old manifest"), "{text}");
         assert_eq!(node.run(&format!("cat {MANIFEST}")).await?, before);
-        node.run("kubectl -n kube-system get lease vault-kms-proxy-rollout -o yaml | grep failed").await?;
+        node.run("kubectl -n kube-system get lease vault-kms-proxy-restart -o yaml | grep failed").await?;
 
         // Older versions of docs/enable.md gave kube-apiserver a volume that kubelet does not create.
         let volume = r"  - hostPath:\n      path: /run/vault-kms-proxy\n      type: Directory\n    name: kms";

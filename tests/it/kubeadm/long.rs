@@ -1,8 +1,10 @@
 //! Scenarios that take too long for `.ci/run`. `.ci/run full` runs them.
 
 mod compromised_node;
+mod drift;
 mod tpm;
 mod upgrade;
+mod writers;
 
 use lab::{Machine, Site};
 

@@ -5,7 +5,7 @@ use lab::{Context, Machine, Site};
 use super::{ENABLE, ETCDCTL, SECRET, encrypt, etcdctl, install, join, wait_for};
 use crate::DAEMON;
 
-/// Ends when no kube-apiserver is ready. A slow etcd does not count, because `rollout` does not restart it.
+/// Ends when no kube-apiserver is ready. A slow etcd does not count, because `enable` does not restart it.
 const UNTIL_BOTH_ARE_DOWN: &str = r#"
 ready() { kubectl --server=https://$1:6443 get --raw '/readyz?exclude=etcd&exclude=etcd-readiness' 2>&1; }
 while said=$(ready cp1 || ready cp2); do sleep 3; done
@@ -38,13 +38,13 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         let command = encrypt()?;
         // On the second node, the command is killed while kube-apiserver restarts.
         let killed = format!(
-            "{command} &>log &\nuntil grep 'kubelet restarts' log; do kill -0 $!; sleep 1; done\nkill $!\n{command}"
+            "{command} &>log &\nuntil grep 'kubelet is restarting' log; do kill -0 $!; sleep 1; done\nkill $!\n{command}"
         );
         let outputs = tokio::select! {
             outputs = async { tokio::try_join!(one.run(&command), two.run(&killed)) } => outputs?,
             said = one.run(UNTIL_BOTH_ARE_DOWN) => panic!("both kube-apiservers were down: {said:?}"),
         };
-        assert!(!outputs.0.contains("needs you") && !outputs.1.contains("needs you"));
+        assert!(!outputs.0.contains("Action required") && !outputs.1.contains("Action required"));
 
         // Without the daemon and the file, kubeadm waits for five minutes. kube-apiserver says why at once.
         let three = site.boot(3).await?;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::process::{Process, storage_folder};
 use crate::{Cluster, Context, FaultProxy, Gate, Result, eventually, fail, install};
 
-/// The time limit for a command. `rollout` with several machines takes some minutes.
+/// The time limit for a command. `enable` with several machines takes some minutes.
 const LIMIT: Duration = Duration::from_secs(900);
 
 /// The names of all machines. `cluster.example` is the first one.

@@ -108,7 +108,7 @@ async fn version(daemon: &Path) -> Result<Transcript> {
     plane.kubernetes.reload_after_rotation(&plugin, &key_id).await?;
     plane.rewrite().await?;
     callers.more(50, PATIENCE).await?;
-    plane.run(&["census", "--require-none-on", "kube:v1"], 0).await?;
+    plane.run(&["scan", "--require-none-on", "kube:v1"], 0).await?;
     callers.expect_no_failure().await?;
 
     plane.transcript.step("bao write transit/keys/kube/config min_decryption_version=2");

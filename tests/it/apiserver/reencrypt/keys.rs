@@ -43,7 +43,7 @@ async fn an_object_that_nothing_decrypts_is_removed(bed: &Testbed) -> lab::Resul
         Ok((code == 500 && text.to_string().contains("informer-sync")).then_some(()))
     })
     .await?;
-    let (code, text) = run(bed.command("census").arg("--verify")).await?;
+    let (code, text) = run(bed.command("scan").arg("--verify")).await?;
     assert!(code == 2 && text.contains(&format!("  such as {key}\n")), "{text}");
     bed.etcd.client().delete(key).await?;
     eventually("the restarted kube-apiserver is ready", PATIENCE, || async {

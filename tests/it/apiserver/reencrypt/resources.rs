@@ -38,6 +38,7 @@ async fn unencrypted_resources_are_not_written(bed: &Testbed) -> lab::Result {
 
     let (code, text) = run(&mut reencrypt(bed)).await?;
     assert!(code == 0 && others().await? == before, "{text}");
+    assert!(text.contains("etcdctl defrag") && text.ends_with(": secrets (10).\n"), "{text}");
     let outdated = bed.outdated().await?;
     assert!(!outdated.iter().any(|key| key.starts_with("/registry/secrets/")), "{outdated:?}");
     Ok(())

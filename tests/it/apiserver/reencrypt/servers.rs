@@ -35,8 +35,7 @@ async fn another_file_is_noticed(bed: &Testbed) -> lab::Result {
     configure(bed, 1, &all("PLAIN, V2")).await?;
     let (code, text) = run(reencrypt(bed).arg("--wait=1s")).await?;
     assert!(code == 1 && bed.stored().await? == before, "{text}");
-    let address = bed.kubernetes.address(1);
-    assert!(text.contains(&format!("{address} uses another EncryptionConfiguration")), "{text}");
+    assert!(text.contains("on node-1 has not loaded the new EncryptionConfiguration"), "{text}");
     bed.configure(&all("V2, PLAIN")).await?;
     rewrite_all(bed).await
 }
@@ -59,7 +58,7 @@ async fn nothing_is_decrypted_without_a_goal(bed: &Testbed) -> lab::Result {
     bed.configure(&all("PLAIN, V2")).await?;
     let before = bed.stored().await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
-    assert!(code == 2 && text.contains("stores it in plain text"), "{text}");
+    assert!(code == 2 && text.contains("only half enabled"), "{text}");
     assert!(bed.stored().await? == before, "an object was written");
     Ok(())
 }
@@ -67,7 +66,7 @@ async fn nothing_is_decrypted_without_a_goal(bed: &Testbed) -> lab::Result {
 async fn kms_v1_is_refused(bed: &Testbed) -> lab::Result {
     bed.configure(&all("V1, V2, PLAIN")).await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
-    assert!(code == 1 && text.contains("`vault-kms-proxy rollout --to kms`"), "{text}");
+    assert!(code == 2 && text.contains("`vault-kms-proxy enable --apply`"), "{text}");
     Ok(())
 }
 
@@ -82,13 +81,13 @@ async fn a_frozen_kube_apiserver_is_awaited() -> lab::Result {
         rotate(&bed).await?;
         bed.kubernetes.signal(1, lab::Signal::STOP)?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 1 && text.contains(&bed.kubernetes.address(1)), "{text}");
+        assert!(code == 1 && text.contains("on node-1 does not respond"), "{text}");
 
         // After three minutes, it has no key that it could use.
         expire_lease(&bed, "node-1").await?;
         bed.kubernetes.wait_listed(1).await?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 0 && text.contains("kube-apiserver of node-1 was last seen"), "{text}");
+        assert!(code == 0 && text.contains("kube-apiserver on node-1 is off"), "{text}");
         Ok(())
     })
     .await
@@ -109,7 +108,7 @@ async fn another_one_continues_the_work(bed: &Testbed) -> lab::Result {
     };
     let ((code, text), ()) = tokio::try_join!(run(&mut command), kill)?;
     assert_eq!((code, bed.outdated().await?), (1, Vec::new()), "{text}");
-    assert!(text.contains(&bed.kubernetes.address(1)), "{text}");
+    assert!(text.contains("on node-1 does not respond"), "{text}");
     bed.kubernetes.restart(1, &[]).await
 }
 

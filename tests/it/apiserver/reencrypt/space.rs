@@ -26,7 +26,7 @@ async fn etcds_quota_is_not_used_up() -> lab::Result {
         bed.rotate().await?;
         bed.kubernetes.reload_encryption_config().await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;
-        assert!(code == 0 && text.contains("secrets: 300 rewritten"), "{text}");
+        assert!(code == 0 && text.contains("Re-encrypted secrets: 300"), "{text}");
         eventually("etcd accepts writes", PATIENCE, || async {
             let secret = json!({ "kind": "Secret", "metadata": { "name": "small" } });
             bed.kubernetes.call(0, "POST", SECRETS, &secret).await.map(Some)

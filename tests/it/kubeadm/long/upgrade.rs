@@ -4,7 +4,7 @@ use lab::{PATIENCE, Site};
 
 use super::survive_firmware_update_without_vault;
 use crate::DAEMON;
-use crate::kubeadm::{PREPARE_VAULT, SECRET, block, encrypt, wait_for, wait_for_status};
+use crate::kubeadm::{PREPARE_VAULT, SECRET, TIMER, block, wait_for, wait_for_status};
 use crate::support::GrpcCallers;
 
 const MOVE: &str = "## Move a cluster from a shared auth mount";
@@ -30,7 +30,7 @@ async fn an_earlier_setup_keeps_working_and_can_move_to_its_own_mount() -> lab::
         )
         .await?;
         node.run(SECRET).await?;
-        node.run(&encrypt()?).await?;
+        node.run("vault-kms-proxy rollout --to kms --apply").await?;
         wait_for_status(&node, "; survives a reboot").await?;
 
         let seal_key = node.path("run/vault-kms-proxy-seal/key")?;
@@ -44,6 +44,12 @@ async fn an_earlier_setup_keeps_working_and_can_move_to_its_own_mount() -> lab::
         wait_for_status(&node, "All keys work").await?;
         wait_for_status(&node, "; survives a reboot").await?;
         node.run("vault-kms-proxy check --online").await?;
+
+        // One timer replaces both old ones, and accepts the file in JSON as it is.
+        let timers = node.run("systemctl list-timers --all 'vault-kms-proxy*'; ls /etc/systemd/system/timers.target.wants").await?;
+        assert!(timers.matches("reencrypt.timer").count() == 2 && !timers.contains("rollout"), "{timers}");
+        node.run(TIMER).await?;
+        assert!(node.run("vault-kms-proxy enable").await?.contains("Nothing needs to change"));
         survive_firmware_update_without_vault(&site, &mut node).await?;
 
         site.administer(&block(PREPARE_VAULT, MOVE, "./vault.sh")?).await?;
@@ -56,7 +62,7 @@ async fn an_earlier_setup_keeps_working_and_can_move_to_its_own_mount() -> lab::
         // The lock-out is possible now, and the node logs in again afterwards.
         site.fetch(&node, "etc/kubernetes/pki/apiserver-etcd-client.crt", "cp1.crt")?;
         site.administer("./vault.sh allow-only prod-1 cp1=cp1.crt").await?;
-        wait_for(&node, "vault-kms-proxy census --verify").await
+        wait_for(&node, "vault-kms-proxy scan --verify").await
     })
     .await
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Transcript;
-use super::plane::{Census, OBJECTS, Plane};
+use super::plane::{OBJECTS, Plane, Scan};
 use crate::{Callers, Config, PATIENCE, Result};
 
 const ONE: &str = "/registry/secrets/default/before-00";
@@ -56,29 +56,29 @@ impl Steps {
         plane.reload(&self.last, true).await?;
         callers.more(50, PATIENCE).await?;
         plane.read(&["before"]).await?;
-        plane.run(&["census"], 0).await?;
-        let census = plane.count(self.from, false).await?;
-        self.check_census(&census, [before, 0])?;
+        plane.run(&["scan"], 0).await?;
+        let scan = plane.count(self.from, false).await?;
+        self.check_scan(&scan, [before, 0])?;
 
-        // The new key encrypts. Existing objects are readable, and census reports them as not
+        // The new key encrypts. Existing objects are readable, and scan reports them as not
         // migrated.
         plane.transcript.step(&format!("move {} to the front", self.to));
         plane.reload(&self.first, false).await?;
         callers.more(50, PATIENCE).await?;
         plane.create("between").await?;
         plane.read(&["before", "between"]).await?;
-        plane.run(&["census", "--require-none-on", self.from], 2).await?;
-        let census = plane.count(self.from, false).await?;
-        self.check_census(&census, [before, 2 * OBJECTS])?;
+        plane.run(&["scan", "--require-none-on", self.from], 2).await?;
+        let scan = plane.count(self.from, false).await?;
+        self.check_scan(&scan, [before, 2 * OBJECTS])?;
         plane.inspect(ONE).await?;
 
         // Rewrite the objects under load.
         plane.transcript.step("rewrite the objects");
         plane.rewrite().await?;
         callers.more(50, PATIENCE).await?;
-        plane.run(&["census", "--require-none-on", self.from], 0).await?;
-        let census = plane.count(self.from, true).await?;
-        self.check_census(&census, [0, before + 2 * OBJECTS])?;
+        plane.run(&["scan", "--require-none-on", self.from], 0).await?;
+        let scan = plane.count(self.from, true).await?;
+        self.check_scan(&scan, [0, before + 2 * OBJECTS])?;
         plane.inspect(ONE).await?;
         callers.expect_no_failure().await?;
 
@@ -89,7 +89,7 @@ impl Steps {
         let callers = Callers::start(&plane.daemon.kms().with_apiserver_deadline(), 4, &[]);
         callers.more(50, PATIENCE).await?;
         plane.read(&["before", "between"]).await?;
-        plane.run(&["census"], 0).await?;
+        plane.run(&["scan"], 0).await?;
         plane.create("after").await?;
         plane.read(&["after"]).await?;
         let seen = callers.expect_no_failure().await?;
@@ -102,9 +102,9 @@ impl Steps {
         plane.end().await
     }
 
-    fn check_census(&self, census: &Census, expected: [usize; 2]) -> Result {
-        let counted = [census.of("KEK", self.from), census.of("KEK", self.to)];
-        demand!(counted == expected, "{expected:?}: {}", census.0);
+    fn check_scan(&self, scan: &Scan, expected: [usize; 2]) -> Result {
+        let counted = [scan.of("KEK", self.from), scan.of("KEK", self.to)];
+        demand!(counted == expected, "{expected:?}: {}", scan.0);
         Ok(())
     }
 }

@@ -38,9 +38,9 @@ pub(super) struct Plane {
     admin: String,
 }
 
-/// The output of `vault-kms-proxy census`.
+/// The output of `vault-kms-proxy scan`.
 #[derive(Debug)]
-pub(super) struct Census(pub(super) String);
+pub(super) struct Scan(pub(super) String);
 
 // === impl Plane ===
 
@@ -94,7 +94,7 @@ impl Plane {
         let mut command = Command::new(&self.binary);
         command.args(arguments).env("VAULT_KMS_PROXY_CONFIG", self.daemon.config_file());
         command.env("STATE_DIRECTORY", self.daemon.config_file().with_file_name("state"));
-        if matches!(arguments[0], "census" | "reencrypt") {
+        if matches!(arguments[0], "scan" | "reencrypt") {
             command.arg("--file").arg(self.kubernetes.encryption_file(0));
         }
         if arguments[0] == "reencrypt" {
@@ -117,16 +117,16 @@ impl Plane {
         Ok(printed)
     }
 
-    /// Runs `census --require-none-on old`. It must succeed if `met` is true, and exit with code 2
+    /// Runs `scan --require-none-on old`. It must succeed if `met` is true, and exit with code 2
     /// otherwise.
-    pub(super) async fn count(&self, old: &str, met: bool) -> Result<Census> {
-        let arguments = ["census", "--require-none-on", old];
-        self.printed(&arguments, if met { 0 } else { 2 }).await.map(Census)
+    pub(super) async fn count(&self, old: &str, met: bool) -> Result<Scan> {
+        let arguments = ["scan", "--require-none-on", old];
+        self.printed(&arguments, if met { 0 } else { 2 }).await.map(Scan)
     }
 
     /// Shows which key an object in etcd needs, and whether Vault decrypts it.
     pub(super) async fn inspect(&mut self, key: &str) -> Result<String> {
-        self.run(&["census", "--object", key, "--verify"], 0).await
+        self.run(&["scan", "--object", key, "--verify"], 0).await
     }
 
     /// Checks a configuration, also against Vault if `online` is set, and reloads the daemon with
@@ -227,9 +227,9 @@ fn objects(some: &str) -> impl Iterator<Item = (&'static str, String)> {
     names.flat_map(|name| [("secrets", name.clone()), ("configmaps", name)])
 }
 
-// === impl Census ===
+// === impl Scan ===
 
-impl Census {
+impl Scan {
     /// The number of objects with `value` in this column of the table, such as `KEK`.
     pub(super) fn of(&self, column: &str, value: &str) -> usize {
         let cells = |line: &str| -> Vec<String> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::Transcript;
-use super::plane::{APISERVERS, Census, OBJECTS, Plane, create};
+use super::plane::{APISERVERS, OBJECTS, Plane, Scan, create};
 use crate::kubernetes::encryption_config;
 use crate::other_plugin::OtherPlugin;
 use crate::process::temporary_folder;
@@ -46,27 +46,27 @@ pub(super) async fn walk(daemon: &Path) -> Result<Transcript> {
     plane.read(&["before"]).await?;
     plane.transcript.step("stop the other plugin and start vault-kms-proxy on its socket path");
     plane.inspect(ONE).await?;
-    plane.run(&["census"], 2).await?;
+    plane.run(&["scan"], 2).await?;
     // kube-apiserver itself has created a few more.
     let all = plane.count(OLD, false).await?.of("KEK", "(not named)");
     demand!(all >= 2 * OBJECTS, "only {all} objects are encrypted");
-    // The ciphertexts contain no key name, so census must assume that each key is still needed.
+    // The ciphertexts contain no key name, so scan must assume that each key is still needed.
     for key in [OLD, NEW] {
-        check_census(&plane.count(key, false).await?, [all, 0, 0])?;
+        check_scan(&plane.count(key, false).await?, [all, 0, 0])?;
     }
 
     plane.transcript.step("move kube-2026 to the front");
     plane.reload(&config.clone().keys(&[NEW, OLD]), false).await?;
     plane.create("between").await?;
     plane.read(&["before", "between"]).await?;
-    plane.run(&["census", "--require-none-on", OLD], 2).await?;
-    check_census(&plane.count(OLD, false).await?, [all, 0, 2 * OBJECTS])?;
+    plane.run(&["scan", "--require-none-on", OLD], 2).await?;
+    check_scan(&plane.count(OLD, false).await?, [all, 0, 2 * OBJECTS])?;
     callers.more(50, PATIENCE).await?;
 
     plane.transcript.step("rewrite the objects");
     plane.rewrite().await?;
-    plane.run(&["census", "--require-none-on", OLD], 0).await?;
-    check_census(&plane.count(OLD, true).await?, [0, 0, all + 2 * OBJECTS])?;
+    plane.run(&["scan", "--require-none-on", OLD], 0).await?;
+    check_scan(&plane.count(OLD, true).await?, [0, 0, all + 2 * OBJECTS])?;
     plane.inspect(ONE).await?;
     callers.more(50, PATIENCE).await?;
     callers.expect_no_failure().await?;
@@ -79,9 +79,9 @@ pub(super) async fn walk(daemon: &Path) -> Result<Transcript> {
 }
 
 /// Checks the number of objects without a key name, with the old key, and with the new key.
-fn check_census(census: &Census, expected: [usize; 3]) -> Result {
-    let unnamed = census.of("KEK", "(not named)");
-    let counted = [unnamed, census.of("KEK", OLD), census.of("KEK", NEW)];
-    demand!(counted == expected, "{expected:?}: {}", census.0);
+fn check_scan(scan: &Scan, expected: [usize; 3]) -> Result {
+    let unnamed = scan.of("KEK", "(not named)");
+    let counted = [unnamed, scan.of("KEK", OLD), scan.of("KEK", NEW)];
+    demand!(counted == expected, "{expected:?}: {}", scan.0);
     Ok(())
 }

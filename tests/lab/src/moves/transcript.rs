@@ -106,7 +106,7 @@ fn wrapped(line: &str) -> Vec<String> {
 fn normalized(line: &str) -> String {
     let mut out = String::new();
     for word in line.split_whitespace() {
-        let bare = word.trim_end_matches([',', ')', ';', '"']);
+        let bare = word.trim_end_matches([',', ')', ';', ':', '"']);
         // A number, or a time such as `2s`.
         let digits = bare.trim_end_matches(['m', 's']);
         let is_number =

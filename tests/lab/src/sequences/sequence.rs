@@ -554,7 +554,7 @@ impl Sequence<'_> {
         Ok(())
     }
 
-    /// The versions of a key that objects and kube-apiservers use, as `census` counts them.
+    /// The versions of a key that objects and kube-apiservers use, as `scan` counts them.
     fn versions_in_use(&self, key: usize) -> BTreeSet<u32> {
         let (prefix, objects) = (format!("{}:v", self.names[key]), self.plane.keys());
         let seeds = (0..NODES).filter_map(|node| self.plane.seed(node));

@@ -1,0 +1,347 @@
+//! Measures the cost of re-encryption in a cluster with many objects.
+//!
+//! `cargo bench --bench reencrypt` starts kube-apiserver, etcd, OpenBao and the daemon in a network
+//! namespace. It creates Secrets, which are encrypted with KMS v2, and as many ConfigMaps, which
+//! are unencrypted. Add `-- --help` to list the options.
+//!
+//! | part | measures |
+//! |---|---|
+//! | `idle` | the bytes that a timer run with nothing to do reads from etcd, compared with `scan` |
+//! | `rotation` | the time to re-encrypt all Secrets after a key rotation, compared with kubectl |
+//!
+//! `idle` counts every byte that etcd sends to the command, including HTTP/2 framing. It does not
+//! count what kube-apiserver reads from etcd to serve the command's requests.
+//!
+//! In `rotation`, only the ratios are meaningful, because all processes share one machine. The
+//! benchmark fails if a command fails or leaves a Secret on an old key version, but never because
+//! of a measured value.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::{Parser, ValueEnum};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::HumanCount;
+use lab::network::{self, Needs};
+use lab::{Context, Result, Testbed, fail, install};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::io::InspectReader;
+
+/// The Transit key that [`Testbed`] creates.
+const TRANSIT_KEY: &str = "kube";
+
+/// The size of the data in each Secret and ConfigMap, in bytes.
+const PAYLOAD_BYTES: usize = 1_024;
+
+/// The number of concurrent requests while the benchmark creates or verifies objects.
+const CONCURRENCY: usize = 32;
+
+/// The deadline for one command. It is generous because it only has to end a command that hangs.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+/// Measure the cost of re-encryption in a cluster with many objects.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo bench --bench reencrypt --")]
+struct Options {
+    /// Create this many Secrets, and as many ConfigMaps.
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
+    objects: usize,
+    /// Run only this part [default: all parts].
+    #[arg(long, value_name = "PART")]
+    only: Option<Part>,
+    /// Measure this build of vault-kms-proxy instead of the one that Cargo built.
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Passed by `cargo bench`.
+    #[arg(long = "bench", hide = true)]
+    _bench: bool,
+}
+
+/// A part of the benchmark, for `--only`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// The bytes that an idle timer run reads from etcd.
+    Idle,
+    /// The time to re-encrypt all Secrets after a key rotation.
+    Rotation,
+}
+
+/// A TCP relay in front of etcd that counts the bytes etcd sends. It stops when dropped.
+struct CountingRelay {
+    address: SocketAddr,
+    received: Arc<AtomicU64>,
+    _task: JoinSet<()>,
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    // `cargo test --all-targets` also runs this program, but without `--bench`.
+    if !std::env::args_os().any(|argument| argument == "--bench") {
+        println!("Skipped. To run this benchmark, use `cargo bench --bench reencrypt`.");
+        return Ok(());
+    }
+    let options = Options::parse();
+    if network::is_inside() {
+        return Box::pin(run(&options)).await;
+    }
+    tokio::task::spawn_blocking(|| Needs::KubeApiserver.prepare()).await??;
+    let arguments = std::env::args_os().skip(1);
+    network::run(network::command_in_namespace(Needs::KubeApiserver, arguments)?).await
+}
+
+/// Starts the cluster and runs the selected parts. Call this inside the network namespace.
+async fn run(options: &Options) -> Result {
+    // Report a missing kubectl before spending minutes on the setup.
+    let kubectl = options.includes(Part::Rotation).then(find_kubectl).transpose()?;
+    let binary = options.binary()?;
+    println!("Binary: {}", binary.display());
+
+    let bed = Testbed::start(binary, 1, "secrets: V2, PLAIN").await?;
+    let creation_time = time(create_objects(&bed, options.objects)).await?;
+    let count = HumanCount(options.objects as u64);
+    println!("Created {count} Secrets and {count} ConfigMaps in {creation_time:.1?}.");
+
+    if options.includes(Part::Idle) {
+        measure_idle_run(&bed).await?;
+    }
+    if let Some(kubectl) = kubectl {
+        measure_rotations(&bed, &kubectl, options.objects).await?;
+    }
+    Ok(())
+}
+
+/// Creates `count` Secrets and `count` ConfigMaps through kube-apiserver.
+async fn create_objects(bed: &Testbed, count: usize) -> Result {
+    let text = "x".repeat(PAYLOAD_BYTES);
+    let encoded = BASE64_STANDARD.encode(&text);
+    for (resource, payload) in [("secrets", &encoded), ("configmaps", &text)] {
+        let path = format!("/api/v1/namespaces/default/{resource}");
+        let requests = stream::iter(0..count).map(async |number| {
+            let object = json!({
+                "metadata": { "name": format!("object-{number:05}") },
+                "data": { "payload": payload },
+            });
+            bed.kubernetes.call(0, "POST", &path, &object).await.map(drop)
+        });
+        requests.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+    }
+    Ok(())
+}
+
+/// Prints the bytes that an idle timer run and a full scan read from etcd.
+async fn measure_idle_run(bed: &Testbed) -> Result {
+    let relay = CountingRelay::start(bed.etcd.endpoint()).await?;
+    // The first run records its result in the state directory, so the second run is the idle one.
+    let first_run = relay.bytes_read_by(reencrypt(bed)).await?;
+    let idle_run = relay.bytes_read_by(reencrypt(bed)).await?;
+    let full_scan = relay.bytes_read_by(command(bed, "scan")).await?;
+
+    println!("\n{:<32}{:>14}{:>16}", "Read from etcd", "bytes", "ratio to scan");
+    for (name, bytes) in [
+        ("scan", full_scan),
+        ("reencrypt, first run", first_run),
+        ("reencrypt, idle timer run", idle_run),
+    ] {
+        let ratio = bytes as f64 / full_scan as f64;
+        println!("{name:<32}{:>14}{ratio:>16.5}", HumanCount(bytes).to_string());
+    }
+    Ok(())
+}
+
+/// Prints how long kubectl and `reencrypt` take to re-encrypt `secrets` Secrets.
+async fn measure_rotations(bed: &Testbed, kubectl: &Path, secrets: usize) -> Result {
+    println!(
+        "\n{:<32}{:>14}{:>16}{:>20}",
+        "After a key rotation", "seconds", "Secrets/s", "ratio to kubectl"
+    );
+    let baseline = time_after_rotation(bed, replace_secrets(bed, kubectl)).await?;
+    let print_row = |name: &str, elapsed: Duration| {
+        let seconds = elapsed.as_secs_f64();
+        let rate = secrets as f64 / seconds;
+        let ratio = elapsed.div_duration_f64(baseline);
+        println!("{name:<32}{seconds:>14.1}{rate:>16.0}{ratio:>20.2}");
+    };
+    print_row("kubectl get | kubectl replace", baseline);
+
+    let mut unlimited = reencrypt(bed);
+    unlimited.arg("--rate=0");
+    for (name, command) in
+        [("reencrypt --rate=0", unlimited), ("reencrypt, default rate limit", reencrypt(bed))]
+    {
+        let elapsed = time_after_rotation(bed, run_to_success(command)).await?;
+        print_row(name, elapsed);
+    }
+    Ok(())
+}
+
+/// Rotates the Transit key and returns how long `reencryption` takes.
+///
+/// # Errors
+/// When `reencryption` fails or leaves a Secret on an old key version.
+async fn time_after_rotation(
+    bed: &Testbed,
+    reencryption: impl Future<Output = Result>,
+) -> Result<Duration> {
+    bed.rotate().await?;
+    // Without a reload, the result would include up to a minute until kube-apiserver sees the key.
+    bed.kubernetes.reload_encryption_config().await?;
+    let elapsed = time(reencryption).await?;
+    verify_key_version(bed).await?;
+    Ok(elapsed)
+}
+
+/// Checks in etcd that every Secret is encrypted with the latest version of the Transit key.
+async fn verify_key_version(bed: &Testbed) -> Result {
+    let version = bed.bao.admin().key(TRANSIT_KEY).await?.latest_version;
+    let marker = format!("{TRANSIT_KEY}:v{version}:");
+    let etcd = bed.etcd.client();
+    let keys = etcd.keys("/registry/secrets/").await?;
+    let checks = stream::iter(keys).map(async |key| {
+        let value = etcd.get(&key).await?.context(format!("{key} was deleted"))?;
+        if !value.windows(marker.len()).any(|window| window == marker.as_bytes()) {
+            fail!("{key} was not re-encrypted with version {version} of the Transit key");
+        }
+        Ok(())
+    });
+    checks.buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+/// Runs `kubectl get secrets --all-namespaces -o json | kubectl replace -f -`, which is how the
+/// Kubernetes documentation re-encrypts Secrets.
+async fn replace_secrets(bed: &Testbed, kubectl: &Path) -> Result {
+    // kubectl writes its discovery cache to the home directory.
+    let home = tempfile::tempdir()?;
+    let kubectl_command = |arguments: &[&str]| {
+        let mut command = Command::new(kubectl);
+        command.args(arguments).env_clear().kill_on_drop(true);
+        command.env("HOME", home.path());
+        command.env("KUBECONFIG", bed.kubernetes.kubeconfig());
+        command
+    };
+    let mut get = kubectl_command(&["get", "secrets", "--all-namespaces", "-o", "json"])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let secrets: Stdio = get.stdout.take().context("kubectl get has no output pipe")?.try_into()?;
+    let mut replace = kubectl_command(&["replace", "-f", "-"]);
+    replace.stdin(secrets);
+    run_to_success(replace).await?;
+
+    // `kubectl replace` has read to the end of its input, so `kubectl get` has finished.
+    let status = get.wait().await?;
+    if !status.success() {
+        fail!("kubectl get failed with {status}");
+    }
+    Ok(())
+}
+
+/// Returns the path of the kubectl that the lab installs with kubeadm.
+fn find_kubectl() -> Result<PathBuf> {
+    let root = install::kubeadm()
+        .context("kubectl is missing; run `cargo run --bin lab -- install kubeadm`")?;
+    Ok(root.join("usr/bin/kubectl"))
+}
+
+/// Returns a vault-kms-proxy command that uses kube-apiserver's EncryptionConfiguration.
+fn command(bed: &Testbed, name: &str) -> Command {
+    let mut command = bed.command(name);
+    command.arg("--file").arg(bed.kubernetes.encryption_file(0));
+    command
+}
+
+/// Returns a `reencrypt` command that waits one second, instead of a minute, for writes in flight.
+fn reencrypt(bed: &Testbed) -> Command {
+    let mut command = command(bed, "reencrypt");
+    command.arg("--request-timeout=1s");
+    command
+}
+
+/// Runs a command to completion. Its output is shown only if it fails.
+async fn run_to_success(mut command: Command) -> Result {
+    let description = format!("{:?}", command.as_std());
+    let finished = timeout(COMMAND_TIMEOUT, command.output()).await.context(&description)?;
+    let output = finished.context(&description)?;
+    if !output.status.success() {
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        fail!("{description} failed with {}:\n{stdout}{stderr}", output.status);
+    }
+    Ok(())
+}
+
+/// Returns the wall time of `work`.
+async fn time(work: impl Future<Output = Result>) -> Result<Duration> {
+    let start = Instant::now();
+    work.await?;
+    Ok(start.elapsed())
+}
+
+// === impl Options ===
+
+impl Options {
+    /// Whether `--only` selects this part.
+    fn includes(&self, part: Part) -> bool {
+        self.only.is_none_or(|only| only == part)
+    }
+
+    /// The absolute path of the binary to measure.
+    fn binary(&self) -> Result<PathBuf> {
+        match &self.binary {
+            Some(path) => path.canonicalize().context(path.display()),
+            None => Ok(env!("CARGO_BIN_EXE_vault-kms-proxy").into()),
+        }
+    }
+}
+
+// === impl CountingRelay ===
+
+impl CountingRelay {
+    /// Starts a relay to the etcd at `endpoint`, such as `http://127.0.0.1:2379`.
+    async fn start(endpoint: &str) -> Result<Self> {
+        let etcd = endpoint.trim_start_matches("http://").parse()?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = listener.local_addr()?;
+        let received = Arc::new(AtomicU64::new(0));
+        let mut task = JoinSet::new();
+        task.spawn(Self::accept(listener, etcd, Arc::clone(&received)));
+        Ok(Self { address, received, _task: task })
+    }
+
+    /// Runs a command through the relay, and returns the number of bytes that etcd sent to it.
+    async fn bytes_read_by(&self, mut command: Command) -> Result<u64> {
+        command.env("ETCDCTL_ENDPOINTS", format!("http://{}", self.address));
+        let before = self.received.load(Ordering::SeqCst);
+        run_to_success(command).await?;
+        Ok(self.received.load(Ordering::SeqCst) - before)
+    }
+
+    /// Accepts connections. A connection error is not reported here because the command reports it.
+    async fn accept(listener: TcpListener, etcd: SocketAddr, received: Arc<AtomicU64>) {
+        let mut connections = JoinSet::new();
+        while let Ok((client, _)) = listener.accept().await {
+            connections.spawn(Self::forward(client, etcd, Arc::clone(&received)));
+        }
+    }
+
+    /// Forwards one connection. Bytes are counted before they are forwarded, so the count is
+    /// complete when the command exits.
+    async fn forward(mut client: TcpStream, etcd: SocketAddr, received: Arc<AtomicU64>) -> Result {
+        let server = TcpStream::connect(etcd).await?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        let mut counted = InspectReader::new(server, |bytes| {
+            received.fetch_add(bytes.len() as u64, Ordering::SeqCst);
+        });
+        tokio::io::copy_bidirectional(&mut client, &mut counted).await?;
+        Ok(())
+    }
+}

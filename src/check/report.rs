@@ -1,0 +1,91 @@
+//! The results of `check`.
+
+use std::fmt;
+
+use crate::config::diagnostics::Problem;
+
+/// Passes each result to the command line as soon as it is known, and counts the results.
+#[derive(Debug)]
+pub(crate) struct Report {
+    sink: fn(&str),
+    warnings: usize,
+    pub(crate) failures: usize,
+    /// Whether a login was refused, or its secret could not be read.
+    pub(crate) is_login_refused: bool,
+    has_sections: bool,
+}
+
+// === impl Report ===
+
+impl Report {
+    /// `sink` receives text that includes its line breaks.
+    pub(crate) fn new(sink: fn(&str)) -> Self {
+        Self { sink, warnings: 0, failures: 0, is_login_refused: false, has_sections: false }
+    }
+
+    /// Adds text that is not a result.
+    pub(crate) fn write(&self, text: impl fmt::Display) {
+        (self.sink)(&text.to_string());
+    }
+
+    /// Begins a section.
+    pub(crate) fn heading(&mut self, text: fmt::Arguments<'_>) {
+        self.has_sections = true;
+        self.write(format_args!("\n{text}\n"));
+    }
+
+    pub(crate) fn ok(&self, text: impl fmt::Display) {
+        self.write(format_args!("  ok   {text}\n"));
+    }
+
+    /// It works, but should be changed.
+    pub(crate) fn warn(&mut self, text: impl fmt::Display) {
+        self.warnings += 1;
+        self.write(format_args!("  warn {text}\n"));
+    }
+
+    pub(crate) fn fail(&mut self, text: impl fmt::Display) {
+        self.failures += 1;
+        self.write(format_args!("  FAIL {text}\n"));
+    }
+
+    /// Reports an error or a warning about the configuration.
+    pub(crate) fn problem(&mut self, problem: &Problem) {
+        let count = if problem.is_error { &mut self.failures } else { &mut self.warnings };
+        *count += 1;
+        self.write(format_args!("{problem}\n"));
+    }
+
+    /// Writes the summary.
+    pub(crate) fn finish(&self) {
+        if self.has_sections {
+            self.write(format_args!("\n{}\n", self.summary()));
+        }
+    }
+
+    fn summary(&self) -> String {
+        let result = match self.failures {
+            0 if self.warnings == 0 => "All checks passed.".to_owned(),
+            0 => "No check failed.".to_owned(),
+            failures => format!("Failed checks: {failures}."),
+        };
+        if self.warnings == 0 { result } else { format!("{result} Warnings: {}.", self.warnings) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_counts_failures_and_warnings() {
+        let report = Report::new(|_| {});
+        report.ok("a");
+        assert_eq!(report.summary(), "All checks passed.");
+        let mut report = Report::new(|_| {});
+        report.warn("b");
+        assert_eq!(report.summary(), "No check failed. Warnings: 1.");
+        report.fail("c");
+        assert_eq!(report.summary(), "Failed checks: 1. Warnings: 1.");
+    }
+}

@@ -1,0 +1,118 @@
+//! What the operator commands know about a Kubernetes control plane: this node, the kube-apiservers, and the objects in
+//! etcd.
+//!
+//! This module only observes. `ARCHITECTURE.md` lists the source of each fact.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use self::daemon::DaemonError;
+use self::expected::ExpectationError;
+use self::kubeconfig::KubeconfigError;
+use self::kubernetes::{ApiError, Kubernetes};
+use self::manifest::ManifestError;
+use self::node::Node;
+use crate::encryption_config::ParseError;
+use crate::etcd::{Etcd, EtcdError};
+
+pub(crate) mod apiservers;
+pub(crate) mod daemon;
+pub(crate) mod data_keys;
+pub(crate) mod discovery;
+pub(crate) mod drift;
+pub(crate) mod etcd_options;
+pub(crate) mod expected;
+pub(crate) mod inventory;
+pub(crate) mod kubeconfig;
+pub(crate) mod kubernetes;
+pub(crate) mod lock;
+pub(crate) mod manifest;
+pub(crate) mod node;
+pub(crate) mod paths;
+pub(crate) mod process;
+pub(crate) mod progress;
+pub(crate) mod resource;
+pub(crate) mod scan;
+
+/// The first minor version of Kubernetes whose kube-apiserver reports which EncryptionConfiguration it has loaded.
+pub(crate) const MIN_MINOR_VERSION: u32 = 34;
+
+/// Where to find the control plane. Whatever is not set is detected on this node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Location {
+    /// The EncryptionConfiguration of this node's kube-apiserver.
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) kubeconfig: Option<PathBuf>,
+    pub(crate) etcd: etcd_options::EtcdOptions,
+}
+
+/// Clients of kube-apiserver and etcd.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    pub(crate) kubernetes: Kubernetes,
+    pub(crate) etcd: Etcd,
+}
+
+/// Why the control plane could not be observed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{path}: {source}")]
+    Io { path: PathBuf, source: io::Error },
+    #[error(
+        "{0} does not exist. Pass the file in kube-apiserver's flag --encryption-provider-config \
+         with --file, or copy it from another control plane node"
+    )]
+    MissingFile(PathBuf),
+    #[error("{path}: {source}")]
+    InvalidFile { path: PathBuf, source: ParseError },
+    #[error("{path}: {source}")]
+    InvalidManifest { path: PathBuf, source: ManifestError },
+    #[error(
+        "kube-apiserver's flag --etcd-servers contains an address that is not an HTTP or HTTPS URL. \
+         Pass the etcd members with --endpoints"
+    )]
+    UnsupportedEtcdServers,
+    #[error(transparent)]
+    Expectation(#[from] ExpectationError),
+    #[error(transparent)]
+    Kubeconfig(#[from] KubeconfigError),
+    #[error("a request to kube-apiserver failed: {0}")]
+    Api(#[from] ApiError),
+    #[error(transparent)]
+    Etcd(#[from] EtcdError),
+    #[error(transparent)]
+    Daemon(#[from] DaemonError),
+}
+
+// === impl Clients ===
+
+impl Clients {
+    /// Reads the kubeconfig and etcd's certificates, and sends no request.
+    pub(crate) fn try_new(location: &Location, node: &Node) -> Result<Self, Error> {
+        let kubeconfig = location.kubeconfig.as_deref();
+        let kubernetes = Kubernetes::try_new(kubeconfig, node.apiserver_address())?;
+        Ok(Self { kubernetes, etcd: location.etcd.client(node)? })
+    }
+}
+
+// === impl Error ===
+
+impl Error {
+    /// Returns a function that adds `path` to an I/O error.
+    pub(crate) fn at(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { path: path.as_ref().to_owned(), source }
+    }
+}
+
+/// Lets `?` convert these errors to `$error`, which wraps [`Error`].
+macro_rules! convert_errors {
+    ($error:ty: $($source:ty),+) => {$(
+        impl From<$source> for $error {
+            fn from(source: $source) -> Self {
+                $crate::control_plane::Error::from(source).into()
+            }
+        }
+    )+};
+}
+
+pub(crate) use convert_errors;

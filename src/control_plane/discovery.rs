@@ -1,0 +1,272 @@
+//! The resources that kube-apiserver serves, and the URL of an object that is stored in etcd.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use super::kubernetes::{ApiError, Client, items, text};
+use super::resource;
+use crate::vault::request::encode_segment;
+
+/// Names the API groups that other API servers serve.
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resourceVersion=0";
+
+/// The label of an APIService that kube-apiserver itself has created.
+const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+/// The resources whose objects kube-apiserver stores in etcd.
+#[derive(Clone, Debug)]
+pub(crate) struct Discovery {
+    /// The APIs through which objects can be written without losing fields.
+    pub(crate) apis: Vec<Api>,
+    /// The names of all resources, including custom resources whose storage version is not served.
+    names: BTreeSet<String>,
+}
+
+/// The API of a resource.
+#[derive(Clone, Debug)]
+pub(crate) struct Api {
+    /// Its name in an EncryptionConfiguration, such as `secrets` or `deployments.apps`.
+    pub(crate) name: String,
+    /// The names that [`resource::of_key`] may return for its objects.
+    pub(crate) names: Vec<String>,
+    /// Empty for the core group.
+    group: String,
+    /// The URL path of this version of the group, such as `/api/v1`.
+    path: String,
+    /// The name of the resource in the URL path, such as `secrets`.
+    plural: String,
+    is_namespaced: bool,
+    /// Whether etcd stores the objects in this version.
+    is_stored: bool,
+}
+
+// === impl Discovery ===
+
+impl Discovery {
+    /// Reads the discovery documents of all API groups.
+    pub(super) async fn read(client: &Client) -> Result<Self, ApiError> {
+        let services = client.list(API_SERVICES).await?;
+        // kube-apiserver adds this label for custom resources.
+        let custom_groups: BTreeSet<_> = services
+            .iter()
+            .filter(|service| service["metadata"]["labels"][MANAGED] == "true")
+            .map(|service| text(&service["spec"]["group"]))
+            .collect();
+        let aggregated: BTreeSet<_> = services
+            .iter()
+            .map(|service| &service["spec"])
+            .filter(|spec| !spec["service"].is_null())
+            .map(|spec| (text(&spec["group"]), text(&spec["version"])))
+            .collect();
+
+        let mut apis = Vec::new();
+        add_apis(&mut apis, "/api/v1", "", &client.get("/api/v1").await?);
+        for group in items(&client.get("/apis").await?["groups"]) {
+            let name = text(&group["name"]);
+            for version in items(&group["versions"]) {
+                if aggregated.contains(&(name.clone(), text(&version["version"]))) {
+                    continue; // another API server has these objects
+                }
+                let path = format!("/apis/{}", text(&version["groupVersion"]));
+                add_apis(&mut apis, &path, &name, &client.get(&path).await?);
+            }
+        }
+        let names = apis.iter().map(|api| api.name.clone()).collect();
+        // Every other version could remove fields of a custom resource.
+        apis.retain(|api| api.is_stored || !custom_groups.contains(&api.group));
+        Ok(Self { apis, names })
+    }
+
+    /// Those of `names` that are not the exact name of a resource. kube-apiserver accepts such names in an
+    /// EncryptionConfiguration, and encrypts nothing for them.
+    pub(crate) fn unknown<'a>(&self, names: impl Iterator<Item = &'a str>) -> Vec<UnknownResource> {
+        let unknown = names.filter(|name| !self.names.contains(*name));
+        unknown.map(|name| UnknownResource::new(name, &self.names)).collect()
+    }
+
+    /// The API of the objects that have this name in etcd.
+    pub(crate) fn api(&self, stored_name: &str) -> Option<&Api> {
+        self.apis.iter().find(|api| api.names.iter().any(|known| known == stored_name))
+    }
+
+    /// The URL path of the object of `resource` at `key` in etcd. `None` if it has no API.
+    pub(crate) fn path(&self, resource: &str, key: &str) -> Option<String> {
+        self.api(resource)?.path_of(key)
+    }
+}
+
+/// A resource name that kube-apiserver does not serve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UnknownResource {
+    pub(crate) name: String,
+    /// The resource that was probably meant.
+    pub(crate) suggestion: Option<String>,
+}
+
+// === impl UnknownResource ===
+
+impl UnknownResource {
+    fn new(name: &str, known: &BTreeSet<String>) -> Self {
+        let distance = |known: &&String| {
+            let plural = known.split('.').next().unwrap_or_default();
+            strsim::levenshtein(name, known).min(strsim::levenshtein(name, plural))
+        };
+        let closest = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
+        Self { name: name.to_owned(), suggestion: closest.cloned() }
+    }
+
+    /// Whether this may be a custom resource that is not installed yet. Their API groups must contain a dot.
+    pub(crate) fn may_be_custom(&self) -> bool {
+        self.name.matches('.').count() >= 2
+    }
+}
+
+impl std::fmt::Display for UnknownResource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "`{}`", self.name)?;
+        match &self.suggestion {
+            Some(suggestion) => write!(f, " (did you mean `{suggestion}`?)"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Adds the resources of an API group, as kube-apiserver lists them at `path`. The version in which
+/// etcd stores an object is the best one, and then the first one, which is the preferred one.
+fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &Value) {
+    let version = path.rsplit('/').next().unwrap_or_default();
+    for resource in items(&document["resources"]) {
+        let plural = text(&resource["name"]);
+        let has = |wanted: &str| items(&resource["verbs"]).any(|verb| verb == wanted);
+        let is_subresource = plural.contains('/');
+        if is_subresource || !has("list") || !has("patch") {
+            continue;
+        }
+        let name = if group.is_empty() { plural.clone() } else { format!("{plural}.{group}") };
+        let hash = storage_version_hash(group, version, &text(&resource["kind"]));
+        let api = Api {
+            names: resource::names(&name),
+            name,
+            group: group.to_owned(),
+            path: path.to_owned(),
+            plural,
+            is_namespaced: resource["namespaced"] == true,
+            is_stored: resource["storageVersionHash"] == hash,
+        };
+        match apis.iter_mut().find(|known| known.name == api.name) {
+            None => apis.push(api),
+            Some(known) if api.is_stored => *known = api,
+            Some(_) => {}
+        }
+    }
+}
+
+/// The `storageVersionHash` of a resource that is stored in this version.
+fn storage_version_hash(group: &str, version: &str, kind: &str) -> String {
+    STANDARD.encode(&Sha256::digest(format!("{group}/{version}/{kind}"))[..8])
+}
+
+// === impl Api ===
+
+impl Api {
+    /// The URL path of the list of all objects.
+    pub(crate) fn list_path(&self) -> String {
+        format!("{}/{}", self.path, self.plural)
+    }
+
+    /// The URL path of the object at `key` in etcd.
+    fn path_of(&self, key: &str) -> Option<String> {
+        let Self { path, plural, .. } = self;
+        let name = key.strip_prefix(resource::directory(key))?;
+        match name.split_once('/') {
+            Some((namespace, name)) if self.is_namespaced => {
+                let (namespace, name) = (encode_segment(namespace), encode_segment(name));
+                Some(format!("{path}/namespaces/{namespace}/{plural}/{name}"))
+            }
+            None if !self.is_namespaced => {
+                Some(format!("{path}/{plural}/{}", encode_segment(name)))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_exact_names_are_known() {
+        let names = ["configmaps", "deployments.apps", "secrets"].map(str::to_owned).into();
+        let discovery = Discovery { apis: Vec::new(), names };
+        let written = ["secrets", "configmap", "deployments", "widgets.example.com"];
+        let unknown = discovery.unknown(written.into_iter());
+        assert_eq!(
+            unknown.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            [
+                "`configmap` (did you mean `configmaps`?)",
+                "`deployments` (did you mean `deployments.apps`?)",
+                "`widgets.example.com`"
+            ]
+        );
+        assert!(!unknown[1].may_be_custom() && unknown[2].may_be_custom());
+    }
+
+    /// The document of an API group with one resource, which is stored in version `stored`.
+    fn document(group: &str, name: &str, is_namespaced: bool, stored: &str) -> Value {
+        let hash = storage_version_hash(group, stored, "Kind");
+        json!({ "resources": [
+            { "name": name, "kind": "Kind", "namespaced": is_namespaced,
+              "verbs": ["list", "patch"], "storageVersionHash": hash },
+            { "name": format!("{name}/status"), "verbs": ["list", "patch"] },
+            { "name": "bindings", "verbs": ["create"] },
+        ] })
+    }
+
+    #[test]
+    fn finds_the_url_of_an_object() {
+        assert_eq!(storage_version_hash("", "v1", "Pod"), "xPOwRZ+Yhw8="); // of a real cluster
+        let mut apis = Vec::new();
+        for (path, group, name, is_namespaced, stored) in [
+            ("/api/v1", "", "events", true, "v1"),
+            ("/api/v1", "", "nodes", false, "v1"),
+            ("/api/v1", "", "secrets", true, "v1"),
+            ("/apis/events.k8s.io/v1", "events.k8s.io", "events", true, "v1"),
+            ("/apis/apps/v1", "apps", "deployments", true, "v1"),
+            // etcd stores the widgets in v1, and the gadgets in a version that is not served.
+            ("/apis/example.com/v2", "example.com", "widgets", true, "v1"),
+            ("/apis/example.com/v1", "example.com", "widgets", true, "v1"),
+            ("/apis/example.com/v2", "example.com", "gadgets", false, "v0"),
+            ("/apis/example.com/v1", "example.com", "gadgets", false, "v0"),
+        ] {
+            add_apis(&mut apis, path, group, &document(group, name, is_namespaced, stored));
+        }
+        let url = |key: &str| {
+            let resource = resource::of_key(key);
+            apis.iter().find(|api| api.names.contains(&resource))?.path_of(key)
+        };
+        for (key, expected) in [
+            ("/registry/secrets/default/a b", "/api/v1/namespaces/default/secrets/a%20b"),
+            ("/registry/events/default/a", "/api/v1/namespaces/default/events/a"),
+            ("/registry/minions/node-1", "/api/v1/nodes/node-1"),
+            ("/registry/deployments/default/a", "/apis/apps/v1/namespaces/default/deployments/a"),
+            (
+                "/registry/example.com/widgets/default/a",
+                "/apis/example.com/v1/namespaces/default/widgets/a",
+            ),
+            ("/registry/example.com/gadgets/a", "/apis/example.com/v2/gadgets/a"),
+        ] {
+            assert_eq!(url(key).as_deref(), Some(expected), "{key}");
+        }
+        for key in ["/registry/ranges/serviceips", "/registry/bindings/a/b", "/registry/secrets/a"]
+        {
+            assert_eq!(url(key), None, "{key}");
+        }
+    }
+}

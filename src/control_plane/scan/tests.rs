@@ -1,0 +1,114 @@
+use bytes::Bytes;
+
+use super::*;
+use crate::etcd::Entry;
+
+/// A fake etcd with objects of one size.
+struct Store {
+    objects: u64,
+    size: usize,
+    pages: u32,
+    /// The numbers of the pages that fail because the revision was compacted.
+    compacted_at: Vec<u32>,
+    /// The limit and revision of each request.
+    requests: Vec<(u32, Option<Revision>)>,
+    /// The number of objects that are reported, but never returned.
+    missing: u64,
+}
+
+impl Store {
+    fn new(objects: u64, size: usize) -> Self {
+        Self { objects, size, pages: 0, compacted_at: Vec::new(), requests: Vec::new(), missing: 0 }
+    }
+}
+
+impl Source for Store {
+    async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
+        let number = self.pages;
+        self.pages += 1;
+        self.requests.push((range.limit, range.revision));
+        if self.compacted_at.contains(&number) {
+            return Err(EtcdError::Compacted);
+        }
+        if range.limit as usize * self.size > 32 << 20 {
+            return Err(EtcdError::TooLarge);
+        }
+        let key = |n: u64| format!("/registry/secrets/a/{n:08}");
+        let begins = |n: &u64| range.from.is_none_or(|from| key(*n).as_bytes() >= from);
+        let from = (0..self.objects).find(begins).unwrap_or(self.objects);
+        let to = self.objects.min(from + u64::from(range.limit));
+        let entries = (from..to).map(|n| Entry {
+            key: key(n).into(),
+            value: Bytes::from(vec![b'x'; self.size]),
+            changed: Revision(1),
+        });
+        Ok(Page {
+            entries: entries.collect(),
+            more: to < self.objects,
+            count: self.objects - from + self.missing,
+            revision: Revision(100 + i64::from(number)),
+        })
+    }
+}
+
+async fn run(store: &mut Store) -> Result<(Inventory, Revision), EtcdError> {
+    scan(store, &Inventory::default()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn counts_every_object_once_at_one_revision() {
+    let mut store = Store::new(2_501, 100);
+    let (inventory, revision) = run(&mut store).await.unwrap();
+    assert_eq!((inventory.total, revision), (2_501, Revision(100)));
+    let later: Vec<_> = store.requests[1..].iter().map(|(_, at)| *at).collect();
+    assert_eq!(store.requests[0].1, None);
+    assert!(!later.is_empty() && later.iter().all(|at| *at == Some(Revision(100))), "{later:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn starts_again_after_at_most_three_compactions() {
+    let mut store = Store::new(2_501, 100);
+    store.compacted_at = vec![2, 4];
+    let (inventory, revision) = run(&mut store).await.unwrap();
+    assert_eq!((inventory.total, revision), (2_501, Revision(105)));
+
+    let mut store = Store::new(2_501, 100);
+    store.compacted_at = vec![1, 3, 5, 7];
+    let error = run(&mut store).await.unwrap_err();
+    assert!(matches!(error, EtcdError::Compacted), "{error}");
+    assert_eq!(store.pages, 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_smaller_pages_when_objects_are_large() {
+    let mut store = Store::new(100, 1 << 20);
+    let (inventory, _) = run(&mut store).await.unwrap();
+    assert_eq!(inventory.total, 100);
+    let limits: Vec<_> = store.requests.iter().map(|(limit, _)| *limit).collect();
+    assert_eq!(limits[..4], [500, 125, 31, 4]);
+
+    let mut store = Store::new(1, 40 << 20);
+    let error = run(&mut store).await.unwrap_err();
+    assert!(matches!(&error, EtcdError::TooLarge), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn respects_the_rate() {
+    let start = Instant::now();
+    run(&mut Store::new(100_000, 10)).await.unwrap();
+    assert_eq!(start.elapsed().as_secs(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fails_when_etcd_returns_fewer_objects_than_reported() {
+    let mut store = Store::new(10, 100);
+    store.missing = 1;
+    let error = run(&mut store).await.unwrap_err().to_string();
+    assert!(error.contains("reported 11 objects but returned 10"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_etcd_is_an_error() {
+    let error = run(&mut Store::new(0, 100)).await.unwrap_err();
+    assert!(matches!(error, EtcdError::Empty), "{error}");
+}
