@@ -9,6 +9,7 @@ mod documents;
 mod failed_restart;
 mod key_access;
 mod long;
+mod platforms;
 mod seal_key;
 mod three_nodes;
 
