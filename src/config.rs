@@ -19,3 +19,9 @@ pub use load::{FileForm, Flags, Loaded, Sources, load};
 pub use merged::Places;
 pub use outline::Outline;
 pub use settings::Settings;
+
+/// kube-apiserver's client certificate for etcd, which `kubeadm init` and `kubeadm join` create.
+pub(crate) const KUBEADM_CERTIFICATE: &str = "/etc/kubernetes/pki/apiserver-etcd-client.crt";
+
+/// The private key of [`KUBEADM_CERTIFICATE`].
+pub(crate) const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";

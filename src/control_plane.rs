@@ -22,6 +22,7 @@ pub(crate) mod discovery;
 pub(crate) mod drift;
 pub(crate) mod etcd_options;
 pub(crate) mod expected;
+pub(crate) mod installer;
 pub(crate) mod inventory;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;

@@ -20,6 +20,7 @@ use crate::task::OwnedTask;
 use crate::telemetry::Telemetry;
 
 mod admin;
+pub(crate) mod before_kubeadm;
 mod current;
 mod findings;
 mod generation;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use sd_notify::NotifyState;
-use tokio::time::Instant;
 
 use super::{block_on, fail, print, print_error, sources};
 use crate::config::load;
@@ -16,9 +15,6 @@ use crate::control_plane::paths::{DAEMON_SOCKET, DAEMON_USER};
 use crate::file::User;
 use crate::package::credential::{self, Outcome};
 use crate::package::{key_access, removal};
-
-/// How long a start waits for the key of a node that has not joined yet. The unit allows 30 seconds.
-const KEY_WAIT: Duration = Duration::from_secs(25);
 
 /// How long the daemon's start waits for the TPM.
 const TPM_WAIT: Duration = Duration::from_secs(25);
@@ -52,7 +48,7 @@ type AnyError = Box<dyn std::error::Error>;
 pub fn run(command: Package) -> Result<ExitCode, ExitCode> {
     let result = block_on(async {
         match command {
-            Package::KeyAccess { config } => update_key_access(&config).await,
+            Package::KeyAccess { config } => update_key_access(&config),
             Package::SealKey => provide_seal_key().await,
             Package::TestTpm => {
                 test_tpm().await;
@@ -74,7 +70,7 @@ fn daemon_user() -> Result<User, AnyError> {
     User::find(DAEMON_USER).ok_or_else(|| format!("the user {DAEMON_USER} does not exist").into())
 }
 
-async fn update_key_access(config: &Path) -> Result<(), AnyError> {
+fn update_key_access(config: &Path) -> Result<(), AnyError> {
     key_access::check_configuration(config)?;
     // The daemon keeps its running configuration if the file is invalid, so it keeps its access too.
     let Some(settings) = settings(Some(config)) else { return Ok(()) };
@@ -86,8 +82,9 @@ async fn update_key_access(config: &Path) -> Result<(), AnyError> {
     // A key that cannot be revoked must not keep the daemon from reading the one that it needs.
     let revoked = key_access::retain(config, needed, &daemon).map(|keys| print_revoked(&keys));
 
-    for key in settings.clusters.iter().filter_map(|cluster| cluster.login_key()) {
-        wait_for_key(key).await;
+    // `serve` reports a missing key, or waits for kubeadm to create it.
+    let login_keys = settings.clusters.iter().filter_map(|cluster| cluster.login_key());
+    for key in login_keys.filter(|key| key.exists()) {
         key_access::grant(key, &daemon)?;
     }
     Ok(revoked?)
@@ -99,19 +96,6 @@ fn print_revoked(keys: &[PathBuf]) {
             "Revoked the access of the group {DAEMON_USER} to {}.\n",
             key.display()
         ));
-    }
-}
-
-async fn wait_for_key(key: &Path) {
-    if !key.exists() {
-        print(format_args!(
-            "Waiting for {}, which kubeadm creates on a new node.\n",
-            key.display()
-        ));
-    }
-    let start = Instant::now();
-    while !key.exists() && start.elapsed() < KEY_WAIT {
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 

@@ -243,6 +243,9 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
     if preview.removes_identity {
         print_line(IDENTITY_WARNING);
     }
+    if let Some(warning) = preview.warning {
+        print_line(format_args!("Warning: {warning}"));
+    }
     let opposite = if is_enabling { Direction::Disable } else { Direction::Enable };
     print_line(format_args!(
         "To roll back, run `vault-kms-proxy {opposite} --apply` on every control plane node."

@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{fail, invalid, sources};
+use super::{fail, invalid, print_error, sources};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
 use crate::daemon::process::Signals;
-use crate::daemon::{self, FileWatch};
+use crate::daemon::{self, FileWatch, before_kubeadm};
 use crate::server::inherited;
 use crate::{telemetry, vault};
 
@@ -82,7 +82,16 @@ pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
     let signals = runtime.block_on(async { Signals::install() }).map_err(|error| fail(&error))?;
     // Start to watch the file before it is read, so that no change is missed.
     let watch = sources.file.clone().map(FileWatch::begin);
-    let loaded = load::load(&sources).map_err(invalid)?;
+    let loaded = match load::load(&sources) {
+        Ok(loaded) => loaded,
+        // With socket activation, systemd starts the daemon again after this process has exited.
+        Err(_) if inherited.kms.is_some() && load::load_before_kubeadm(&sources).is_ok() => {
+            print_error(before_kubeadm::WAITING);
+            runtime.block_on(before_kubeadm::wait_for_certificate(signals));
+            return Ok(ExitCode::SUCCESS);
+        }
+        Err(problems) => return Err(invalid(problems)),
+    };
     let code = runtime.block_on(async {
         let settings = &loaded.settings;
         let telemetry = match telemetry::install(&settings.log, settings.traces.as_ref()) {

@@ -12,6 +12,7 @@ use super::{block_on, fail, print, print_error, sources, table};
 use crate::clock::node_time;
 use crate::config::load;
 use crate::control_plane::daemon::{self, AdminError};
+use crate::daemon::before_kubeadm;
 use crate::daemon::statusz::{DaemonStatus, EndpointStatus, KekStatus, NextVersion};
 use crate::file::is_same;
 use crate::telemetry::logs::rounded;
@@ -67,8 +68,10 @@ pub struct Status {
 /// Asks the daemon and prints its state.
 pub fn run(status: Status) -> Result<ExitCode, ExitCode> {
     let (url, file) = status.daemon();
-    let now = block_on(fetch(&url, status.wait))?
-        .map_err(|why| fail(&format_args!("no daemon answers at {url}: {why}\n{NO_DAEMON}")))?;
+    let now = block_on(fetch(&url, status.wait))?.map_err(|why| {
+        let advice = if status.waits_for_kubeadm() { before_kubeadm::WAITING } else { NO_DAEMON };
+        fail(&format_args!("no daemon answers at {url}: {why}\n{advice}"))
+    })?;
     if let (Some(used), Some(file)) = (&now.file, &file)
         && !is_same(Path::new(used), file)
     {
@@ -103,6 +106,14 @@ async fn fetch(url: &str, wait: bool) -> Result<DaemonStatus, AdminError> {
 // === impl Status ===
 
 impl Status {
+    /// Whether the daemon cannot run only because kubeadm has not created its client certificate.
+    fn waits_for_kubeadm(&self) -> bool {
+        let sources = sources(self.config.clone(), false);
+        self.running.is_none()
+            && load::load(&sources).is_err()
+            && load::load_before_kubeadm(&sources).is_ok()
+    }
+
     /// The URL of the daemon and the configuration file that it must use. An unusable configuration is
     /// only a warning, because the daemon may still run with an earlier one.
     fn daemon(&self) -> (String, Option<PathBuf>) {

@@ -18,6 +18,7 @@ use super::merged::{Field, Places};
 use super::outline::Outline;
 use super::report::{FileFacts, Report, on_disk};
 use super::settings::{self, Settings};
+use super::{KUBEADM_CERTIFICATE, KUBEADM_KEY};
 use crate::file::User;
 
 pub use super::report::FileForm;
@@ -72,6 +73,17 @@ pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
 /// Like [`load`], and also reports files that `user` cannot read.
 pub(crate) fn load_for(user: Option<&User>, sources: &Sources) -> Result<Loaded, Problems> {
     load_with(sources, Some(&on_disk), user, true)
+}
+
+/// Like [`load`], but accepts that kubeadm has not created its client certificate yet.
+pub(crate) fn load_before_kubeadm(sources: &Sources) -> Result<Loaded, Problems> {
+    let look = |path: &Path| match on_disk(path) {
+        FileFacts::Missing if [KUBEADM_CERTIFICATE, KUBEADM_KEY].map(Path::new).contains(&path) => {
+            FileFacts::Readable { mode: 0o600 }
+        }
+        facts => facts,
+    };
+    load_with(sources, Some(&look), None, true)
 }
 
 /// Like [`load`], but ignores the place and mode of the configuration file, and does not check the files

@@ -19,6 +19,10 @@ use crate::etcd::Revision;
 /// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's manifest.
 pub(crate) const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
 
+/// The control plane Nodes, from kube-apiserver's cache.
+pub(super) const CONTROL_PLANE_NODES: &str =
+    "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";
+
 const JSON: &str = "application/json";
 
 /// A response about objects should be a table, which has no data. Even the metadata can contain a copy

@@ -16,6 +16,10 @@ const MAX_LINKS: u32 = 40;
 
 const STICKY: u32 = 0o1000;
 
+/// kubeadm creates this file when it sets up kubelet, which then runs every pod in [`STATIC_PODS`].
+const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
+const STATIC_PODS: &str = "/etc/kubernetes/manifests";
+
 /// Returns the absolute path, without symbolic links, that `path` refers to. The path does not have to exist.
 ///
 /// The file or directory at the end may belong to anyone. Use [`is_protected`] if its content matters.
@@ -90,13 +94,21 @@ fn metadata_if_present(path: &Path) -> io::Result<Option<Metadata>> {
     }
 }
 
-/// Whether root or the user of this process owns the file. In a user namespace, the real root has another ID, so
-/// it is recognized as the owner of `/`.
+/// Whether root, a user who is equivalent to root, or the user of this process owns the file. In a user namespace, the
+/// real root has another ID, so it is recognized as the owner of `/`.
 fn has_trusted_owner(metadata: &Metadata) -> bool {
     let owner = metadata.uid();
     owner == 0
         || owner == rustix::process::geteuid().as_raw()
         || Path::new("/").metadata().is_ok_and(|root| root.uid() == owner)
+        || owns_static_pods(owner)
+}
+
+/// Whether this user can start a privileged static pod, and so gains nothing by redirecting root's writes. Kubespray
+/// gives all of /etc/kubernetes to the user `kube`.
+fn owns_static_pods(uid: u32) -> bool {
+    Path::new(KUBELET_CONFIG).exists()
+        && Path::new(STATIC_PODS).symlink_metadata().is_ok_and(|directory| directory.uid() == uid)
 }
 
 #[cfg(test)]

@@ -9,14 +9,12 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use crate::config::KUBEADM_KEY;
 use crate::file::{self, Access, User};
 
 /// The directory of the [`Grants`]. It is separate from `stateDir`, which the daemon's user owns.
 const DIRECTORY: &str = "/var/lib/vault-kms-proxy-package";
 const FILE: &str = "shared-keys.json";
-
-/// Earlier versions shared this key without recording it.
-const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";
 
 const GROUP_READ: u32 = 0o040;
 const OWNER_BITS: u32 = 0o700;
@@ -104,6 +102,7 @@ fn update(daemon: &User, change: impl FnOnce(&mut Grants)) -> Result<Vec<PathBuf
     let mut grants = read(&record).map_err(error("read", &record))?;
 
     let mut candidates: BTreeSet<PathBuf> = grants.values().flatten().cloned().collect();
+    // Earlier versions shared this key without recording it.
     candidates.insert(KUBEADM_KEY.into());
     change(&mut grants);
 

@@ -6,7 +6,7 @@ use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
 use super::files::{self, Direction, READ, START, Sequence, WRITE};
-use super::guards::{self, Conditions, NodeFacts};
+use super::guards::{self, Conditions, NodeFacts, Warning};
 use super::restart::StaticPod;
 use super::rules::{Blocker, Objects, Step, View};
 use super::{Error, Options, Outcome, describe, host, kubeadm};
@@ -15,6 +15,7 @@ use crate::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::control_plane::daemon::{self, Plugin};
 use crate::control_plane::data_keys::{self, Verdict};
 use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
+use crate::control_plane::installer::Installer;
 use crate::control_plane::inventory::Inventory;
 use crate::control_plane::kubernetes::KUBEADM_CONFIG;
 use crate::control_plane::manifest::FILE_FLAG;
@@ -142,7 +143,9 @@ impl<'a> Rollout<'a> {
             pod.resume_restart(self.progress).await?;
         }
         self.wait_for_api().await;
-        self.check_cluster().await?;
+        if let Some(warning) = self.check_cluster().await? {
+            self.progress.report(format_args!("Warning: {warning}"));
+        }
 
         host::create_directory(&path).map_err(control_plane::Error::at(&path))?;
         let _lock = lock::acquire(&path).await.map_err(control_plane::Error::at(&path))?;
@@ -540,19 +543,22 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Refuses a rollout that could not be finished.
-    pub(super) async fn check_cluster(&self) -> Result<(), Error> {
+    /// Refuses a rollout that could not be finished. Returns a warning if another tool may undo it.
+    pub(super) async fn check_cluster(&self) -> Result<Option<Warning>, Error> {
         let request = &self.options.request;
         let kubernetes = &self.clients.kubernetes;
         let discovery = kubernetes.discover().await?;
         let is_already_enabled = self.files.last(request.removals) == self.files.current;
-        // A kube-apiserver that needs a repair may be unable to read the ConfigMap.
-        let kubeadm_error = match is_already_enabled {
-            true => None,
-            false => match self.kubeadm_change(Direction::Enable).await {
-                Err(Error::Kubeadm(error)) => Some(error),
-                other => other.map(|_| None)?,
-            },
+        let (kubeadm_change, kubeadm_error) = match self.kubeadm_change(Direction::Enable).await {
+            Ok(change) => (change, None),
+            // A kube-apiserver that needs a repair may be unable to read the ConfigMap, or the Nodes.
+            Err(_) if is_already_enabled => (None, None),
+            Err(Error::Kubeadm(error)) => (None, Some(error)),
+            Err(error) => return Err(error),
+        };
+        let installer = match Installer::detect(kubernetes).await {
+            Err(_) if is_already_enabled => None,
+            result => result?,
         };
         let facts = guards::ClusterFacts {
             minor_version: kubernetes.minor_version().await?,
@@ -560,8 +566,12 @@ impl<'a> Rollout<'a> {
             unknown_in_file: discovery.unknown(self.file.config.named_resources()),
             kubeadm_error,
             is_already_enabled,
+            installer,
         };
-        Ok(guards::check_cluster(request.direction, facts)?)
+        guards::check_cluster(request.direction, facts)?;
+        let adds_flags =
+            kubeadm_change.is_some() || self.pod.as_ref().is_some_and(StaticPod::lacks_flags);
+        Ok(guards::warning(request.direction, installer, adds_flags))
     }
 
     /// kube-apiserver cannot start with a provider whose plugin does not work.

@@ -12,6 +12,7 @@ use super::rules::{Blocker, Step, View};
 use crate::control_plane::MIN_MINOR_VERSION;
 use crate::control_plane::apiservers::ApiServer;
 use crate::control_plane::discovery::UnknownResource;
+use crate::control_plane::installer::Installer;
 use crate::control_plane::manifest::CommandLine;
 use crate::encryption_config::hash;
 
@@ -64,8 +65,41 @@ pub(crate) enum Refusal {
          resource, run this command with --resource"
     )]
     UnknownInFile(UnknownResource),
+    #[error(
+        "{0} manages this control plane, and would undo changes to kube-apiserver's flags and files \
+         {when}. kube-apiserver could then not read the encrypted Secrets. Nothing was changed. \
+         Declare encryption in the configuration of {0} instead: see {page}",
+        when = .0.next_run(),
+        page = .0.page()
+    )]
+    Managed(Installer),
     #[error(transparent)]
     Kubeadm(KubeadmError),
+}
+
+/// Why the changes of a rollout may not last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Warning {
+    #[error(
+        "This command restores the encryption flags, but {0} will remove them again {when}. Add them \
+         to the configuration of {0}: see {page}.",
+        when = .0.next_run(),
+        page = .0.page()
+    )]
+    RepairWillBeUndone(Installer),
+    #[error(
+        "{0} will restore its own flags and files {when}. Before that, remove encryption from the \
+         configuration of {0} as well: see {page}.",
+        when = .0.next_run(),
+        page = .0.page()
+    )]
+    RollbackWillBeUndone(Installer),
+    #[error(
+        "If an installer regenerates kubeadm's configuration for this cluster, give it the same flags \
+         and volumes. Otherwise its next upgrade removes them, and kube-apiserver cannot read \
+         Secrets. See docs/get-started/declared-clusters.md."
+    )]
+    UnknownInstaller,
 }
 
 /// What is known about this node without contacting a server.
@@ -93,6 +127,7 @@ pub(super) struct ClusterFacts {
     pub(super) kubeadm_error: Option<KubeadmError>,
     /// Whether the file needs no change, so that the command only repairs.
     pub(super) is_already_enabled: bool,
+    pub(super) installer: Option<Installer>,
 }
 
 /// What can hold back a step, in addition to the [`View`].
@@ -135,10 +170,29 @@ pub(super) fn check_cluster(direction: Direction, facts: ClusterFacts) -> Result
     if direction == Direction::Disable || facts.is_already_enabled {
         return Ok(());
     }
+    if let Some(installer) = facts.installer {
+        return Err(Refusal::Managed(installer));
+    }
     if let Some(misspelt) = facts.unknown_in_file.into_iter().find(|name| !name.may_be_custom()) {
         return Err(Refusal::UnknownInFile(misspelt));
     }
     facts.kubeadm_error.map_or(Ok(()), |error| Err(Refusal::Kubeadm(error)))
+}
+
+/// What to tell the operator about a rollout that was not refused. `adds_flags` is whether it adds the encryption flags
+/// to the manifest or to kubeadm's ConfigMap.
+pub(super) fn warning(
+    direction: Direction,
+    installer: Option<Installer>,
+    adds_flags: bool,
+) -> Option<Warning> {
+    match direction {
+        Direction::Disable => installer.map(Warning::RollbackWillBeUndone),
+        Direction::Enable if adds_flags => {
+            Some(installer.map_or(Warning::UnknownInstaller, Warning::RepairWillBeUndone))
+        }
+        Direction::Enable => None,
+    }
 }
 
 /// Why `step` must wait. `None` if it may be taken.

@@ -6,6 +6,7 @@ use similar::TextDiff;
 
 use super::driver::Rollout;
 use super::files::WRITE;
+use super::guards::Warning;
 use super::rules::{Blocker, Step};
 use super::{Error, describe};
 use crate::control_plane::drift::Drift;
@@ -31,6 +32,7 @@ pub(crate) struct Preview {
     pub(crate) duration: Duration,
     /// Whether `identity` will be removed for good.
     pub(crate) removes_identity: bool,
+    pub(crate) warning: Option<Warning>,
     pub(crate) drift: Vec<Drift>,
     /// The state of the kube-apiservers, and the next step.
     pub(crate) state: [String; 2],
@@ -42,7 +44,7 @@ pub(crate) struct Preview {
 impl Rollout<'_> {
     /// Computes what [`Self::apply`] would do, and changes nothing.
     pub(crate) async fn preview(mut self) -> Result<Preview, Error> {
-        self.check_cluster().await?;
+        let warning = self.check_cluster().await?;
         let decision = Box::pin(self.decide()).await?;
         let last = self.files.last(self.options.request.removals);
 
@@ -99,6 +101,7 @@ impl Rollout<'_> {
                 Step::Blocked(blocker) => Some(blocker),
                 _ => None,
             },
+            warning,
             diff,
             restarts,
             objects,

@@ -8,6 +8,7 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use super::auth::{self, AuthSettings};
 use super::names::ClusterName;
+use crate::config::KUBEADM_KEY;
 use crate::config::diagnostics::Problem;
 use crate::config::file::schema::CLUSTER;
 use crate::config::merged::Field;
@@ -65,9 +66,6 @@ pub(super) struct Cluster {
 
 /// The mount that both Vault's documentation and the Oracle plugin use.
 const DEFAULT_MOUNT: &str = "transit";
-
-/// Only root can read this file until the systemd unit starts the daemon for the first time.
-const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";
 
 // === impl ClusterSettings ===
 
@@ -141,6 +139,7 @@ fn cluster(
         auth: auth::login(report, keys),
         allow_plaintext: allow_plaintext || report.form == FileForm::Oracle,
     };
+    // Only root can read kubeadm's key until the systemd unit starts the daemon for the first time.
     if let (Some(client), Some(field)) = (&settings.tls.client, keys.get("clientKey"))
         && settings.login_key() != Some(Path::new(KUBEADM_KEY))
     {

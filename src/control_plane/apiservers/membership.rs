@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::control_plane::kubernetes::{ApiError, Kubernetes, items, text};
+use crate::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes, items, text};
 use crate::encryption_config::hash;
 
 // With `resourceVersion=0`, kube-apiserver responds from its cache, which also works after a key was lost.
@@ -19,8 +19,6 @@ const ENDPOINT_SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endp
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases\
                       ?labelSelector=apiserver.kubernetes.io/identity%3Dkube-apiserver\
                       &resourceVersion=0";
-const NODES: &str =
-    "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";
 const MIRROR_PODS: &str = "/api/v1/namespaces/kube-system/pods\
                            ?labelSelector=component%3Dkube-apiserver&resourceVersion=0";
 
@@ -81,7 +79,7 @@ impl Membership {
         let (slices, leases, nodes, pods) = tokio::join!(
             kubernetes.list(ENDPOINT_SLICES),
             kubernetes.list(LEASES),
-            kubernetes.list(NODES),
+            kubernetes.list(CONTROL_PLANE_NODES),
             kubernetes.list(MIRROR_PODS),
         );
         // The pods only add addresses. Without them, a server may be reported as absent, but is never overlooked.

@@ -80,6 +80,38 @@ fn a_rollout_that_could_not_finish_is_refused() {
 }
 
 #[test]
+fn a_managed_control_plane_may_only_be_repaired_or_rolled_back() {
+    let installer = Installer::Kubespray;
+    let facts = |is_already_enabled| ClusterFacts {
+        installer: Some(installer),
+        is_already_enabled,
+        ..ClusterFacts::default()
+    };
+    assert_eq!(check_cluster(Direction::Enable, facts(false)), Err(Refusal::Managed(installer)));
+    assert_eq!(check_cluster(Direction::Enable, facts(true)), Ok(()));
+    assert_eq!(check_cluster(Direction::Disable, facts(false)), Ok(()));
+}
+
+#[test]
+fn changes_that_an_installer_may_undo_come_with_a_warning() {
+    let installer = Installer::ClusterApi;
+    for (direction, detected, adds_flags, expected) in [
+        (Direction::Enable, None, true, Some(Warning::UnknownInstaller)),
+        (Direction::Enable, Some(installer), true, Some(Warning::RepairWillBeUndone(installer))),
+        (Direction::Enable, Some(installer), false, None),
+        (
+            Direction::Disable,
+            Some(installer),
+            false,
+            Some(Warning::RollbackWillBeUndone(installer)),
+        ),
+        (Direction::Disable, None, false, None),
+    ] {
+        assert_eq!(warning(direction, detected, adds_flags), expected);
+    }
+}
+
+#[test]
 fn a_healthy_cluster_holds_back_nothing() {
     for step in [Step::Restart, Step::Repair, Step::Write(READ), Step::Write(WRITE), Step::Done] {
         assert_eq!(held(step, healthy("cp2"), &normal()), None);
