@@ -1,5 +1,5 @@
-# For `kubeadm init --config`: a cluster in which `vault-kms-proxy enable` can turn encryption on without a
-# restart. See docs/fleet.md for what must be on the node before. In an existing cluster, `enable` adds these lines.
+# The flags and volumes that kube-apiserver needs, in kubeadm's configuration. docs/get-started/kubeadm-cloud-init.md
+# explains what must be on a node before kubeadm runs. In a running cluster, `vault-kms-proxy enable` adds these lines.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 controlPlaneEndpoint: kubernetes.example:6443 # of the load balancer

@@ -12,7 +12,6 @@ use super::{block_on, fail, print, print_error, sources, table};
 use crate::clock::node_time;
 use crate::config::load;
 use crate::control_plane::daemon::{self, AdminError};
-use crate::daemon::before_kubeadm;
 use crate::daemon::statusz::{DaemonStatus, EndpointStatus, KekStatus, NextVersion};
 use crate::file::is_same;
 use crate::telemetry::logs::rounded;
@@ -39,6 +38,9 @@ const WIDTH: usize = 100;
 /// What to do if no daemon answers.
 const NO_DAEMON: &str = "See `systemctl status vault-kms-proxy` and \
     `journalctl -u vault-kms-proxy`. If the daemon has another admin address, add --running URL.";
+
+/// Why no daemon can respond on a new node.
+const BEFORE_KUBEADM: &str = "The daemon cannot serve until `kubeadm init` or `kubeadm join` has created its client certificate.\n";
 
 /// Show whether the running daemon works, and what to do if it does not.
 ///
@@ -69,8 +71,11 @@ pub struct Status {
 pub fn run(status: Status) -> Result<ExitCode, ExitCode> {
     let (url, file) = status.daemon();
     let now = block_on(fetch(&url, status.wait))?.map_err(|why| {
-        let advice = if status.waits_for_kubeadm() { before_kubeadm::WAITING } else { NO_DAEMON };
-        fail(&format_args!("no daemon answers at {url}: {why}\n{advice}"))
+        let mut message = format!("no daemon answers at {url}: {why}\n");
+        if status.waits_for_kubeadm() {
+            message += BEFORE_KUBEADM;
+        }
+        fail(&(message + NO_DAEMON))
     })?;
     if let (Some(used), Some(file)) = (&now.file, &file)
         && !is_same(Path::new(used), file)

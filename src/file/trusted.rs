@@ -19,6 +19,7 @@ const STICKY: u32 = 0o1000;
 /// kubeadm creates this file when it sets up kubelet, which then runs every pod in [`STATIC_PODS`].
 const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
 const STATIC_PODS: &str = "/etc/kubernetes/manifests";
+const KUBERNETES_DIRECTORY: &str = "/etc/kubernetes";
 
 /// Returns the absolute path, without symbolic links, that `path` refers to. The path does not have to exist.
 ///
@@ -31,7 +32,8 @@ pub(crate) fn resolve_trusted(path: &Path) -> io::Result<PathBuf> {
     resolve(PathBuf::from("/"), &std::path::absolute(path)?, &mut links_left)
 }
 
-/// Whether only root and the user of this process can write to the file or directory at `path`.
+/// Whether only root and the user of this process can write to the file or directory at `path`. Below
+/// /etc/kubernetes, the owner of the static pods counts as root.
 ///
 /// # Errors
 /// When the path cannot be inspected.
@@ -39,7 +41,9 @@ pub(crate) fn is_protected(path: &Path) -> io::Result<bool> {
     let metadata = path.metadata()?;
     // With an access control list, the group bits are the upper limit for the users that it names.
     let acl_may_grant_write = metadata.mode() & 0o020 != 0 && has_acl(path);
-    Ok(has_trusted_owner(&metadata) && !is_shared(&metadata) && !acl_may_grant_write)
+    let is_owner_trusted = has_trusted_owner(&metadata)
+        || belongs_to_installer(path, metadata.uid(), static_pod_owner());
+    Ok(is_owner_trusted && !is_shared(&metadata) && !acl_may_grant_write)
 }
 
 /// Resolves `path` relative to the directory `current`, which contains no symbolic link.
@@ -94,21 +98,25 @@ fn metadata_if_present(path: &Path) -> io::Result<Option<Metadata>> {
     }
 }
 
-/// Whether root, a user who is equivalent to root, or the user of this process owns the file. In a user namespace, the
-/// real root has another ID, so it is recognized as the owner of `/`.
+/// Whether root or the user of this process owns the file. In a user namespace, the real root has another ID, so
+/// it is recognized as the owner of `/`.
 fn has_trusted_owner(metadata: &Metadata) -> bool {
     let owner = metadata.uid();
     owner == 0
         || owner == rustix::process::geteuid().as_raw()
         || Path::new("/").metadata().is_ok_and(|root| root.uid() == owner)
-        || owns_static_pods(owner)
 }
 
-/// Whether this user can start a privileged static pod, and so gains nothing by redirecting root's writes. Kubespray
-/// gives all of /etc/kubernetes to the user `kube`.
-fn owns_static_pods(uid: u32) -> bool {
-    Path::new(KUBELET_CONFIG).exists()
-        && Path::new(STATIC_PODS).symlink_metadata().is_ok_and(|directory| directory.uid() == uid)
+/// The owner of the directory from which kubeadm's kubelet starts static pods. `None` on other machines.
+fn static_pod_owner() -> Option<u32> {
+    let directory = Path::new(STATIC_PODS).symlink_metadata().ok()?;
+    Path::new(KUBELET_CONFIG).exists().then_some(directory.uid())
+}
+
+/// Whether `path` is below /etc/kubernetes and belongs to the owner of the static pods. That user can start a privileged
+/// pod, and so gains nothing by redirecting root's writes. Kubespray gives the whole directory to the user `kube`.
+fn belongs_to_installer(path: &Path, owner: u32, static_pod_owner: Option<u32>) -> bool {
+    path.starts_with(KUBERNETES_DIRECTORY) && static_pod_owner == Some(owner)
 }
 
 #[cfg(test)]
@@ -160,6 +168,16 @@ mod tests {
         resolve_trusted(&root.join("open/file")).unwrap_err();
         std::fs::write(root.join("open/file"), "").unwrap();
         resolve_trusted(&root.join("open/file")).unwrap();
+    }
+
+    #[test]
+    fn the_owner_of_the_static_pods_is_trusted_only_with_kubernetes_files() {
+        let kube = 990;
+        let kubernetes = Path::new("/etc/kubernetes");
+        assert!(belongs_to_installer(kubernetes, kube, Some(kube)));
+        assert!(!belongs_to_installer(kubernetes, 991, Some(kube)));
+        assert!(!belongs_to_installer(kubernetes, kube, None));
+        assert!(!belongs_to_installer(Path::new("/etc/vault-kms-proxy"), kube, Some(kube)));
     }
 
     #[test]

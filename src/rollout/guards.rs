@@ -88,8 +88,9 @@ pub(crate) enum Warning {
     )]
     RepairWillBeUndone(Installer),
     #[error(
-        "{0} will restore its own flags and files {when}. Before that, remove encryption from the \
-         configuration of {0} as well: see {page}.",
+        "{0} will restore its own flags and files {when}. After this command has finished on every \
+         control plane node, and not earlier, remove encryption from the configuration of {0} as \
+         well: see {page}.",
         when = .0.next_run(),
         page = .0.page()
     )]

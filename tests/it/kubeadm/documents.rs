@@ -86,6 +86,7 @@ async fn the_documents_lead_to_encryption_and_back() -> lab::Result {
         let (plain, kubeadm) = (one.run(STATE).await?, one.run(KUBEADM).await?);
         let (code, plan) = one.exit_code(&encrypt()?.replace(" --apply", "")).await?;
         assert!(code == 3 && plan.contains("+    - --encryption-provider-config="), "{plan}");
+        assert!(plan.contains("If an installer regenerates kubeadm's configuration"), "{plan}");
         assert_eq!(one.run(STATE).await?, plain);
 
         one.run(&encrypt()?).await?;

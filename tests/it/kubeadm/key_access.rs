@@ -33,6 +33,34 @@ async fn daemon_can_read(node: &Machine, file: &str) -> lab::Result<bool> {
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
+async fn the_service_starts_before_kubeadm_has_created_the_certificate() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let node = site.boot(1).await?;
+        let create = |what| format!("kubeadm init phase certs {what} --kubernetes-version $(kubeadm version -o short)");
+        node.run(&create("etcd-ca")).await?;
+        site.grant(&node).await?;
+        install(&node).await?;
+
+        // Other mistakes are not put off until kubeadm has run.
+        for typo in ["s/etcd-client.key/etcd-client.pem/", "s/ca.pem/missing.pem/"] {
+            node.run(&format!("sed '{typo}' vault-plugin.yaml >{CONFIG}")).await?;
+            assert_ne!(node.exit_code("systemctl start vault-kms-proxy").await?.0, 0, "{typo}");
+            node.run("systemctl stop vault-kms-proxy").await?;
+        }
+
+        node.run(&format!("cat vault-plugin.yaml >{CONFIG}; systemctl enable --now vault-kms-proxy")).await?;
+        node.run("systemctl show --property=StatusText vault-kms-proxy | grep 'Waiting for .*kubeadm init'").await?;
+        let (code, status) = node.exit_code("vault-kms-proxy status").await?;
+        assert!(code == 1 && status.contains("cannot serve until `kubeadm init`"), "{status}");
+        node.run(&create("apiserver-etcd-client")).await?;
+        wait_for_status(&node, "All keys work").await
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
 async fn access_ends_when_the_configuration_no_longer_needs_the_key() -> lab::Result {
     lab::with_machines(async || {
         let (site, node) = start().await?;

@@ -1,5 +1,7 @@
 //! Scenarios that take too long for `.ci/run`. `.ci/run full` runs them.
 
+mod cloud_init;
+mod cluster_api;
 mod compromised_node;
 mod drift;
 mod tpm;

@@ -3,6 +3,20 @@
 
 use lab::{Context, Machine};
 
+pub(super) mod cloud_init;
+pub(super) mod cluster;
+mod examples;
+
+pub(super) const ENCRYPTION: &str = include_str!("../../../config/kubernetes/encryption.yaml");
+pub(super) const ENCRYPTION_READ: &str =
+    include_str!("../../../config/kubernetes/encryption-1-read.yaml");
+pub(super) const ENCRYPTION_WRITE: &str =
+    include_str!("../../../config/kubernetes/encryption-2-write.yaml");
+
+/// The page about what all platforms have in common.
+pub(super) const DECLARED_CLUSTERS: &str =
+    include_str!("../../../docs/get-started/declared-clusters.md");
+
 /// Returns the content of a file in `config/examples`.
 pub(super) fn example(path: &str) -> lab::Result<String> {
     let path = format!("{}/config/examples/{path}", env!("CARGO_MANIFEST_DIR"));
@@ -25,17 +39,19 @@ pub(super) struct SecretsOnDisk {
 impl SecretsOnDisk {
     /// Searches the files of the etcd member on `node`.
     pub(super) async fn find(node: &Machine) -> lab::Result<Self> {
-        let files = "/var/lib/etcd/member/snap/db /var/lib/etcd/member/wal/*.wal";
-        let count = async |pattern: &str| -> lab::Result<usize> {
-            // grep exits with 1 if it finds nothing.
-            let search = format!("{{ grep -aoP '{pattern}' {files} || [ $? = 1 ]; }} | wc -l");
-            Ok(node.run(&search).await?.trim().parse()?)
+        let script = super::block(
+            DECLARED_CLUSTERS,
+            "## Verify that etcd has no unencrypted Secret",
+            "files=",
+        )?;
+        // grep exits with 1 if it finds nothing.
+        let output = node.run(&format!("set +o pipefail\n{script}")).await?;
+        let counts: Vec<usize> =
+            output.lines().map(str::parse).collect::<Result<_, _>>().context(&output)?;
+        let [unencrypted, encrypted] = counts[..] else {
+            lab::fail!("expected two numbers: {output}")
         };
-        Ok(Self {
-            // The protobuf encoding of `apiVersion: v1` and `kind: Secret`.
-            unencrypted: count(r"v1\x12\x06Secret").await?,
-            encrypted: count("k8s:enc:kms:v2:vault-v2:").await?,
-        })
+        Ok(Self { unencrypted, encrypted })
     }
 
     /// Asserts that the etcd member on `node` has stored Secrets, and that none of them was ever unencrypted.

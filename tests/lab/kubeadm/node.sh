@@ -46,7 +46,7 @@ mount --make-rprivate /
 root=$disk/root
 mkdir -p "$root"
 mount -t tmpfs -o mode=755 root "$root"
-mkdir "$root"/{usr,etc,var,dev,proc,sys,run,tmp,old}
+mkdir "$root"/{usr,etc,var,opt,dev,proc,sys,run,tmp,old}
 is_new=$([ -d "$disk/upper" ] || echo yes)
 for link in bin sbin lib lib64; do ln -s "usr/$link" "$root/$link"; done
 for folder in usr etc var; do
@@ -65,9 +65,10 @@ if [ "$is_new" ]; then
     { echo '127.0.0.1 localhost' && cat "$disk/hosts"; } >"$root/etc/hosts"
 fi
 # The layers of containers cannot be on an overlay.
-mkdir -p "$disk"/{containerd,home} "$root/var/lib/containerd" "$root/root"
+mkdir -p "$disk"/{containerd,home,opt} "$root/var/lib/containerd" "$root/root"
 mount --bind "$disk/containerd" "$root/var/lib/containerd"
 mount --bind "$disk/home" "$root/root"
+mount --bind "$disk/opt" "$root/opt"
 mount -t tmpfs -o mode=755 run "$root/run"
 mount -t tmpfs -o mode=1777 tmp "$root/tmp"
 

@@ -103,6 +103,32 @@ const TPM_PACKAGES: [&str; 11] = [
     "libtss2-tctildr0",
 ];
 
+/// The Debian packages of cloud-init, of the Python libraries that it imports, and of `envsubst`.
+const CLOUD_INIT_PACKAGES: [&str; 22] = [
+    "cloud-init",
+    "gettext-base",
+    "python3-attr",
+    "python3-certifi",
+    "python3-chardet",
+    "python3-charset-normalizer",
+    "python3-configobj",
+    "python3-idna",
+    "python3-jinja2",
+    "python3-json-pointer",
+    "python3-jsonpatch",
+    "python3-jsonschema",
+    "python3-markupsafe",
+    "python3-netifaces",
+    "python3-oauthlib",
+    "python3-pkg-resources",
+    "python3-pyrsistent",
+    "python3-requests",
+    "python3-serial",
+    "python3-six",
+    "python3-urllib3",
+    "python3-yaml",
+];
+
 /// The commit whose package the upgrade test installs first. It is the last one that bound the seal key to PCR 7, and
 /// whose `vault.sh` used the shared mount `auth/cert`.
 const PREVIOUS_COMMIT: &str = "f6f80ca";
@@ -123,6 +149,12 @@ const PROMTOOL: [debian::Package; 2] = [
 const PROMTOOL_PATH: &[&str] = &["usr/bin/promtool"];
 
 const KUBE_APISERVER: &str = include_str!("../kube-apiserver/main.go");
+
+/// The files of the program that renders user data with Cluster API's functions.
+const CLUSTER_API: [(&str, &str); 2] = [
+    ("go.mod", include_str!("../cluster-api/go.mod")),
+    ("main.go", include_str!("../cluster-api/main.go")),
+];
 
 const INSTALL_KUBEADM: &str = include_str!("../kubeadm/install.sh");
 
@@ -299,6 +331,7 @@ pub fn install_kubeadm() -> Result<PathBuf> {
         fail!(".ci/package tools: {tools}");
     }
     swtpm()?;
+    cloud_init()?;
     let etcd = build_etcd()?;
     let kubernetes = match std::env::var_os(KUBERNETES_VARIABLE) {
         Some(folder) => std::path::absolute(folder)?,
@@ -332,6 +365,39 @@ pub fn swtpm() -> Result<PathBuf> {
             debian::Package { name, programs: &["usr"], remedy }.unpack(&directory)?;
         }
         Ok(())
+    })
+}
+
+/// Returns a directory with one subdirectory for each package that cloud-init needs, which are downloaded on first use.
+pub fn cloud_init() -> Result<PathBuf> {
+    once(&lab_folder(), "cloud-init", "cloud-init/usr/bin/cloud-init", |partial| {
+        for name in CLOUD_INIT_PACKAGES {
+            let directory = partial.join(name);
+            fs::create_dir(&directory)?;
+            let programs: &[_] = if name == "cloud-init" { &["usr", "lib"] } else { &["usr"] };
+            debian::Package { name, programs, remedy: "skip the tests with kubeadm" }
+                .unpack(&directory)?;
+        }
+        // On the machines, /lib is a link to /usr/lib.
+        Ok(fs::rename(
+            partial.join("cloud-init/lib/systemd"),
+            partial.join("cloud-init/usr/lib/systemd"),
+        )?)
+    })
+}
+
+/// Returns a directory with the program `render` of `tests/lab/cluster-api`, and with `crd.yaml`, which defines
+/// KubeadmControlPlane. The first call builds the program, which takes about three minutes.
+pub fn cluster_api() -> Result<PathBuf> {
+    let source = CLUSTER_API.map(|(_, text)| text).concat();
+    once(&cache_folder()?, &cached("cluster-api", "render", &source), "render", |partial| {
+        for (name, text) in CLUSTER_API {
+            fs::write(partial.join(name), text)?;
+        }
+        go(partial, &["build", "-mod=mod", "-ldflags=-s -w", "-o", "render"])?;
+        let module = go(partial, &["list", "-m", "-f", "{{.Dir}}", "sigs.k8s.io/cluster-api"])?;
+        let crd = "controlplane/kubeadm/config/crd/bases/controlplane.cluster.x-k8s.io_kubeadmcontrolplanes.yaml";
+        Ok(fs::write(partial.join("crd.yaml"), fs::read(Path::new(module.trim()).join(crd))?)?)
     })
 }
 

@@ -13,9 +13,15 @@ use crate::{Cluster, Context, FaultProxy, Gate, Result, eventually, fail, instal
 /// The time limit for a command. `enable` with several machines takes some minutes.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// The names of all machines. `cluster.example` is the first one.
+/// The names of all machines. `cluster.example` is the first one, and `kubernetes.example` is for a load balancer.
 const HOSTS: &str = "10.9.0.11 cp1 cluster.example\n10.9.0.12 cp2\n10.9.0.13 cp3\n\
+                     10.9.0.14 cp4\n10.9.0.1 kubernetes.example\n\
                      10.9.0.1 vault-0.example\n10.9.0.2 vault-1.example\n10.9.0.3 vault-2.example\n";
+
+/// Shell functions for the programs of [`Site::administer`], which are not on `PATH`.
+const ADMINISTRATOR_TOOLS: &str = r#"vault() { "$VAULT" "$@"; }
+kubeadm() { "$KUBEADM" "$@"; }
+envsubst() { "$ENVSUBST" "$@"; }"#;
 
 /// A machine. It has its own processes, disk and network, and this one's Debian. It needs
 /// [`crate::with_machines`].
@@ -44,7 +50,7 @@ pub struct Site {
 // === impl Machine ===
 
 impl Machine {
-    /// Boots the new machine `cp1`, `cp2` or `cp3`, with the address 10.9.0.11, and so on.
+    /// Boots the new machine `cp1` to `cp4`, with the address 10.9.0.11, and so on.
     pub async fn boot(number: usize) -> Result<Self> {
         let programs = install::kubeadm().context("kubeadm is not installed")?;
         let disk = storage_folder("lab-machine-")?;
@@ -151,14 +157,37 @@ impl Machine {
     /// Gives the machine a software TPM, and the libraries that systemd needs to use it. The TPM keeps its state across
     /// power cuts. `kubeadm/tpm.sh` describes how a test controls it.
     pub async fn add_tpm(&self) -> Result {
-        for package in std::fs::read_dir(install::swtpm()?)? {
+        self.add_packages(&install::swtpm()?).await?;
+        self.copy(&install::workspace().join("tests/lab/kubeadm/tpm.sh"), "root/tpm.sh")?;
+        self.run("./tpm.sh").await.map(drop)
+    }
+
+    /// Copies `usr` from each subdirectory of `packages` to the machine.
+    async fn add_packages(&self, packages: &Path) -> Result {
+        for package in std::fs::read_dir(packages)? {
             let mut command = Command::new("cp");
             command.args(["--recursive", "--no-dereference"]).arg(package?.path().join("usr/."));
             command.arg(self.path("usr")?);
             run(command).await?;
         }
-        self.copy(&install::workspace().join("tests/lab/kubeadm/tpm.sh"), "root/tpm.sh")?;
-        self.run("./tpm.sh").await.map(drop)
+        Ok(())
+    }
+
+    /// Waits until cloud-init has run the user data of [`Site::boot_with_cloud_init`]. Returns 0 if it succeeded, and
+    /// the output of its commands.
+    pub async fn wait_for_cloud_init(&self) -> Result<(i32, String)> {
+        self.exit_code("trap 'cat /var/log/cloud-init-output.log' EXIT; cloud-init status --wait")
+            .await
+    }
+
+    /// The host name, such as `cp1`.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The IPv4 address.
+    pub fn address(&self) -> &str {
+        &self.address
     }
 
     /// Cuts the power, and boots the machine again.
@@ -233,6 +262,23 @@ impl Site {
         Ok(machine)
     }
 
+    /// Boots a new machine from an image that has cloud-init, and the package as `/opt/vault-kms-proxy.deb`. Returns while
+    /// cloud-init runs `user_data`.
+    pub async fn boot_with_cloud_init(&self, number: usize, user_data: &str) -> Result<Machine> {
+        let mut machine = Machine::boot(number).await?;
+        machine.add_packages(&install::cloud_init()?).await?;
+        // Unlike `Machine::write`, this does not print the text, which contains keys.
+        std::fs::write(machine.path("root/user-data")?, user_data)?;
+        machine.copy(
+            &install::workspace().join("tests/lab/kubeadm/cloud-image.sh"),
+            "root/cloud-image.sh",
+        )?;
+        machine.run("./cloud-image.sh").await?;
+        machine.copy(&self.package, "opt/vault-kms-proxy.deb")?;
+        machine.reboot().await?;
+        Ok(machine)
+    }
+
     /// Prepares Vault for the cluster `prod-1` with certificate auth, and gives the machine its `vault-plugin.yaml`.
     pub async fn grant(&self, machine: &Machine) -> Result {
         self.fetch(machine, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
@@ -254,14 +300,19 @@ impl Site {
         self.deliver_config(machine, &config)
     }
 
-    /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. Returns their standard
-    /// output.
+    /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. They can use `kubeadm`
+    /// and `envsubst`. Returns their standard output.
     ///
     /// # Errors
     /// When one of them fails.
     pub async fn administer(&self, script: &str) -> Result<String> {
         let mut command = self.vault.command("bash")?;
-        let with_cli = format!("vault() {{ \"$VAULT\" \"$@\"; }}\n{script}");
+        command.env(
+            "KUBEADM",
+            install::kubeadm().context("kubeadm is not installed")?.join("usr/bin/kubeadm"),
+        );
+        command.env("ENVSUBST", install::cloud_init()?.join("gettext-base/usr/bin/envsubst"));
+        let with_cli = format!("{ADMINISTRATOR_TOOLS}\n{script}");
         command.args(["-euo", "pipefail", "-c", &with_cli]).current_dir(self.folder.path());
         let output = command.output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -270,6 +321,11 @@ impl Site {
             fail!("{}: {script}\n{stderr}", output.status);
         }
         Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Writes a file in the administrator's directory.
+    pub fn write(&self, name: &str, text: &str) -> Result {
+        std::fs::write(self.folder.path().join(name), text).context(name)
     }
 
     /// Copies a file from a machine to the administrator's directory.

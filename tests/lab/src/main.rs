@@ -155,6 +155,7 @@ enum Component {
     Vault,
     KubeApiserver,
     Kubeadm,
+    ClusterApi,
     Opentofu,
     Cryptography,
     PreviousPackage,
@@ -254,6 +255,7 @@ fn install(components: &[Component]) -> lab::Result {
                 }
             },
             Component::Kubeadm => install::install_kubeadm(),
+            Component::ClusterApi => install::cluster_api(),
             Component::Opentofu => install::opentofu(),
             Component::Cryptography => install::python_with_cryptography(),
             Component::PreviousPackage => install::previous_package(),

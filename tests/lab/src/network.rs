@@ -16,9 +16,10 @@ const INSIDE: &str = "VAULT_KMS_PROXY_LAB_NETWORK";
 /// Makes all addresses of 10.9.0.0/24 local.
 const SETUP: &str = r#"ip link set lo up && ip route add local 10.9.0.0/24 dev lo && exec "$@""#;
 
-/// Creates a switch for machines. This one has the first addresses.
+/// Creates a switch for machines. This one has the first addresses, and a default route, without which kubeadm
+/// cannot even create a CA.
 const SWITCH: &str = r#"ip link set lo up && ip link add lan type bridge && ip link set lan up &&
-for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && exec "$@""#;
+for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && ip route add default dev lan && exec "$@""#;
 
 /// The time limit for a test. With Kubernetes' own kube-apiserver, 30 reloads take half an hour.
 const LIMIT: Duration = Duration::from_secs(3_600);

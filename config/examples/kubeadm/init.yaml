@@ -1,0 +1,75 @@
+#cloud-config
+# The user data for the first control plane node of a new cluster. See docs/get-started/kubeadm-cloud-init.md.
+# This template contains no secret. The result of filling in its two variables does.
+write_files:
+  - path: /etc/kubernetes/encryption/config.yaml
+    permissions: "0600"
+    content: |
+      # The EncryptionConfiguration for a new cluster. Install it on every control plane node, byte for byte, as
+      # /etc/kubernetes/encryption/config.yaml. It contains no secret.
+      #
+      # It has no `identity` provider, so kube-apiserver cannot read unencrypted Secrets. An existing cluster needs
+      # encryption-1-read.yaml and encryption-2-write.yaml first.
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: EncryptionConfiguration
+      resources:
+        - resources:
+            - secrets
+          providers:
+            - kms:
+                apiVersion: v2
+                name: vault-v2 # stored with every object: do not change it
+                endpoint: unix:///run/vault-kms-proxy/kms.sock
+  - path: /etc/vault-kms-proxy/vault-plugin.yaml
+    permissions: "0644"
+    content: |
+      keyNames: [prod-1]
+      transitPath: kms
+      addr: [https://vault.example:8200] # every Vault node, or the load balancer
+      vaultCACert: /etc/vault-kms-proxy/ca.pem
+      clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
+      clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
+      auth: { cert: { mount: kms-prod-1 } }
+      outage: { enabled: true }
+  - path: /etc/vault-kms-proxy/ca.pem
+    permissions: "0644"
+    content: |
+      REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
+  # Vault must trust the etcd CA before this node starts, so the CA is created in advance.
+  - path: /etc/kubernetes/pki/etcd/ca.crt
+    permissions: "0644"
+    encoding: b64
+    content: "${ETCD_CA_CERT}"
+  - path: /etc/kubernetes/pki/etcd/ca.key
+    permissions: "0600"
+    encoding: b64
+    content: "${ETCD_CA_KEY}"
+  - path: /etc/kubernetes/kubeadm.yaml
+    permissions: "0644"
+    content: |
+      apiVersion: kubeadm.k8s.io/v1beta4
+      kind: ClusterConfiguration
+      kubernetesVersion: v1.34.3
+      controlPlaneEndpoint: kubernetes.example:6443 # of the load balancer
+      apiServer:
+        extraArgs:
+          - name: encryption-provider-config
+            value: /etc/kubernetes/encryption/config.yaml
+          - name: encryption-provider-config-automatic-reload
+            value: "true"
+        extraVolumes:
+          - name: encryption
+            hostPath: /etc/kubernetes/encryption
+            mountPath: /etc/kubernetes/encryption
+            readOnly: true
+            pathType: DirectoryOrCreate
+          - name: vault-kms-proxy
+            hostPath: /run/vault-kms-proxy
+            mountPath: /run/vault-kms-proxy
+            readOnly: true
+            pathType: DirectoryOrCreate
+runcmd:
+  # The package is in the machine image. cloud-init continues after a failed command, so stop before kubeadm runs.
+  - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
+  - systemctl enable --now vault-kms-proxy || exit 1
+  - kubeadm init --config /etc/kubernetes/kubeadm.yaml

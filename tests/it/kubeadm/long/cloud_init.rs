@@ -1,0 +1,115 @@
+//! `config/examples/kubeadm` in an existing cluster, and while Vault is down.
+
+use lab::{Context, Machine, Site};
+
+use crate::DAEMON;
+use crate::kubeadm::platforms::cloud_init::{PAGE, first_user_data, join_user_data};
+use crate::kubeadm::platforms::cluster::ControlPlane;
+use crate::kubeadm::platforms::{
+    DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute,
+};
+use crate::kubeadm::{SECRET, TIMER, block};
+
+const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
+
+const UNENCRYPTED_FIRST_NODE: &str = "#cloud-config
+runcmd:
+  - kubeadm init --control-plane-endpoint kubernetes.example:6443 --kubernetes-version $(/usr/bin/kubeadm version -o short)
+";
+
+/// Stores kube-apiserver's flags and volumes in kubeadm's ConfigMap, as the page describes.
+async fn store_flags(node: &Machine) -> lab::Result {
+    let heading = "## Encrypt an existing cluster";
+    node.run(&block(PAGE, heading, "kubectl")?).await?;
+    let file = node.path("root/kubeadm.yaml")?;
+    let api_server = &KUBEADM[KUBEADM.find("apiServer:").unwrap_or_default()..];
+    std::fs::write(
+        &file,
+        substitute(&std::fs::read_to_string(&file)?, "apiServer: {}\n", api_server)?,
+    )?;
+    node.run(&block(PAGE, heading, "kubeadm")?).await.map(drop)
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
+async fn replacing_nodes_encrypts_an_existing_cluster() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let mut cluster = ControlPlane::new(&site, 1).await?;
+        cluster.add_node(UNENCRYPTED_FIRST_NODE).await?;
+        site.grant(cluster.oldest()).await?;
+        store_flags(cluster.oldest()).await?;
+
+        for encryption in [ENCRYPTION_READ, ENCRYPTION_WRITE] {
+            let user_data = join_user_data(&site, cluster.oldest(), encryption).await?;
+            cluster.replace_oldest_node(&user_data).await?;
+        }
+        cluster.encrypt_existing_secrets().await?;
+
+        let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
+        cluster.replace_oldest_node(&user_data).await?;
+        cluster.oldest().run(TIMER).await?;
+        // The page warns that even a new member receives the old, unencrypted entries of the log.
+        assert_eq!(
+            cluster.oldest().exit_code("grep -q hunter2 /var/lib/etcd/member/wal/*.wal").await?.0,
+            0
+        );
+        cluster.stop_clients().await
+    })
+    .await
+}
+
+/// Removes the etcd member of the node `name`, as the page describes. Fails if it is only a learner.
+async fn remove_voting_member(node: &Machine, name: &str) -> lab::Result {
+    let heading = "## Remove an etcd member";
+    let list = block(DECLARED_CLUSTERS, heading, "etcdctl()")?;
+    let members = node.run(&list).await?;
+    // The last column shows whether a member is a learner.
+    let member = members.lines().find(|member| member.contains(name) && member.ends_with("false"));
+    let (id, _) = member.and_then(|member| member.split_once(',')).context(&members)?;
+    let remove =
+        substitute(&block(DECLARED_CLUSTERS, heading, "etcdctl member remove")?, "ID", id)?;
+    node.run(&format!("{list}\n{remove}")).await.map(drop)
+}
+
+/// Asserts that `output` contains the error that the page quotes and that begins with `words`.
+fn assert_quoted(output: &str, words: &str) -> lab::Result {
+    let quoted = block(DECLARED_CLUSTERS, "## If Vault is down", words)?;
+    for part in quoted.split("[…]") {
+        assert!(output.contains(part.trim()), "the output lacks `{part}`:\n{output}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
+async fn no_node_can_be_created_while_vault_is_down() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let mut cluster = ControlPlane::new(&site, 1).await?;
+        let user_data = first_user_data(&site).await?;
+        site.set_away(true).await?;
+        let mut failed = site.boot_with_cloud_init(1, &user_data).await?;
+        let (init_code, init_output) = failed.wait_for_cloud_init().await?;
+        failed.power_cut().await?;
+
+        site.set_away(false).await?;
+        cluster.add_node(&user_data).await?;
+        let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
+        site.set_away(true).await?;
+        let mut stuck = site.boot_with_cloud_init(2, &user_data).await?;
+        let (join_code, join_output) = stuck.wait_for_cloud_init().await?;
+        remove_voting_member(cluster.oldest(), "cp2").await?;
+        stuck.power_cut().await?;
+
+        // etcd has kept its quorum, and outage protection lets the existing node encrypt.
+        cluster.oldest().run(SECRET).await?;
+        cluster.assert_never_unencrypted().await?;
+        cluster.stop_clients().await?;
+
+        assert!(init_code != 0 && join_code != 0);
+        assert_quoted(&init_output, "error: error execution phase upload-config")?;
+        assert_quoted(&join_output, "error: error execution phase kubelet-wait-bootstrap")
+    })
+    .await
+}

@@ -1,0 +1,136 @@
+//! `config/examples/cluster-api`, with Cluster API's real CRD and renderer, and real cloud-init.
+//!
+//! The controllers need an infrastructure provider, so the tests do their remaining work: they create bootstrap tokens,
+//! update kubeadm's ConfigMap, and add and remove machines.
+
+use lab::{Machine, Site};
+use serde_json::{Value, json};
+
+use crate::DAEMON;
+use crate::kubeadm::platforms::cluster::{ControlPlane, example_for_site, replace_block};
+use crate::kubeadm::platforms::{ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE};
+use crate::kubeadm::{MANIFEST, block, wait_for};
+
+const PAGE: &str = include_str!("../../../../docs/get-started/cluster-api.md");
+
+const NEW_CLUSTER: &str = "## Create a new cluster";
+
+/// The management cluster, on the machine `cp1`.
+struct Management(Machine);
+
+impl Management {
+    async fn start() -> lab::Result<Self> {
+        let node = Machine::boot(1).await?;
+        node.init().await?;
+        for name in ["render", "crd.yaml"] {
+            node.copy(&lab::install::cluster_api()?.join(name), &format!("root/{name}"))?;
+        }
+        node.run(
+            "kubectl create -f crd.yaml && kubectl wait --for=condition=Established -f crd.yaml",
+        )
+        .await?;
+        Ok(Self(node))
+    }
+
+    /// Applies a KubeadmControlPlane. kube-apiserver rejects unknown fields and invalid values.
+    async fn apply(&self, control_plane: &str) -> lab::Result {
+        std::fs::write(self.0.path("root/control-plane.yaml")?, control_plane)?;
+        self.0.run(&block(PAGE, NEW_CLUSTER, "kubectl apply")?).await.map(drop)
+    }
+
+    /// Runs `tests/lab/cluster-api`. Its output contains keys, and is not printed.
+    async fn render(&self, action: &str) -> lab::Result<String> {
+        self.0.run(&format!("./render prod-1 kubernetes.example:6443 {action} >rendered")).await?;
+        Ok(std::fs::read_to_string(self.0.path("root/rendered")?)?)
+    }
+
+    /// Gives the cluster of `member` the current ClusterConfiguration, and returns the user data of a new machine.
+    async fn prepare_join(&self, member: &Machine) -> lab::Result<String> {
+        std::fs::write(
+            member.path("root/kubeadm.yaml")?,
+            self.render("cluster-configuration").await?,
+        )?;
+        member.run("kubeadm init phase upload-config kubeadm --config kubeadm.yaml; kubeadm token create >token").await?;
+        self.0.copy(&member.path("root/token")?, "root/token")?;
+        self.render("join $(cat token)").await
+    }
+
+    /// Prepares Vault for the etcd CA in the Secret `prod-1-etcd`.
+    async fn prepare_vault(&self, site: &Site) -> lab::Result {
+        self.0.run(&block(PAGE, "## Prepare Vault", "kubectl")?).await?;
+        site.fetch(&self.0, "root/etcd-ca.crt", "etcd-ca.crt")?;
+        site.administer(&block(PAGE, "## Prepare Vault", "./vault.sh")?).await.map(drop)
+    }
+}
+
+/// `enable` refuses to change the EncryptionConfiguration, but restores lost flags.
+async fn enable_only_repairs(node: &Machine) -> lab::Result {
+    node.run("kubectl annotate node $(hostname) cluster.x-k8s.io/machine=prod-1-abcde").await?;
+    let (code, output) =
+        node.exit_code("vault-kms-proxy enable --resource configmaps --apply").await?;
+    assert!(code == 1 && output.contains("docs/get-started/cluster-api.md"), "{output}");
+    assert_eq!(
+        std::fs::read_to_string(node.path("etc/kubernetes/encryption/config.yaml")?)?,
+        ENCRYPTION
+    );
+
+    node.run(&format!(
+        "grep -v encryption-provider-config {MANIFEST} >edited && cp edited {MANIFEST}"
+    ))
+    .await?;
+    wait_for(node, "(kubectl get secrets 2>&1 || true) | grep 'identity transformer'").await?;
+    let output = node.run("vault-kms-proxy enable --apply --request-timeout=1s").await?;
+    assert!(output.contains("Cluster API will remove them again"), "{output}");
+    node.run("kubectl get secrets >/dev/null").await.map(drop)
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm, Cluster API and root"]
+async fn a_new_cluster_is_encrypted_on_every_machine() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let management = Management::start().await?;
+        for step in ["kubeadm", "kubectl create"] {
+            management.0.run(&block(PAGE, NEW_CLUSTER, step)?).await?;
+        }
+        management.prepare_vault(&site).await?;
+        management.apply(&example_for_site(&site, "cluster-api/control-plane.yaml")?).await?;
+
+        let mut cluster = ControlPlane::new(&site, 2).await?;
+        cluster.add_node(&management.render("init").await?).await?;
+        cluster.assert_never_unencrypted().await?;
+        cluster.add_node(&management.prepare_join(cluster.oldest()).await?).await?;
+        cluster.assert_never_unencrypted().await?;
+        cluster.remove_oldest_node().await?;
+        cluster.assert_never_unencrypted().await?;
+        cluster.stop_clients().await?;
+
+        enable_only_repairs(cluster.oldest()).await
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm, Cluster API and root"]
+async fn two_rollouts_encrypt_an_existing_cluster() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let management = Management::start().await?;
+        let example = example_for_site(&site, "cluster-api/control-plane.yaml")?;
+        let mut unencrypted: Value = serde_saphyr::from_str(&example)?;
+        unencrypted["spec"]["kubeadmConfigSpec"] = json!({ "format": "cloud-config" });
+        management.apply(&unencrypted.to_string()).await?;
+        let mut cluster = ControlPlane::new(&site, 2).await?;
+        cluster.add_node(&management.render("init").await?).await?;
+
+        management.prepare_vault(&site).await?;
+        for encryption in [ENCRYPTION_READ, ENCRYPTION_WRITE] {
+            management.apply(&replace_block(&example, ENCRYPTION, encryption)?).await?;
+            let user_data = management.prepare_join(cluster.oldest()).await?;
+            cluster.replace_oldest_node(&user_data).await?;
+        }
+        cluster.encrypt_existing_secrets().await?;
+        cluster.stop_clients().await
+    })
+    .await
+}
