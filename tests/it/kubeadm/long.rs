@@ -1,5 +1,6 @@
 //! Scenarios that take too long for `.ci/run`. `.ci/run full` runs them.
 
+mod ansible;
 mod cloud_init;
 mod cluster_api;
 mod compromised_node;

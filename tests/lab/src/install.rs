@@ -421,6 +421,12 @@ pub fn opentofu() -> Result<PathBuf> {
     conda("opentofu=1.11.5 terraform-provider-vault=5.9.0 terraform-provider-tls=4.3.0", "bin/tofu")
 }
 
+/// Returns a Python interpreter from conda-forge that has ansible-core. Run `python3 -m ansible playbook`, because the
+/// package's own scripts name the temporary directory in which it was installed.
+pub fn ansible() -> Result<PathBuf> {
+    conda("ansible-core=2.19.3 python=3.13", "bin/python3")
+}
+
 /// Returns a Python interpreter that has the package `cryptography`: the system's, or one from conda-forge.
 pub fn python_with_cryptography() -> Result<PathBuf> {
     let system = PathBuf::from("/usr/bin/python3");

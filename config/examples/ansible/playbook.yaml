@@ -1,0 +1,81 @@
+# Enables encryption in existing kubeadm clusters. See docs/get-started/ansible.md.
+#
+# Add files/vault-kms-proxy.deb and files/ca.pem. Set variables only in the inventory, because a variable of a play
+# would override the value of every cluster.
+- name: Install vault-kms-proxy
+  hosts: control_plane
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Copy the package
+      ansible.builtin.copy:
+        src: vault-kms-proxy.deb
+        dest: /root/vault-kms-proxy.deb
+        mode: "0644"
+
+    - name: Install the package
+      ansible.builtin.apt:
+        deb: /root/vault-kms-proxy.deb
+
+    - name: Install Vault's CA certificate
+      ansible.builtin.copy:
+        src: ca.pem
+        dest: /etc/vault-kms-proxy/ca.pem
+        group: vault-kms-proxy
+        mode: "0640"
+      notify: Reload the daemon
+
+    - name: Configure the daemon
+      ansible.builtin.template:
+        src: vault-plugin.yaml.j2
+        dest: /etc/vault-kms-proxy/vault-plugin.yaml
+        group: vault-kms-proxy
+        mode: "0640"
+        validate: vault-kms-proxy check --file-only --config %s
+      notify: Reload the daemon
+
+  handlers:
+    - name: Reload the daemon
+      # This does nothing if the daemon is not running yet.
+      ansible.builtin.command: systemctl try-reload-or-restart vault-kms-proxy
+      changed_when: true
+
+- name: Enable encryption
+  hosts: control_plane
+  become: true
+  gather_facts: false
+  tags: enable
+  tasks:
+    - name: Check that every node of the cluster takes part
+      vars:
+        missing_nodes: >-
+          {{ groups['control_plane'] | difference(ansible_play_hosts) | map('extract', hostvars)
+             | selectattr('vault_kms_proxy_cluster', 'eq', vault_kms_proxy_cluster)
+             | map(attribute='inventory_hostname') | sort }}
+      ansible.builtin.assert:
+        that: missing_nodes | length == 0
+        fail_msg: >-
+          `enable` was not run in {{ vault_kms_proxy_cluster }}, because these nodes have failed or are excluded by
+          --limit: {{ missing_nodes | join(', ') }}. Run the playbook on every control plane node of the cluster.
+        quiet: true
+
+    # The nodes of a cluster wait for each other. In the background, they all run at once, however low `forks` is.
+    - name: Start `enable`
+      ansible.builtin.command: vault-kms-proxy enable --apply {{ vault_kms_proxy_enable_options | default('') }}
+      async: 7200
+      poll: 0
+      register: enable_job
+      changed_when: false
+
+    - name: Wait for `enable`
+      ansible.builtin.async_status:
+        jid: "{{ enable_job.ansible_job_id }}"
+      register: enable
+      until: enable is finished
+      retries: 720
+      delay: 10
+      changed_when: enable.stdout | default('') is search(' s  (Added|Created|Stored|Updated) ')
+
+    - name: Show the result
+      ansible.builtin.debug:
+        msg: "{{ enable.stdout_lines | last }}"

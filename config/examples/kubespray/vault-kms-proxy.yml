@@ -1,0 +1,122 @@
+# Prepares the control plane nodes of a Kubespray cluster. Run it before cluster.yml, with the same inventory.
+# See docs/get-started/kubespray.md.
+#
+# Add files/vault-kms-proxy.deb, files/ca.pem, and the AppRole credentials of each node.
+- name: Install vault-kms-proxy and the EncryptionConfiguration
+  hosts: kube_control_plane
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    # Kubespray creates this group at run time, so an inventory does not have to define it.
+    - name: Load the variables of the group k8s_cluster
+      ansible.builtin.group_by:
+        key: k8s_cluster
+      changed_when: false
+
+    - name: Look for an existing cluster
+      ansible.builtin.stat:
+        path: "{{ item }}"
+        get_checksum: false
+      loop:
+        - /etc/kubernetes/manifests/kube-apiserver.yaml
+        - /etc/kubernetes/encryption/config.yaml
+        - /etc/kubernetes/ssl/secrets_encryption.yaml
+      register: existing
+
+    # The first provider encrypts. If it changed now, the other kube-apiservers could not read what this one writes.
+    - name: Check that an existing cluster keeps its first provider
+      vars:
+        has_apiserver: "{{ existing.results[0].stat.exists }}"
+        has_our_file: "{{ existing.results[1].stat.exists }}"
+        has_static_key: "{{ existing.results[2].stat.exists }}"
+        encryption_config: "{{ lookup('file', vault_kms_proxy_encryption_config) | from_yaml }}"
+        first_provider: "{{ encryption_config.resources[0].providers[0] | first }}"
+        allowed: "{{ ['aescbc', 'aesgcm', 'secretbox'] if has_static_key else ['identity'] }}"
+      when: has_apiserver and not has_our_file
+      ansible.builtin.assert:
+        that: first_provider in allowed
+        fail_msg: >-
+          This cluster already has Secrets, and {{ vault_kms_proxy_encryption_config }} could make them unreadable,
+          so nothing was installed. Follow "Encrypt an existing cluster" in docs/get-started/kubespray.md.
+        quiet: true
+
+    - name: Copy the package
+      ansible.builtin.copy:
+        src: vault-kms-proxy.deb
+        dest: /root/vault-kms-proxy.deb
+        mode: "0644"
+
+    - name: Install the package
+      ansible.builtin.apt:
+        deb: /root/vault-kms-proxy.deb
+
+    - name: Install Vault's CA certificate
+      ansible.builtin.copy:
+        src: ca.pem
+        dest: /etc/vault-kms-proxy/ca.pem
+        group: vault-kms-proxy
+        mode: "0640"
+      notify: Reload the daemon
+
+    - name: Configure the daemon
+      ansible.builtin.template:
+        src: vault-plugin.yaml.j2
+        dest: /etc/vault-kms-proxy/vault-plugin.yaml
+        group: vault-kms-proxy
+        mode: "0640"
+        validate: vault-kms-proxy check --file-only --config %s
+      notify: Reload the daemon
+
+    - name: Install the AppRole credentials of the node
+      ansible.builtin.copy:
+        src: "{{ inventory_dir }}/credentials/{{ inventory_hostname }}.{{ item }}"
+        dest: /etc/vault-kms-proxy/{{ item }}
+        group: vault-kms-proxy
+        mode: "0640"
+      loop: [role-id, secret-id]
+      diff: false
+      notify: Reload the daemon
+
+    - name: Apply the configuration
+      ansible.builtin.meta: flush_handlers
+
+    - name: Start the daemon and its timer
+      ansible.builtin.systemd_service:
+        name: vault-kms-proxy
+        enabled: true
+        state: started
+
+    # Without a working daemon, `kubeadm init` fails and a join hangs.
+    - name: Check that the node can use the Transit key
+      ansible.builtin.command: vault-kms-proxy check --online
+      changed_when: false
+
+    # Kubespray sets the owner of this directory.
+    - name: Create /etc/kubernetes
+      ansible.builtin.file:
+        path: /etc/kubernetes
+        state: directory
+        mode: "0755"
+
+    - name: Create the directory of the EncryptionConfiguration
+      ansible.builtin.file:
+        path: /etc/kubernetes/encryption
+        state: directory
+        owner: root
+        mode: "0700"
+
+    - name: Install the EncryptionConfiguration
+      ansible.builtin.copy:
+        src: "{{ vault_kms_proxy_encryption_config }}"
+        dest: /etc/kubernetes/encryption/config.yaml
+        owner: root
+        mode: "0600"
+      # The file may contain a static key.
+      diff: false
+
+  handlers:
+    - name: Reload the daemon
+      # This does nothing if the daemon is not running yet.
+      ansible.builtin.command: systemctl try-reload-or-restart vault-kms-proxy
+      changed_when: true
