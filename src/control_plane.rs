@@ -24,6 +24,7 @@ pub(crate) mod etcd_options;
 pub(crate) mod expected;
 pub(crate) mod installer;
 pub(crate) mod inventory;
+pub(crate) mod k3s;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;
 pub(crate) mod lock;
@@ -69,8 +70,8 @@ pub(crate) enum Error {
     #[error("{path}: {source}")]
     InvalidManifest { path: PathBuf, source: ManifestError },
     #[error(
-        "kube-apiserver's flag --etcd-servers contains an address that is not an HTTP or HTTPS URL. \
-         Pass the etcd members with --endpoints"
+        "kube-apiserver's flag --etcd-servers contains an address that is neither a URL nor a \
+         socket. Pass the etcd members with --endpoints"
     )]
     UnsupportedEtcdServers,
     #[error(transparent)]

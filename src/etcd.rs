@@ -1,4 +1,4 @@
-//! A read-only client of etcd's v3 API.
+//! A read-only client of etcd's v3 API. It also works with kine, the default datastore of k3s.
 //!
 //! It supports only the `Range` call, so it cannot change what kube-apiserver has stored. It
 //! authenticates with a client certificate, like kube-apiserver. User names and passwords are not
@@ -7,23 +7,25 @@
 use std::fmt;
 
 use bytes::Bytes;
-use http::Uri;
 
 use crate::config::settings::TlsSettings;
 
 mod client;
+mod connector;
+mod endpoint;
 mod error;
 pub mod snapshot;
 pub mod value;
 
 pub use client::Etcd;
+pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error::EtcdError;
 
 /// How to connect to etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdSettings {
-    /// The URLs of the members, such as `https://127.0.0.1:2379`, in the order to try them.
-    pub endpoints: Vec<Uri>,
+    /// The members, in the order to try them.
+    pub endpoints: Vec<Endpoint>,
     /// The CA of the members and the client certificate.
     pub tls: TlsSettings,
 }
@@ -32,10 +34,19 @@ pub struct EtcdSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision(pub i64);
 
+/// What every response shows about the datastore.
+#[derive(Clone, Copy, Debug)]
+pub struct Header {
+    /// The latest revision.
+    pub revision: Revision,
+    /// Whether the server is kine. Unlike etcd, it reports no cluster ID.
+    pub is_kine: bool,
+}
+
 /// A request for one page of keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Range<'a> {
-    /// The prefix of the keys. An empty one means all keys.
+    /// The prefix of the keys. An empty one means all keys, and does not work with kine.
     pub prefix: &'a [u8],
     /// The first key of the page. `None` starts at the first key with the prefix.
     pub from: Option<&'a [u8]>,
@@ -54,8 +65,7 @@ pub struct Page {
     pub more: bool,
     /// The number of keys in this page and all that follow.
     pub count: u64,
-    /// The latest revision when etcd answered. For a consistent result, request all later pages at
-    /// the revision of the first page.
+    /// The latest revision when etcd responded. With kine, it may be newer than the entries.
     pub revision: Revision,
 }
 

@@ -11,7 +11,7 @@ use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
 use crate::control_plane::inventory::Inventory;
 use crate::control_plane::node::{ConfigFile, Node, is_daemon};
 use crate::control_plane::progress::Progress;
-use crate::control_plane::{self, Clients, Location, MIN_MINOR_VERSION, daemon, lock, scan};
+use crate::control_plane::{self, Clients, Location, MIN_MINOR_VERSION, daemon, k3s, lock, scan};
 use crate::encryption_config::{SECRETS, hash, header};
 use crate::telemetry::logs::rounded;
 use crate::telemetry::scan_report::{Baseline, ScanReport};
@@ -173,8 +173,11 @@ impl Run<'_> {
             return Ok(Outcome::Skipped(Skipped::NotEnabled));
         }
         // Only kube-apiserver's flags show which file it uses, and it may be restarting.
-        if node.manifest.is_none() && node.process.is_none() && self.options.location.file.is_none()
-        {
+        let is_file_known = node.manifest.is_some()
+            || node.process.is_some()
+            || self.options.location.file.is_some()
+            || k3s::encryption_config().is_some();
+        if !is_file_known {
             return Ok(Outcome::Skipped(Skipped::NoApiServer));
         }
         let mut etcd = self.options.location.etcd.client(node)?;

@@ -9,7 +9,8 @@ use clap::Args;
 use super::invalid;
 use crate::config::settings::ClientIdentity;
 use crate::control_plane::Location;
-use crate::control_plane::etcd_options::{EtcdOptions, parse_endpoint};
+use crate::control_plane::etcd_options::EtcdOptions;
+use crate::etcd::Endpoint;
 use crate::reencrypt::engine::Limits;
 
 /// Where to find kube-apiserver, etcd and the daemon. The etcd options are those of etcdctl.
@@ -26,8 +27,8 @@ pub(super) struct LocationArgs {
     /// The configuration of the daemon [default: /etc/vault-kms-proxy/vault-plugin.yaml].
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     pub(super) config: Option<PathBuf>,
-    /// The etcd members, separated by commas [default: kube-apiserver's --etcd-servers, or
-    /// https://127.0.0.1:2379].
+    /// The etcd members, separated by commas. For a socket, use unix://PATH, or unixs://PATH with TLS
+    /// [default: kube-apiserver's --etcd-servers, the kine socket of k3s, or https://127.0.0.1:2379].
     #[allow(rustdoc::bare_urls)] // this is help text
     #[arg(
         long,
@@ -77,7 +78,7 @@ impl LocationArgs {
     pub(super) fn location(&self) -> Result<Location, ExitCode> {
         // clap would repeat an invalid URL, which may contain a password.
         let endpoints: Result<_, _> =
-            self.endpoints.iter().map(|url| parse_endpoint(url)).collect();
+            self.endpoints.iter().map(|url| url.parse::<Endpoint>()).collect();
         let endpoints =
             endpoints.map_err(|error| invalid(format_args!("error: --endpoints: {error}")))?;
         let files = self.cert.clone().zip(self.key.clone());

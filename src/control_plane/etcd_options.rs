@@ -2,12 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use http::Uri;
-
-use super::Error;
 use super::node::Node;
+use super::{Error, k3s};
 use crate::config::settings::{ClientIdentity, TlsSettings};
-use crate::etcd::{Etcd, EtcdSettings};
+use crate::etcd::{Endpoint, Etcd, EtcdSettings};
 
 const DEFAULT_ENDPOINT: &str = "https://127.0.0.1:2379";
 
@@ -25,24 +23,9 @@ const DISTRIBUTIONS: [(&str, [&str; 3]); 3] = [
 /// defaults.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EtcdOptions {
-    pub(crate) endpoints: Vec<Uri>,
+    pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) client: Option<ClientIdentity>,
-}
-
-/// The message does not repeat the text, which may contain a password.
-#[derive(Debug, thiserror::Error)]
-#[error("write only scheme, host and port, such as https://127.0.0.1:2379 or https://[::1]:2379")]
-pub(crate) struct InvalidEndpoint;
-
-/// Parses the URL of an etcd member. As with etcdctl, the scheme is optional.
-pub(crate) fn parse_endpoint(text: &str) -> Result<Uri, InvalidEndpoint> {
-    let scheme = if text.contains("://") { "" } else { "https://" };
-    let uri: Uri = format!("{scheme}{}", text.trim()).parse().map_err(|_| InvalidEndpoint)?;
-    let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
-    let has_no_path = uri.path_and_query().is_none_or(|path| path.as_str() == "/");
-    let has_password = uri.authority().is_some_and(|authority| authority.as_str().contains('@'));
-    if is_http && has_no_path && !has_password { Ok(uri) } else { Err(InvalidEndpoint) }
 }
 
 // === impl EtcdOptions ===
@@ -56,9 +39,7 @@ impl EtcdOptions {
     fn settings(&self, node: &Node) -> Result<EtcdSettings, Error> {
         let servers = node.apiserver_flag("etcd-servers");
         let endpoints = if self.endpoints.is_empty() {
-            let urls = servers.as_deref().unwrap_or(DEFAULT_ENDPOINT).split(',');
-            let parsed: Result<_, _> = urls.map(parse_endpoint).collect();
-            parsed.map_err(|_| Error::UnsupportedEtcdServers)?
+            default_endpoints(servers.as_deref(), node)?
         } else {
             self.endpoints.clone()
         };
@@ -84,6 +65,20 @@ impl EtcdOptions {
     }
 }
 
+/// The endpoints in kube-apiserver's flag `servers`, or else the datastore of k3s, or else the local etcd member.
+fn default_endpoints(servers: Option<&str>, node: &Node) -> Result<Vec<Endpoint>, Error> {
+    if servers.is_none()
+        && let Some(socket) = k3s::kine_socket()
+    {
+        return Ok(vec![Endpoint::unix(socket)]);
+    }
+    let endpoints = servers.unwrap_or(DEFAULT_ENDPOINT).split(',').map(|url| {
+        let endpoint: Endpoint = url.parse().map_err(|_| Error::UnsupportedEtcdServers)?;
+        Ok(endpoint.map_socket(|socket| node.apiserver_path(socket)))
+    });
+    endpoints.collect()
+}
+
 /// The files of the distribution that is installed, or else those of kubeadm.
 fn distribution_files() -> [PathBuf; 3] {
     let all =
@@ -100,9 +95,19 @@ mod tests {
         Node::unknown(None, Path::new("/run/kms.sock"))
     }
 
+    fn urls(settings: &EtcdSettings) -> Vec<String> {
+        settings.endpoints.iter().map(Endpoint::to_string).collect()
+    }
+
     fn node_with_external_etcd() -> Node {
-        let flags = "'--etcd-servers=https://a:2379,https://b:2379', --etcd-cafile=/tls/ca.pem, \
-                     --etcd-certfile=/tls/node.pem, --etcd-keyfile=/tls/node-key.pem";
+        node_with_etcd_servers("https://a:2379,https://b:2379")
+    }
+
+    fn node_with_etcd_servers(servers: &str) -> Node {
+        let flags = format!(
+            "'--etcd-servers={servers}', --etcd-cafile=/tls/ca.pem, \
+             --etcd-certfile=/tls/node.pem, --etcd-keyfile=/tls/node-key.pem"
+        );
         let pod = format!(
             "spec: {{containers: [{{command: [kube-apiserver, {flags}], \
              volumeMounts: [{{name: tls, mountPath: /tls}}]}}], \
@@ -114,17 +119,17 @@ mod tests {
     #[test]
     fn the_flags_of_kube_apiserver_are_the_default() {
         let settings = EtcdOptions::default().settings(&node_with_external_etcd()).unwrap();
-        assert_eq!(settings.endpoints, ["https://a:2379", "https://b:2379"]);
+        assert_eq!(urls(&settings), ["https://a:2379", "https://b:2379"]);
         assert_eq!(settings.tls.ca_file, Some("/etc/ssl/etcd/ca.pem".into()));
         assert_eq!(settings.tls.client.unwrap().key_file, Path::new("/etc/ssl/etcd/node-key.pem"));
     }
 
     #[test]
     fn endpoints_alone_keep_the_certificates_of_kube_apiserver() {
-        let endpoints = vec![parse_endpoint("c:2379").unwrap()];
+        let endpoints = vec!["c:2379".parse().unwrap()];
         let options = EtcdOptions { endpoints, ..EtcdOptions::default() };
         let settings = options.settings(&node_with_external_etcd()).unwrap();
-        assert_eq!(settings.endpoints, ["https://c:2379"]);
+        assert_eq!(urls(&settings), ["https://c:2379"]);
         assert_eq!(settings.tls.ca_file, Some("/etc/ssl/etcd/ca.pem".into()));
     }
 
@@ -140,10 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_urls_without_path_or_password() {
-        assert!(parse_endpoint(" http://127.0.0.1:1").is_ok());
-        for invalid in ["https://u:p@a:2379", "https://a:1/v3", "unix:///x", ""] {
-            assert!(parse_endpoint(invalid).is_err(), "{invalid}");
-        }
+    fn a_socket_in_the_flags_is_reached_by_its_path_on_the_host() {
+        let node = node_with_etcd_servers("unixs:///tls/kine.sock");
+        let settings = EtcdOptions::default().settings(&node).unwrap();
+        assert_eq!(urls(&settings), ["unixs:///etc/ssl/etcd/kine.sock"]);
     }
 }

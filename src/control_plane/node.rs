@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::kubeconfig::Kubeconfig;
 use super::manifest::Manifest;
 use super::process::Process;
-use super::{Error, Location, paths};
+use super::{Error, Location, k3s, paths};
 use crate::clock::{UnixSeconds, node_time};
 use crate::encryption_config::{EncryptionConfig, Provider};
 use crate::file::is_same;
@@ -61,6 +61,7 @@ impl Node {
                 path: paths::MANIFEST.into(),
                 source,
             })?,
+            (None, None) if processes.is_empty() => k3s::encryption_config(),
             (None, None) => only_process.and_then(Process::file_on_host),
         };
         let file = file.unwrap_or_else(|| paths::ENCRYPTION_CONFIG.into());
@@ -97,10 +98,15 @@ impl Node {
 
     /// The file that a flag of kube-apiserver names, as a path that this command can open.
     pub(crate) fn apiserver_file(&self, flag: &str) -> Option<PathBuf> {
-        let path = PathBuf::from(self.apiserver_flag(flag)?);
-        match &self.manifest {
-            Some(manifest) => Some(manifest.host_path(&path).unwrap_or(path)),
-            None => Some(self.process.as_ref()?.resolve(&path)),
+        Some(self.apiserver_path(self.apiserver_flag(flag)?.into()))
+    }
+
+    /// Translates a path in kube-apiserver's flags to one that this command can open.
+    pub(crate) fn apiserver_path(&self, path: PathBuf) -> PathBuf {
+        match (&self.manifest, &self.process) {
+            (Some(manifest), _) => manifest.host_path(&path).unwrap_or(path),
+            (None, Some(process)) => process.resolve(&path),
+            (None, None) => path,
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::inventory::Inventory;
-use crate::etcd::{Etcd, EtcdError, Page, Range, Revision};
+use crate::etcd::{Etcd, EtcdError, Header, Page, Range, Revision};
 
 /// Objects in the first page.
 const FIRST_LIMIT: u32 = 500;
@@ -23,6 +23,12 @@ const RATE: u32 = 10_000;
 /// How many times to start, if etcd compacts the revision before all of it is read.
 const ATTEMPTS: u32 = 4;
 
+/// The prefix of every key that kube-apiserver writes, whatever its `--etcd-prefix`.
+///
+/// kine cannot page through a range that has no end: it treats etcd's marker for "no end" as the lowest possible key, and
+/// so returns nothing after the first page. Outside this prefix, kine has only its own records of compactions.
+const KINE_ROOT: &str = "/";
+
 /// Reads all keys with a prefix, page by page.
 pub(crate) struct Pages {
     prefix: Vec<u8>,
@@ -35,10 +41,15 @@ pub(crate) struct Pages {
 
 /// A source of pages: etcd, or a fake in tests.
 pub(crate) trait Source {
+    async fn header(&mut self) -> Result<Header, EtcdError>;
     async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError>;
 }
 
 impl Source for Etcd {
+    async fn header(&mut self) -> Result<Header, EtcdError> {
+        Self::header(self).await
+    }
+
     async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
         self.range(range).await
     }
@@ -82,18 +93,19 @@ async fn scan_revision(
     mut inventory: Inventory,
 ) -> Result<(Inventory, Revision), EtcdError> {
     let start = Instant::now();
-    // The revision, and the number of objects at that revision.
-    let mut first = None;
+    let Header { revision, is_kine } = source.header().await?;
+    // The first page reports the number of all objects.
+    let mut reported = None;
     let mut found = 0;
-    let mut pages = Pages::new(prefix);
-    while let Some(page) = pages.next(source, first.map(|(revision, _)| revision)).await? {
-        first.get_or_insert((page.revision, page.count));
+    let mut pages = Pages::new(if is_kine && prefix.is_empty() { KINE_ROOT } else { prefix });
+    while let Some(page) = pages.next(source, Some(revision)).await? {
+        reported.get_or_insert(page.count);
         found += page.entries.len() as u64;
         page.entries.iter().for_each(|entry| inventory.add(&entry.key, &entry.value));
         drop(page); // it may contain unencrypted Secrets
         tokio::time::sleep_until(start + Duration::from_secs(found) / RATE).await;
     }
-    let (revision, expected) = first.ok_or(EtcdError::Empty)?;
+    let expected = reported.ok_or(EtcdError::Empty)?;
     if found != expected {
         return Err(EtcdError::Incomplete { expected, found });
     }

@@ -7,13 +7,13 @@ use http::Uri;
 use http_body_util::BodyExt as _;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use tonic::Request;
 use tonic::body::Body;
 
+use super::connector::Connector;
 use super::error::explain;
-use super::{Entry, EtcdError, EtcdSettings, Page, Range, Revision, range_end};
+use super::{Endpoint, Entry, EtcdError, EtcdSettings, Header, Page, Range, Revision, range_end};
 use crate::proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcd::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
@@ -30,7 +30,11 @@ const MAX_RESPONSE: usize = 32 << 20;
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(250), Duration::from_millis(750), Duration::from_millis(1500)];
 
-type Http = Client<HttpsConnector<HttpConnector>, Body>;
+/// The key to read when only the header of the response matters. It need not exist in etcd. kine always has it, which
+/// matters because kine before v0.17 may report an outdated revision with an empty result.
+const PROBE_KEY: &[u8] = b"/registry/health";
+
+type Http = Client<HttpsConnector<Connector>, Body>;
 
 /// A client of one etcd cluster.
 #[derive(Clone, Debug)]
@@ -38,17 +42,20 @@ pub struct Etcd {
     members: Vec<Member>,
     /// The index of the member that answered last.
     current: usize,
-    http: Http,
-    /// For the metrics. Without TLS, etcd serves only gRPC with HTTP/2.
-    http1: Http,
+    tls: LoadedTls,
     /// The ID of the etcd cluster, and the member that reported it.
     cluster: Option<(u64, String)>,
 }
 
 #[derive(Clone, Debug)]
 struct Member {
+    /// The endpoint, for messages.
     url: String,
+    origin: Uri,
     kv: KvClient<Http>,
+    cluster: ClusterClient<Http>,
+    /// For the metrics. Without TLS, etcd serves only gRPC with HTTP/2.
+    http1: Http,
 }
 
 // === impl Etcd ===
@@ -59,15 +66,14 @@ impl Etcd {
     /// # Errors
     /// When a certificate cannot be used.
     pub fn try_new(settings: &EtcdSettings) -> Result<Self, EtcdError> {
-        let tls = if settings.endpoints.iter().any(|uri| uri.scheme_str() == Some("https")) {
+        let tls = if settings.endpoints.iter().any(Endpoint::uses_tls) {
             LoadedTls::read(&settings.tls)?
         } else {
             LoadedTls::read(&Default::default())?
         };
-        let http = client(&tls, true);
-        let http1 = client(&tls, false);
-        let members = settings.endpoints.iter().map(|uri| Member::new(&http, uri)).collect();
-        Ok(Self { members, current: 0, http, http1, cluster: None })
+        let members =
+            settings.endpoints.iter().map(|endpoint| Member::new(endpoint, &tls)).collect();
+        Ok(Self { members, current: 0, tls, cluster: None })
     }
 
     /// The URLs of the members, for messages.
@@ -96,18 +102,26 @@ impl Etcd {
     /// # Errors
     /// Like [`Self::range`].
     pub async fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, EtcdError> {
-        let request = RangeRequest { key: key.to_vec(), limit: 1, ..Default::default() };
-        Ok(Page::from(self.send(request).await?).entries.pop())
+        Ok(Page::from(self.send(single_key(key)).await?).entries.pop())
+    }
+
+    /// Reads the latest revision, and whether the server is kine.
+    ///
+    /// # Errors
+    /// Like [`Self::range`].
+    pub async fn header(&mut self) -> Result<Header, EtcdError> {
+        let header = self.send(single_key(PROBE_KEY)).await?.header.unwrap_or_default();
+        Ok(Header { revision: Revision(header.revision), is_kine: header.cluster_id == 0 })
     }
 
     /// The least free space of a member, in bytes: how far its file may still grow until it reaches
     /// the quota, and the same with the free pages inside the file. `None` if no member shows this in
-    /// its metrics, or if there is no quota.
+    /// its metrics, or if there is no quota, as with kine.
     pub async fn free_space(&self) -> Option<(u64, u64)> {
         let all = self.members.iter().map(async |member| {
-            let uri: Uri = format!("{}/metrics", member.url).parse().ok()?;
+            let uri: Uri = format!("{}metrics", member.origin).parse().ok()?;
             let answer = tokio::time::timeout(TIMEOUT / 4, async {
-                Some(self.http1.get(uri).await.ok()?.into_body().collect().await.ok()?.to_bytes())
+                Some(member.http1.get(uri).await.ok()?.into_body().collect().await.ok()?.to_bytes())
             });
             let metrics = String::from_utf8(answer.await.ok()??.to_vec()).ok()?;
             let value = |name: &str| {
@@ -129,8 +143,7 @@ impl Etcd {
     /// When two members belong to different clusters.
     pub async fn check_members(&mut self) -> Result<(), EtcdError> {
         for index in 0..self.members.len() {
-            // The key need not exist: only the header of the answer matters.
-            let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
+            let request = single_key(PROBE_KEY);
             let member = &mut self.members[index];
             if let Ok(response) = member.send(request).await {
                 self.check_cluster(index, &response)?;
@@ -150,7 +163,7 @@ impl Etcd {
             members.extend(self.list_members(only).await?);
         }
         for member in &mut members {
-            let request = RangeRequest { key: first_key(b""), limit: 1, ..Default::default() };
+            let request = single_key(PROBE_KEY);
             member.send(request).await.map_err(|error| unhealthy(&member.url, &error))?;
         }
         Ok(())
@@ -160,8 +173,7 @@ impl Etcd {
     /// that only other machines can reach.
     async fn list_members(&self, known: &Member) -> Result<Vec<Member>, EtcdError> {
         let url = &known.url;
-        let uri = url.parse().map_err(|error| unhealthy(url, &error))?;
-        let mut cluster = ClusterClient::with_origin(self.http.clone(), uri);
+        let mut cluster = known.cluster.clone();
         let response = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}))
             .await
             .map_err(|elapsed| unhealthy(url, &elapsed))?
@@ -172,7 +184,7 @@ impl Etcd {
         }
         let members = listed.iter().map(|member| {
             match member.client_ur_ls.first().and_then(|url| url.parse().ok()) {
-                Some(uri) => Ok(Member::new(&self.http, &uri)),
+                Some(endpoint) => Ok(Member::new(&endpoint, &self.tls)),
                 None => Err(unhealthy(&member.peer_ur_ls.join(", "), &"it has never started")),
             }
         });
@@ -180,8 +192,7 @@ impl Etcd {
     }
 
     /// Checks that the member at `index` has the same cluster ID as the members that answered
-    /// before. An answer without a cluster ID is accepted, because servers that only imitate etcd
-    /// may have none.
+    /// before. An answer without a cluster ID is accepted, because kine has none.
     fn check_cluster(&mut self, index: usize, response: &RangeResponse) -> Result<(), EtcdError> {
         let member = self.members[index].url.clone();
         let id = response.header.map_or(0, |header| header.cluster_id);
@@ -227,22 +238,23 @@ fn unhealthy(member: &str, cause: &dyn std::fmt::Display) -> EtcdError {
     EtcdError::Unhealthy { member: member.to_owned(), cause: cause.to_string() }
 }
 
+fn single_key(key: &[u8]) -> RangeRequest {
+    RangeRequest { key: key.to_vec(), limit: 1, ..Default::default() }
+}
+
 /// The first key of a range. etcd rejects an empty key, so the lowest key is a single zero byte.
 fn first_key(key: &[u8]) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key.to_vec() }
 }
 
-fn client(tls: &LoadedTls, is_http2: bool) -> Http {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false); // allows https, which the TLS connector handles
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(TIMEOUT));
+fn client(endpoint: &Endpoint, tls: &LoadedTls, is_http2: bool) -> Http {
+    let transport = Connector::new(endpoint, TIMEOUT);
     let connector = HttpsConnectorBuilder::new()
         .with_tls_config(tls.snapshot().config.as_ref().clone())
         .https_or_http();
     let connector = match is_http2 {
-        true => connector.enable_http2().wrap_connector(tcp),
-        false => connector.enable_http1().wrap_connector(tcp),
+        true => connector.enable_http2().wrap_connector(transport),
+        false => connector.enable_http1().wrap_connector(transport),
     };
     Client::builder(TokioExecutor::new()).http2_only(is_http2).build(connector)
 }
@@ -250,10 +262,17 @@ fn client(tls: &LoadedTls, is_http2: bool) -> Http {
 // === impl Member ===
 
 impl Member {
-    fn new(http: &Http, uri: &Uri) -> Self {
-        let kv = KvClient::with_origin(http.clone(), uri.clone());
-        let url = uri.to_string().trim_end_matches('/').to_owned();
-        Self { url, kv: kv.max_decoding_message_size(MAX_RESPONSE) }
+    fn new(endpoint: &Endpoint, tls: &LoadedTls) -> Self {
+        let http = client(endpoint, tls, true);
+        let origin = endpoint.origin.clone();
+        let kv = KvClient::with_origin(http.clone(), origin.clone());
+        Self {
+            url: endpoint.to_string(),
+            kv: kv.max_decoding_message_size(MAX_RESPONSE),
+            cluster: ClusterClient::with_origin(http, origin.clone()),
+            http1: client(endpoint, tls, false),
+            origin,
+        }
     }
 
     async fn send(&mut self, request: RangeRequest) -> Result<RangeResponse, EtcdError> {

@@ -94,7 +94,7 @@ fn explain_connection(status: &Status) -> String {
     let cause = find::<io::Error>(status);
     let why = cause.map_or_else(|| innermost(status).to_string(), explain_io);
     match cause.map(io::Error::kind) {
-        Some(io::ErrorKind::ConnectionRefused) => why,
+        Some(io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => why,
         // With TLS 1.3, the client completes the handshake before the server checks the client
         // certificate. The server's alert can get lost when the server closes the connection.
         _ => format!("{why} (if it requires a client certificate, give --cert and --key)"),

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use crate::control_plane::drift::{self, Drift, Facts};
 use crate::control_plane::etcd_options::EtcdOptions;
 use crate::control_plane::inventory::Inventory;
-use crate::control_plane::manifest::{FILE_FLAG, Manifest};
+use crate::control_plane::manifest::Manifest;
 use crate::control_plane::node::{ConfigFile, Node, is_daemon};
 use crate::control_plane::process::Process;
-use crate::control_plane::{self, paths, scan};
+use crate::control_plane::{self, k3s, paths, scan};
 
 /// The files and directories in which k3s and RKE2 get flags for kube-apiserver.
 const RANCHER_CONFIGURATIONS: [&str; 5] = [
@@ -96,31 +96,10 @@ fn files_in_use(socket: &Path) -> Result<Vec<PathBuf>, control_plane::Error> {
         let inside = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in inside.chain([path.clone()]).filter(|path| path.is_file()) {
             let text = fs::read_to_string(&path).map_err(control_plane::Error::at(&path))?;
-            files.extend(named_files(&text));
+            files.extend(k3s::named_files(&text));
         }
     }
     files.extend(RANCHER_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists()));
     files.extend(Process::find_apiservers(socket).iter().filter_map(Process::file));
     Ok(files)
-}
-
-/// The values of kube-apiserver's flag in a configuration or a unit of k3s or RKE2.
-fn named_files(text: &str) -> impl Iterator<Item = PathBuf> {
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', ']', '\\']));
-    words.filter_map(|word| word.split_once(FILE_FLAG)?.1.strip_prefix('=').map(PathBuf::from))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_the_flag_in_files_of_k3s_and_rke2() {
-        let text = "kube-apiserver-arg: [encryption-provider-config=/a, v=2]\n\
-                    # - encryption-provider-config=/old\n\
-                    - \"encryption-provider-config-automatic-reload=true\"\n\
-                    \t'--kube-apiserver-arg=encryption-provider-config=/b' \\\n";
-        assert_eq!(named_files(text).collect::<Vec<_>>(), ["/a", "/b"].map(PathBuf::from));
-    }
 }

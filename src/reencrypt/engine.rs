@@ -21,7 +21,7 @@ use crate::control_plane::node::Node;
 use crate::control_plane::progress::Progress;
 use crate::control_plane::{self, Clients, scan};
 use crate::encryption_config::hash;
-use crate::etcd::{Etcd, EtcdError, Range, Revision};
+use crate::etcd::EtcdError;
 use crate::telemetry::scan_report::CompletedScan;
 
 /// The number of concurrent requests to kube-apiserver.
@@ -32,6 +32,11 @@ pub(super) const POLL: Duration = Duration::from_secs(2);
 
 /// How often progress is reported.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Each row of kine's table also holds the value that it replaced, and a compaction keeps the current row.
+const KINE_WARNING: &str = "Warning: kine stores the previous, unencrypted value next to each re-encrypted \
+                            object, and `etcdctl defrag` does not remove it. See \"Remove unencrypted \
+                            values from SQLite\" in docs/get-started/k3s-rke2.md";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
@@ -227,6 +232,9 @@ impl Run<'_> {
                 true => Some(self.verify(&objects, &state.expected).await?),
                 false => None,
             };
+            if found_unencrypted && self.clients.etcd.header().await?.is_kine {
+                self.engine.progress.report(KINE_WARNING);
+            }
             let off = state.servers.absent.into_iter().filter(|absent| !absent.may_be_running);
             return Ok(Outcome {
                 expected: state.expected,
@@ -382,20 +390,13 @@ impl Run<'_> {
     /// The `resourceVersion` of a list is the revision of the etcd that stores it.
     async fn is_stored_here(&self, api: &Api) -> Result<bool, Error> {
         let mut etcd = self.clients.etcd.clone();
-        let before = revision(&mut etcd).await?;
+        let before = etcd.header().await?.revision;
         match self.clients.kubernetes.any(async |client| client.revision(api).await).await {
             // Its key may be lost. If it is elsewhere, re-encrypting it will fail.
             Err(error) if error.is_server_error() => Ok(true),
-            listed => Ok((before..=revision(&mut etcd).await?).contains(&listed?)),
+            listed => Ok((before..=etcd.header().await?.revision).contains(&listed?)),
         }
     }
-}
-
-/// The latest revision of etcd.
-async fn revision(etcd: &mut Etcd) -> Result<Revision, EtcdError> {
-    // No key has this prefix, so the response is empty.
-    let range = Range { prefix: b"\0", from: None, limit: 1, revision: None };
-    Ok(etcd.range(range).await?.revision)
 }
 
 fn join(problems: &[Problem]) -> String {

@@ -14,15 +14,31 @@ struct Store {
     requests: Vec<(u32, Option<Revision>)>,
     /// The number of objects that are reported, but never returned.
     missing: u64,
+    is_kine: bool,
+    /// The prefix of the keys.
+    directory: &'static str,
 }
 
 impl Store {
     fn new(objects: u64, size: usize) -> Self {
-        Self { objects, size, pages: 0, compacted_at: Vec::new(), requests: Vec::new(), missing: 0 }
+        Self {
+            objects,
+            size,
+            pages: 0,
+            compacted_at: Vec::new(),
+            requests: Vec::new(),
+            missing: 0,
+            is_kine: false,
+            directory: "/registry/secrets/a/",
+        }
     }
 }
 
 impl Source for Store {
+    async fn header(&mut self) -> Result<Header, EtcdError> {
+        Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: self.is_kine })
+    }
+
     async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
         let number = self.pages;
         self.pages += 1;
@@ -33,7 +49,15 @@ impl Source for Store {
         if range.limit as usize * self.size > 32 << 20 {
             return Err(EtcdError::TooLarge);
         }
-        let key = |n: u64| format!("/registry/secrets/a/{n:08}");
+        let revision = Revision(100 + i64::from(number));
+        // kine returns nothing for a range without an end, unless it starts at the very first key.
+        let is_endless_continuation = range.prefix.is_empty() && range.from != Some(b"");
+        if (self.is_kine && is_endless_continuation)
+            || !self.directory.as_bytes().starts_with(range.prefix)
+        {
+            return Ok(Page { entries: Vec::new(), more: false, count: 0, revision });
+        }
+        let key = |n: u64| format!("{}{n:08}", self.directory);
         let begins = |n: &u64| range.from.is_none_or(|from| key(*n).as_bytes() >= from);
         let from = (0..self.objects).find(begins).unwrap_or(self.objects);
         let to = self.objects.min(from + u64::from(range.limit));
@@ -46,7 +70,7 @@ impl Source for Store {
             entries: entries.collect(),
             more: to < self.objects,
             count: self.objects - from + self.missing,
-            revision: Revision(100 + i64::from(number)),
+            revision,
         })
     }
 }
@@ -60,9 +84,20 @@ async fn counts_every_object_once_at_one_revision() {
     let mut store = Store::new(2_501, 100);
     let (inventory, revision) = run(&mut store).await.unwrap();
     assert_eq!((inventory.total, revision), (2_501, Revision(100)));
-    let later: Vec<_> = store.requests[1..].iter().map(|(_, at)| *at).collect();
-    assert_eq!(store.requests[0].1, None);
-    assert!(!later.is_empty() && later.iter().all(|at| *at == Some(Revision(100))), "{later:?}");
+    let requested: Vec<_> = store.requests.iter().map(|(_, revision)| *revision).collect();
+    assert_eq!(requested, [Some(Revision(100)); 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_every_page_from_kine() {
+    let mut store = Store { is_kine: true, ..Store::new(2_501, 100) };
+    assert_eq!(run(&mut store).await.unwrap().0.total, 2_501);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_keys_without_a_leading_slash_from_etcd() {
+    let mut store = Store { directory: "other/", ..Store::new(2_501, 100) };
+    assert_eq!(run(&mut store).await.unwrap().0.total, 2_501);
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,10 +136,11 @@ async fn respects_the_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn fails_when_etcd_returns_fewer_objects_than_reported() {
-    let mut store = Store::new(10, 100);
-    store.missing = 1;
-    let error = run(&mut store).await.unwrap_err().to_string();
-    assert!(error.contains("reported 11 objects but returned 10"), "{error}");
+    for is_kine in [false, true] {
+        let mut store = Store { missing: 1, is_kine, ..Store::new(10, 100) };
+        let error = run(&mut store).await.unwrap_err().to_string();
+        assert!(error.contains("reported 11 objects but returned 10"), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
