@@ -6,6 +6,7 @@ use lab::{Context, Machine};
 pub(super) mod cloud_init;
 pub(super) mod cluster;
 mod examples;
+mod k3s;
 
 pub(super) const ENCRYPTION: &str = include_str!("../../../config/kubernetes/encryption.yaml");
 pub(super) const ENCRYPTION_READ: &str =
@@ -29,6 +30,11 @@ pub(super) fn substitute(text: &str, placeholder: &str, value: &str) -> lab::Res
     found.context(format!("the example does not contain {placeholder}"))
 }
 
+/// The documented commands that count Secrets in etcd's files. The first line names the files.
+fn search_script() -> lab::Result<String> {
+    super::block(DECLARED_CLUSTERS, "## Verify that etcd has no unencrypted Secret", "files=")
+}
+
 /// How many Secrets the database file and the write-ahead log of an etcd member contain, including old revisions.
 #[derive(Debug)]
 pub(super) struct SecretsOnDisk {
@@ -39,12 +45,18 @@ pub(super) struct SecretsOnDisk {
 impl SecretsOnDisk {
     /// Searches the files of the etcd member on `node`.
     pub(super) async fn find(node: &Machine) -> lab::Result<Self> {
-        let script = super::block(
-            DECLARED_CLUSTERS,
-            "## Verify that etcd has no unencrypted Secret",
-            "files=",
-        )?;
-        // grep exits with 1 if it finds nothing.
+        Self::search(node, &search_script()?).await
+    }
+
+    /// Searches other `files` on `node`, which may contain shell patterns.
+    pub(super) async fn find_in(node: &Machine, files: &str) -> lab::Result<Self> {
+        let script = search_script()?;
+        let (_, searches) = script.split_once('\n').context("the script has only one line")?;
+        Self::search(node, &format!("files='{files}'\n{searches}")).await
+    }
+
+    async fn search(node: &Machine, script: &str) -> lab::Result<Self> {
+        // grep exits with 1 if it finds nothing. If it cannot read a file, its error fails to parse as a number.
         let output = node.run(&format!("set +o pipefail\n{script}")).await?;
         let counts: Vec<usize> =
             output.lines().map(str::parse).collect::<Result<_, _>>().context(&output)?;
