@@ -16,6 +16,7 @@ use crate::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
 use crate::file::User;
 use crate::rollout::driver::Rollout;
 use crate::rollout::files::{Direction, Removals};
+use crate::rollout::guards::Refusal;
 use crate::rollout::manifest::PATH_TYPE;
 use crate::rollout::preview::Preview;
 use crate::rollout::rules::Blocker;
@@ -138,7 +139,9 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
         if args.apply {
             let outcome = Box::pin(rollout.apply()).await.map_err(|error| {
                 let code = fail(&error);
-                print_error("Not finished. Fix the error, and run this command on every control plane node again.");
+                if !matches!(error, rollout::Error::Refused(Refusal::Managed(_))) {
+                    print_error("Not finished. Fix the error, and run this command on every control plane node again.");
+                }
                 code
             })?;
             Ok(print_outcome(outcome, &options))

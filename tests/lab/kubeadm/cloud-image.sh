@@ -11,6 +11,7 @@ cloud_init_modules: [bootcmd, write-files]
 cloud_config_modules: [runcmd]
 cloud_final_modules: [scripts-user]
 system_info: { distro: debian }
+log_basic: false
 output: { all: ">> /var/log/cloud-init-output.log" }
 END
 install -D -m 0600 /root/user-data /var/lib/cloud/seed/nocloud/user-data

@@ -17,8 +17,9 @@ const INSIDE: &str = "VAULT_KMS_PROXY_LAB_NETWORK";
 const SETUP: &str = r#"ip link set lo up && ip route add local 10.9.0.0/24 dev lo && exec "$@""#;
 
 /// Creates a switch for machines. This one has the first addresses, and a default route, without which kubeadm
-/// cannot even create a CA.
-const SWITCH: &str = r#"ip link set lo up && ip link add lan type bridge && ip link set lan up &&
+/// cannot even create a CA. Without a fixed MAC address, the bridge would take that of a port, and be unreachable for a
+/// while after that port's machine has lost power.
+const SWITCH: &str = r#"ip link set lo up && ip link add lan address 02:00:00:00:00:01 type bridge && ip link set lan up &&
 for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && ip route add default dev lan && exec "$@""#;
 
 /// The time limit for a test. With Kubernetes' own kube-apiserver, 30 reloads take half an hour.

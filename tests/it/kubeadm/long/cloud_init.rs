@@ -108,7 +108,7 @@ async fn no_node_can_be_created_while_vault_is_down() -> lab::Result {
         cluster.stop_clients().await?;
 
         assert!(init_code != 0 && join_code != 0);
-        assert_quoted(&init_output, "error: error execution phase upload-config")?;
+        assert_quoted(&init_output, "error: error execution phase bootstrap-token")?;
         assert_quoted(&join_output, "error: error execution phase kubelet-wait-bootstrap")
     })
     .await

@@ -25,10 +25,8 @@ impl Management {
         for name in ["render", "crd.yaml"] {
             node.copy(&lab::install::cluster_api()?.join(name), &format!("root/{name}"))?;
         }
-        node.run(
-            "kubectl create -f crd.yaml && kubectl wait --for=condition=Established -f crd.yaml",
-        )
-        .await?;
+        node.run("kubectl create -f crd.yaml").await?;
+        wait_for(&node, "kubectl get kubeadmcontrolplanes").await?;
         Ok(Self(node))
     }
 
