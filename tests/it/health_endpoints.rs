@@ -113,7 +113,7 @@ async fn livez_answers_beside_200_silent_clients() -> lab::Result {
     Ok(())
 }
 
-/// The command is the liveness probe of config/kubernetes/static-pod.yaml.
+/// The command is the liveness probe of config/examples/static-pod/static-pod.yaml.
 #[tokio::test]
 async fn the_liveness_probe_needs_no_vault_and_no_admin_port() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault("off")).await?;

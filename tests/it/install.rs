@@ -69,7 +69,7 @@ async fn the_version_is_followed_by_the_commit() -> lab::Result {
 
 #[test]
 fn the_static_pod_has_this_version_and_needs_no_vault_to_live() -> lab::Result {
-    let manifest = config_folder().join("kubernetes/static-pod.yaml");
+    let manifest = config_folder().join("examples/static-pod/static-pod.yaml");
     let pod: Value = serde_saphyr::from_str(&std::fs::read_to_string(manifest)?)?;
     let container = &pod["spec"]["containers"][0];
     assert_eq!(container["image"], IMAGE);

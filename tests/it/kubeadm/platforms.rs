@@ -7,6 +7,7 @@ pub(super) mod cloud_init;
 pub(super) mod cluster;
 mod examples;
 mod k3s;
+mod static_pod;
 
 pub(super) const ENCRYPTION: &str = include_str!("../../../config/kubernetes/encryption.yaml");
 pub(super) const ENCRYPTION_READ: &str =

@@ -346,6 +346,7 @@ pub fn install_kubeadm() -> Result<PathBuf> {
     }
     swtpm()?;
     cloud_init()?;
+    umoci()?;
     let etcd = build_etcd()?;
     let kubernetes = match std::env::var_os(KUBERNETES_VARIABLE) {
         Some(folder) => std::path::absolute(folder)?,
@@ -413,6 +414,15 @@ pub fn cluster_api() -> Result<PathBuf> {
         let crd = "controlplane/kubeadm/config/crd/bases/controlplane.cluster.x-k8s.io_kubeadmcontrolplanes.yaml";
         Ok(fs::write(partial.join("crd.yaml"), fs::read(Path::new(module.trim()).join(crd))?)?)
     })
+}
+
+/// Returns the directory that contains `umoci`, which packs the daemon's image. It is downloaded on first use.
+pub fn umoci() -> Result<PathBuf> {
+    let remedy = "skip the tests with kubeadm";
+    let package = debian::Package { name: "umoci", programs: &["usr/bin/umoci"], remedy };
+    let directory =
+        once(&lab_folder(), "umoci", "usr/bin/umoci", |partial| package.unpack(partial))?;
+    Ok(directory.join("usr/bin"))
 }
 
 /// Returns a directory with `vault-kms-proxy.deb` and `vault.sh` of an earlier version. On first use, they are built

@@ -154,6 +154,20 @@ impl Machine {
         std::fs::copy(file, self.path(to)?).map(drop).context(format!("cannot copy it to {to}"))
     }
 
+    /// Packs `binary` as the daemon's OCI image, and loads it as `registry.example/vault-kms-proxy:VERSION`.
+    pub async fn load_image(&self, binary: impl AsRef<Path>) -> Result {
+        let search_path = format!("{}:{}", install::umoci()?.display(), std::env::var("PATH")?);
+        let mut command = Command::new(install::workspace().join(".ci/package"));
+        command.arg("image").env("PATH", search_path);
+        command
+            .env("BINARY", std::path::absolute(binary)?)
+            .env("OUT", self.disk.path().join("home/image"));
+        run(command).await?;
+        let import =
+            "ctr --namespace k8s.io images import --base-name registry.example/vault-kms-proxy";
+        self.run(&format!("{import} image/*.oci.tar")).await.map(drop)
+    }
+
     /// Gives the machine a software TPM, and the libraries that systemd needs to use it. The TPM keeps its state across
     /// power cuts. `kubeadm/tpm.sh` describes how a test controls it.
     pub async fn add_tpm(&self) -> Result {

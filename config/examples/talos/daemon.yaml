@@ -1,0 +1,110 @@
+# A machine configuration patch for the control plane nodes of Talos 1.14. It runs the daemon, and mounts the daemon's
+# socket in kube-apiserver. It has not been tested on Talos. See docs/get-started/static-pod.md.
+#
+# Only the deprecated cluster.apiServer can mount a volume, and Talos rejects it together with KubeAPIServerConfig.
+apiVersion: v1alpha1
+kind: KubeAPIServerConfig
+$patch: delete
+---
+cluster:
+  apiServer:
+    image: registry.k8s.io/kube-apiserver:v1.36.0 # set this to the Kubernetes version of your cluster
+    extraArgs:
+      encryption-provider-config-automatic-reload: "true"
+    extraVolumes:
+      - hostPath: /run/vault-kms-proxy
+        mountPath: /run/vault-kms-proxy
+        readonly: true
+---
+apiVersion: v1alpha1
+kind: EtcFileConfig
+name: vault-kms-proxy/vault-plugin.yaml
+mode: 0o644
+contents: |
+  keyNames: [prod-1]
+  transitPath: kms
+  addr: [https://vault.example:8200] # every Vault node, or the load balancer
+  vaultCACert: /etc/vault-kms-proxy/ca.pem # remove this line if a public CA signed Vault's certificate
+  clientCert: /system/secrets/kubernetes/kube-apiserver/etcd-client.crt
+  clientKey: /system/secrets/kubernetes/kube-apiserver/etcd-client.key
+  auth: { cert: { mount: kms-prod-1 } }
+  socket: { mode: "0660", group: "65534" } # kube-apiserver's group; every member can decrypt every Secret
+  watchConfig: true # reload when this file changes
+  # Keeps Secrets usable while Vault is down. docs/outage-protection.md describes the security trade-off.
+  outage: { enabled: true }
+---
+apiVersion: v1alpha1
+kind: EtcFileConfig
+name: vault-kms-proxy/ca.pem
+mode: 0o644
+contents: |
+  Replace this line with the certificate of the CA that signed Vault's certificate.
+---
+apiVersion: v1alpha1
+kind: KubeStaticPodConfig
+name: vault-kms-proxy
+pod:
+  apiVersion: v1
+  kind: Pod
+  metadata:
+    name: vault-kms-proxy
+    namespace: kube-system
+    labels:
+      component: vault-kms-proxy
+      tier: control-plane
+  spec:
+    # The pod network and the cluster's DNS depend on kube-apiserver.
+    hostNetwork: true
+    dnsPolicy: Default
+    priorityClassName: system-node-critical
+    automountServiceAccountToken: false
+    enableServiceLinks: false
+    restartPolicy: Always
+    terminationGracePeriodSeconds: 30 # longer than shutdownGrace
+    securityContext:
+      supplementalGroups: [65534] # lets the daemon assign the socket to kube-apiserver's group
+    containers:
+      - name: vault-kms-proxy
+        image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
+        imagePullPolicy: IfNotPresent # a node must be able to start while the registry is down
+        command:
+          - /usr/bin/vault-kms-proxy
+          - serve
+          - --config=/etc/vault-kms-proxy/vault-plugin.yaml
+        # Do not probe /readyz. It depends on Vault, so an outage would restart every daemon.
+        livenessProbe:
+          exec:
+            command:
+              - /usr/bin/vault-kms-proxy
+              - probe
+              - --socket=/run/vault-kms-proxy/kms.sock
+          initialDelaySeconds: 10
+          periodSeconds: 10
+          timeoutSeconds: 10 # the command gives up after 6 seconds
+          failureThreshold: 6
+        resources:
+          requests: { cpu: 50m, memory: 64Mi } # no CPU limit, because throttling would slow down the control plane
+        securityContext:
+          runAsUser: 0 # the directories for the socket and the state belong to root
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          # The client key belongs to kube-apiserver's user. Do not use DAC_READ_SEARCH instead: it also allows
+          # open_by_handle_at(2), which reaches files outside the mounts.
+          capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
+          seccompProfile: { type: RuntimeDefault }
+        volumeMounts:
+          - { name: socket, mountPath: /run/vault-kms-proxy }
+          - { name: config, mountPath: /etc/vault-kms-proxy, readOnly: true }
+          - { name: state, mountPath: /var/lib/vault-kms-proxy }
+          - { name: pki, mountPath: /system/secrets/kubernetes/kube-apiserver, readOnly: true }
+    # Do not add `type` to these volumes. kubelet would check it in its own container, which does not see these paths.
+    volumes:
+      - name: socket
+        hostPath: { path: /run/vault-kms-proxy }
+      - name: config
+        hostPath: { path: /etc/vault-kms-proxy }
+      - name: state
+        hostPath: { path: /var/lib/vault-kms-proxy }
+      # Do not mount single files here. If Talos has not written a file yet, containerd creates a directory in its place.
+      - name: pki
+        hostPath: { path: /system/secrets/kubernetes/kube-apiserver }
