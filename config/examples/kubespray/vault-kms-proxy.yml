@@ -7,6 +7,12 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  vars:
+    has_apiserver: "{{ existing.results[0].stat.exists }}"
+    has_our_file: "{{ existing.results[1].stat.exists }}"
+    has_static_key: "{{ existing.results[2].stat.exists }}"
+    encryption_config: "{{ lookup('file', vault_kms_proxy_encryption_config) | from_yaml }}"
+    providers: "{{ encryption_config.resources[0].providers | map('first') | list }}"
   tasks:
     # Kubespray creates this group at run time, so an inventory does not have to define it.
     - name: Load the variables of the group k8s_cluster
@@ -27,19 +33,26 @@
     # The first provider encrypts. If it changed now, the other kube-apiservers could not read what this one writes.
     - name: Check that an existing cluster keeps its first provider
       vars:
-        has_apiserver: "{{ existing.results[0].stat.exists }}"
-        has_our_file: "{{ existing.results[1].stat.exists }}"
-        has_static_key: "{{ existing.results[2].stat.exists }}"
-        encryption_config: "{{ lookup('file', vault_kms_proxy_encryption_config) | from_yaml }}"
-        first_provider: "{{ encryption_config.resources[0].providers[0] | first }}"
         allowed: "{{ ['aescbc', 'aesgcm', 'secretbox'] if has_static_key else ['identity'] }}"
       when: has_apiserver and not has_our_file
       ansible.builtin.assert:
-        that: first_provider in allowed
+        that: providers[0] in allowed
         fail_msg: >-
           This cluster already has Secrets, and {{ vault_kms_proxy_encryption_config }} could make them unreadable,
           so nothing was installed. Follow "Encrypt an existing cluster" in docs/get-started/kubespray.md.
         quiet: true
+
+    - name: Check that Kubespray has given kube-apiserver the flags before any node encrypts
+      when: has_apiserver and providers[0] == 'kms'
+      ansible.builtin.command: >-
+        grep encryption-provider-config=/etc/kubernetes/encryption/config.yaml /etc/kubernetes/manifests/kube-apiserver.yaml
+      changed_when: false
+
+    - name: Check that all Secrets are encrypted before the identity provider is removed
+      when: has_apiserver and 'identity' not in providers
+      ansible.builtin.shell: |
+        if grep -q 'identity:' /etc/kubernetes/encryption/config.yaml; then vault-kms-proxy reencrypt; fi
+      changed_when: false
 
     - name: Copy the package
       ansible.builtin.copy:

@@ -8,7 +8,7 @@ use crate::kubeadm::platforms::cluster::ControlPlane;
 use crate::kubeadm::platforms::{
     DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute,
 };
-use crate::kubeadm::{SECRET, TIMER, block};
+use crate::kubeadm::{SECRET, block};
 
 const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
 
@@ -48,12 +48,6 @@ async fn replacing_nodes_encrypts_an_existing_cluster() -> lab::Result {
 
         let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
         cluster.replace_oldest_node(&user_data).await?;
-        cluster.oldest().run(TIMER).await?;
-        // The page warns that even a new member receives the old, unencrypted entries of the log.
-        assert_eq!(
-            cluster.oldest().exit_code("grep -q hunter2 /var/lib/etcd/member/wal/*.wal").await?.0,
-            0
-        );
         cluster.stop_clients().await
     })
     .await

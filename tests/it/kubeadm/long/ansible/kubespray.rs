@@ -189,7 +189,14 @@ async fn a_cluster_moves_from_the_static_key_to_vault() -> lab::Result {
         node.run(&format!("test ! -e {FILE}")).await?;
 
         assert_eq!(install_file(&project, "static-key-1-read.yaml").await?.0, 0);
+        let (code, output) = install_file(&project, "static-key-2-write.yaml").await?;
+        assert!(
+            code != 0 && output.contains(r#""cmd": ["grep""#),
+            "kube-apiserver has no flags yet"
+        );
         upgrade(&project, &node, "2h", "").await?;
+        let (code, output) = install_file(&project, "encryption.yaml").await?;
+        assert!(code != 0 && output.contains("only half enabled"), "no Secret is re-encrypted yet");
         let check = block(PAGE, "## Encrypt an existing cluster", "pgrep")?;
         assert!(node.run(&check).await?.contains(FILE));
         node.run("kubectl get secret before").await?;
