@@ -7,7 +7,9 @@ pub(crate) use self::report::Report;
 use crate::config::settings::Settings;
 use crate::vault;
 
+mod endpoints;
 mod online;
+mod policy;
 mod report;
 pub(crate) mod running;
 

@@ -7,6 +7,7 @@
 //! | [`rotation`] | which version encrypts |
 //! | [`outage`] | outage protection: which local keys there are, and what each may do |
 //! | `local_key` | the encryption with a local key |
+//! | `recent_calls` | whether most of the latest calls have failed |
 //! | `envelope` | the formats of ciphertexts |
 //! | `key_id` | the key_id, which identifies a key version for KMS v2 |
 
@@ -31,6 +32,7 @@ use crate::telemetry::metrics::{self, Metric};
 use crate::transit::{Node, Refusal, TransitError, VaultCiphertext};
 use envelope::{Ciphertext, Form};
 use kek::Kek;
+use recent_calls::RecentCalls;
 
 pub use key_id::{Encrypter, KeyId};
 
@@ -42,6 +44,7 @@ pub mod kek;
 mod key_id;
 pub(crate) mod local_key;
 pub mod outage;
+pub(crate) mod recent_calls;
 pub mod rotation;
 pub(crate) mod seal_key;
 #[cfg(test)]
@@ -55,6 +58,7 @@ pub struct Keyring {
     names: Vec<KekName>,
     /// Decrypt calls that need another key: their number, the time of the last one, and its error.
     undecryptable: Mutex<Option<(u64, Instant, String)>>,
+    pub(crate) recent_calls: RecentCalls,
     _tasks: Vec<Arc<OwnedTask>>,
 }
 
@@ -141,15 +145,54 @@ pub enum KeyringError {
     /// example by policy.
     #[error("KEK `{kek}`: the new ciphertext could not be verified and was discarded: {why}")]
     VerificationFailed { kek: KekName, why: String, refusal: Option<Refusal> },
+    /// Vault has no version of the key that this node has used. `key` is its mount and name.
+    #[error("KEK `{kek}`: {}", loss.explain(key))]
+    Replaced { kek: KekName, key: String, loss: KeyLoss },
+}
+
+/// How a lost key looks from this node. It selects only the advice: the daemon reacts to all kinds alike, because
+/// each of them can mean that the key was destroyed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyLoss {
     /// The key was deleted, recreated or imported.
-    #[error(
-        "KEK `{kek}`: the Transit key {key} was deleted or replaced: no version that this node has \
-         used exists any more. Restart no kube-apiserver, because it has all objects in memory, \
-         and do not create the key again. Restore the key from a backup, rotate it, and run \
-         `vault-kms-proxy reencrypt`. Without a backup, move to a key with another name: see \
-         docs/disaster-recovery.md"
-    )]
-    Replaced { kek: KekName, key: String },
+    #[default]
+    Key,
+    /// Vault has no Transit engine at the configured path. A moved mount and a disabled one look the same.
+    Mount,
+    /// A Vault cluster responds that is not the one in which this node has used the key.
+    Cluster,
+}
+
+// === impl KeyLoss ===
+
+impl KeyLoss {
+    /// What has happened to `key`, and how to recover.
+    fn explain(self, key: &str) -> String {
+        const KEEP_RUNNING: &str = "Do not restart kube-apiserver, because its cache may hold the only \
+                                    readable copy of your Secrets";
+        match self {
+            Self::Key => format!(
+                "the Transit key {key} was deleted or replaced: no version that this node has used exists \
+                 any more. {KEEP_RUNNING}, and do not create the key again. If you have changed \
+                 transitPath or namespace, undo that change. Otherwise, restore the key from a backup, rotate \
+                 it, and run `vault-kms-proxy reencrypt`. Without a backup, move to a key with another name: \
+                 see docs/disaster-recovery.md"
+            ),
+            Self::Mount => format!(
+                "the mount of the Transit key {key} was moved or disabled. {KEEP_RUNNING}, and do not \
+                 create the mount again. Look for the mount with `vault secrets list`. If it was moved, \
+                 move it back with `vault secrets move`, or put its new path into the policy and \
+                 transitPath and reload the daemon. If it was disabled, Vault has destroyed the key: see \
+                 docs/disaster-recovery.md"
+            ),
+            Self::Cluster => format!(
+                "another Vault cluster than before responds, and its Transit key {key} is not the one that \
+                 this node has used. {KEEP_RUNNING}, and do not change the key in that cluster. Make \
+                 `addr` and DNS lead to the original cluster, or start it again. If it is gone, see \
+                 docs/disaster-recovery.md"
+            ),
+        }
+    }
 }
 
 // === impl Keyring ===
@@ -164,7 +207,8 @@ impl Keyring {
         tasks.push(Arc::new(OwnedTask::spawn_again("self-test", self_test)));
         let names = keks.iter().map(|kek| kek.name().clone()).collect();
         let undecryptable = Mutex::default();
-        Arc::new(Self { settings, keks, names, undecryptable, _tasks: tasks })
+        let recent_calls = RecentCalls::default();
+        Arc::new(Self { settings, keks, names, undecryptable, recent_calls, _tasks: tasks })
     }
 
     /// Encrypts `plaintext` with the first KEK.
@@ -173,6 +217,17 @@ impl Keyring {
     /// When `plaintext` is empty or too long, or when encryption or verification does not succeed
     /// before `deadline`.
     pub async fn encrypt(
+        &self,
+        plaintext: &Plaintext,
+        caller: EncryptFor,
+        deadline: Deadline,
+    ) -> Result<Encrypted, KeyringError> {
+        let result = self.encrypt_unrecorded(plaintext, caller, deadline).await;
+        self.recent_calls.record(result.as_ref().err());
+        result
+    }
+
+    async fn encrypt_unrecorded(
         &self,
         plaintext: &Plaintext,
         caller: EncryptFor,
@@ -248,7 +303,13 @@ impl Keyring {
         match result {
             Ok(plaintext) if local_key::is_wrapped_key(&plaintext) => Err(KeyringError::LocalKey),
             result if hints.is_test => result,
-            result => result.inspect_err(|error| self.note_undecryptable(error)),
+            result => {
+                // A ciphertext of another key has its own finding.
+                if !result.as_ref().is_err_and(KeyringError::is_wrong_key) {
+                    self.recent_calls.record(result.as_ref().err());
+                }
+                result.inspect_err(|error| self.note_undecryptable(error))
+            }
         }
     }
 
@@ -397,6 +458,12 @@ impl KeyringError {
     /// Whether the call failed because Vault is unavailable.
     fn is_outage(&self) -> bool {
         matches!(self, Self::Transit { source, .. } if source.is_outage())
+    }
+
+    /// Whether the request is invalid, or needs a key that is not configured.
+    fn is_caused_by_request(&self) -> bool {
+        use KeyringError::{BadPlaintext, LocalKey, UnknownKek, Unreadable};
+        matches!(self, Unreadable(_) | BadPlaintext(_) | LocalKey | UnknownKek { .. })
     }
 
     /// Whether Vault answered that the key cannot decrypt the ciphertext.

@@ -7,7 +7,7 @@
 pub(crate) mod answer;
 mod attempt;
 mod auth;
-mod certificates;
+pub(crate) mod certificates;
 pub(crate) mod copies;
 pub mod dispatch;
 pub(crate) mod endpoint_name;
@@ -16,6 +16,7 @@ pub mod error;
 mod forwarding;
 pub mod health;
 pub(crate) mod http;
+mod redirects;
 pub mod request;
 pub mod role;
 pub mod sys_health;
@@ -143,6 +144,8 @@ impl Cluster {
     /// - The token is valid, but Vault rejects it for this request. The token stays in use. The
     ///   call is repeated once, and then fails.
     ///
+    /// A [`Fault::Forbidden`] can hide a rejected token or a denial by a policy, so it counts as both.
+    ///
     /// # Errors
     /// When there is no token, when Vault rejects the token, or when no endpoint could answer
     /// before the deadline.
@@ -153,14 +156,19 @@ impl Cluster {
             let token = self.tokens.get(false, deadline).await?;
             let request = Call { token: Some(Arc::clone(&token.value)), ..call.clone() };
             let error = match self.dispatch.clone().oneshot(request).await {
-                Err(error) if error.kind == CallErrorKind::TokenRejected => error,
-                Err(error) if error.is_denial() && call.verb.is_served_by_any_node() => {
-                    let body = call.body.map(|_| "{}".into());
-                    self.tokens.denied.store(Some(Arc::new(Call { body, ..call })));
-                    return Err(error);
+                Ok(answer) => {
+                    self.tokens.note_success();
+                    return Ok(answer);
                 }
-                result => return result,
+                Err(error) => error,
             };
+            if error.is_denial() && call.verb.is_served_by_any_node() {
+                let body = call.body.as_ref().map(|_| "{}".into());
+                self.tokens.denied.store(Some(Arc::new(Call { body, ..call.clone() })));
+            }
+            if error.kind != CallErrorKind::TokenRejected && error.forbidden().is_none() {
+                return Err(error);
+            }
             if token.is_new() && tries < 5 {
                 tries += 1;
                 let pause = backoff(WHILE_NEW, tries, Duration::MAX);
@@ -192,6 +200,11 @@ impl Cluster {
         self.tokens.get(true, deadline).await.map(drop)
     }
 
+    /// A lookup of the current token, which can be sent to one particular endpoint. `None` without a token.
+    pub(crate) fn token_lookup(&self) -> Option<Call> {
+        Some(self.tokens.client.lookup(&self.token_state().token()?.value))
+    }
+
     pub fn token_state(&self) -> TokenState {
         self.tokens.state.borrow().clone()
     }
@@ -200,8 +213,10 @@ impl Cluster {
     pub fn findings(&self) -> Vec<Finding> {
         let subject = format!("cluster {}", self.name());
         let mut findings = self.endpoints.findings(&subject);
+        let token = self.token_state();
+        findings.extend(token.restart_finding(&subject));
         if findings.first().is_none_or(|first| first.subject != subject) {
-            findings.insert(0, self.token_state().finding(subject));
+            findings.insert(0, token.finding(subject));
         }
         findings.extend(self.endpoints.certificates.load().iter().cloned());
         findings

@@ -59,6 +59,9 @@ pub(crate) async fn check_status(
             [] => report.ok("it reports no problem"),
             problems => problems.iter().for_each(|problem| report.fail(one_line(problem))),
         }
+        for warning in &status.warnings {
+            report.warn(one_line(warning));
+        }
     }
 }
 

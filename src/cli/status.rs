@@ -52,8 +52,8 @@ const BEFORE_KUBEADM: &str = "The daemon cannot serve until `kubeadm init` or `k
     systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
     watch vault-kms-proxy status\n\n\
     Programs can read the same as JSON from /statusz at the admin address of the daemon.\n\
-    Exit codes: 0 all keys work; 1 something needs attention, a reload is running, or no daemon\n\
-    answers; 64 invalid command line.")]
+    Exit codes: 0 all keys work (warnings are possible); 1 something needs attention, a reload is\n\
+    running, or no daemon answers; 64 invalid command line.")]
 pub struct Status {
     /// The configuration of the daemon, which names its admin address [default:
     /// /etc/vault-kms-proxy/vault-plugin.yaml, if it exists].
@@ -150,6 +150,10 @@ fn text(now: &DaemonStatus) -> String {
         (false, false) => "KMS v2 Status is not ok. What is wrong:\n",
     });
     out.extend(now.problems.iter().map(|problem| list_item(problem)));
+    if !now.warnings.is_empty() {
+        out.push_str("\nWarnings:\n");
+        out.extend(now.warnings.iter().map(|warning| list_item(warning)));
+    }
 
     let uptime = rounded(Duration::from_secs(now.uptime_seconds));
     let generation = now.generation.map_or_else(|| "none yet".to_owned(), |n| n.to_string());

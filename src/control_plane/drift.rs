@@ -23,6 +23,10 @@ use crate::telemetry::scan_report::{DriftKind, ReportedDrift};
 
 const ENABLE: &str = "`vault-kms-proxy enable --apply`";
 
+/// Follows the advice for drift that is also a normal stage of a rollout with static files.
+const DECLARED: &str = "If another tool manages the file, finish the rollout with that tool instead: see \
+                        docs/get-started/declared-clusters.md.";
+
 /// kube-apiserver's internal records in etcd, which cannot be re-encrypted through its API.
 const NOT_API_OBJECTS: [&str; 4] = ["(no resource)", "masterleases", "peerserverleases", "ranges"];
 
@@ -285,7 +289,7 @@ impl fmt::Display for Drift {
                 "kube-apiserver on {} has loaded a different EncryptionConfiguration than the file \
                  on this node, so the nodes may be unable to read each other's objects. Run {ENABLE} \
                  on every control plane node. It finishes an interrupted rollout, or explains how to \
-                 merge the files.",
+                 merge the files. {DECLARED}",
                 nodes.join(", ")
             ),
             Self::HalfEnabled(resource) => {
@@ -298,7 +302,7 @@ impl fmt::Display for Drift {
                     "Encryption of {resource} is only half enabled: the daemon's KMS v2 provider is in \
                      the EncryptionConfiguration, but does not encrypt. To finish, run \
                      `vault-kms-proxy enable{option} --apply` on every control plane node at the same \
-                     time."
+                     time. {DECLARED}"
                 )
             }
             Self::UnfinishedRepair => write!(
@@ -316,8 +320,9 @@ impl fmt::Display for Drift {
             Self::MissingProvider { file, resource, count, prefix } => write!(
                 f,
                 "kube-apiserver cannot read {} {resource}, because {} lacks their provider \
-                 {prefix}. Restore the previous file on every control plane node, or pass the right \
-                 one with --file.",
+                 {prefix}. On every control plane node, copy that provider from an earlier version of \
+                 the file to the end of the list, and keep all other providers. If kube-apiserver uses \
+                 another file, pass that one with --file.",
                 HumanCount(*count),
                 file.display()
             ),

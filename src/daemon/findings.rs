@@ -7,6 +7,7 @@ use super::current::Current;
 use super::state::StateFile;
 use crate::clock::node_time;
 use crate::file;
+use crate::keyring::recent_calls;
 use crate::server::layers;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
 use crate::telemetry::scan_report::ScanReport;
@@ -31,7 +32,10 @@ pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
             current.note_scan_report(&report);
         }
         let mut findings = current.findings();
-        findings.retain(|it| it.subject != CONFIGURATION); // each reload logs its own result
+        // Each reload logs its own result, and so do failed calls.
+        let is_logged_elsewhere =
+            |subject: &str| matches!(subject, CONFIGURATION | recent_calls::SUBJECT);
+        findings.retain(|finding| !is_logged_elsewhere(&finding.subject));
         log.update(&findings);
     }
 }
@@ -89,6 +93,8 @@ impl Current {
         }
         findings.extend(reported.state_dir.clone());
         findings.extend(reported.encryption.clone());
+        let has_error = findings.iter().any(|finding| finding.level == Level::Error);
+        findings.extend(generation.keyring.recent_calls.finding(has_error));
 
         let quiet = layers::seconds_since_last_call().min(self.started.elapsed().as_secs());
         if quiet >= UNUSED_SECONDS {

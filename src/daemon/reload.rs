@@ -24,8 +24,8 @@ use crate::config::change;
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, Loaded, Sources};
 use crate::config::settings::{ClusterName, Settings};
-use crate::keyring::KeyringError;
 use crate::keyring::outage::Outage;
+use crate::keyring::{KeyLoss, KeyringError};
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::{self, Metric};
@@ -214,6 +214,7 @@ fn not_ready(new: &Loaded, error: &NotReady) -> Problem {
         NotReady::Kek { kek, error } => (kek, error),
     };
     let advice = match error {
+        KeyringError::Replaced { loss: KeyLoss::Mount, .. } => "check transitPath and namespace",
         KeyringError::Replaced { .. } => {
             "a new key needs a name of its own (`name`, with Vault's name in `transitKey`); add it \
              behind the old one"

@@ -52,6 +52,9 @@ pub struct Running {
 pub struct DaemonStatus {
     /// What is wrong, and what to do. Empty if everything works.
     pub problems: Vec<String>,
+    /// What should be changed, although it does not make calls fail.
+    #[serde(default)] // for a daemon of an older version
+    pub warnings: Vec<String>,
     /// What KMS v2 Status reports to kube-apiserver: `ok`, or what is wrong.
     pub status: String,
     /// The key_id that KMS v2 Status reports. `None` if Status is an error.
@@ -185,9 +188,11 @@ impl Current {
         let keks = keks.map(|kek| kek_status(kek, &findings)).collect();
         let clusters = running.iter().flat_map(|running| running.clusters());
         let clusters = clusters.map(|cluster| cluster_status(cluster)).collect();
-        let problems = problems(&findings).map(|it| format!("{}: {}", it.subject, it.text));
+        let describe = |finding: &Finding| format!("{}: {}", finding.subject, finding.text);
+        let notices = findings.iter().filter(|finding| finding.level == Level::Notice);
         DaemonStatus {
-            problems: problems.collect(),
+            problems: problems(&findings).map(describe).collect(),
+            warnings: notices.map(describe).collect(),
             status: findings[0].text.clone(),
             key_id,
             version,

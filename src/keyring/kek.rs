@@ -20,7 +20,7 @@ use super::outage::{LocalKeys, Outage, StoredKey};
 use super::rotation::{
     KeyVersion, detects_wrong_key, only_decrypts, usable_versions, why_unusable,
 };
-use super::{EncryptFor, Encrypter, KeyId, KeyringError, key_id};
+use super::{EncryptFor, Encrypter, KeyId, KeyLoss, KeyringError, key_id};
 use crate::clock::{Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
@@ -67,6 +67,8 @@ struct State {
     read_error: Option<TransitError>,
     /// Whether the token may encrypt with the key, but may neither read nor create the key.
     read_denied: bool,
+    /// How a loss of the key looks, according to the last read that showed whether the key exists.
+    loss: KeyLoss,
     /// Whether a key in an HSM has rejected a damaged ciphertext.
     is_authenticated: bool,
     last_success: Option<Instant>,
@@ -460,9 +462,10 @@ impl Kek {
         }
     }
 
-    fn replaced(&self) -> KeyringError {
+    fn replaced(&self, state: &State) -> KeyringError {
         let KekSettings { name, mount, transit_key, .. } = &*self.settings;
-        KeyringError::Replaced { kek: name.clone(), key: format!("{mount}/{transit_key}") }
+        let loss = state.loss;
+        KeyringError::Replaced { kek: name.clone(), key: format!("{mount}/{transit_key}"), loss }
     }
 }
 
@@ -547,7 +550,7 @@ impl Kek {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
         let mut state = self.state.lock();
         if state.history.is_replaced() {
-            return Err(self.replaced());
+            return Err(self.replaced(&state));
         }
         let (pinned, delay) = (self.settings.pinned_version, self.rotation.activation_delay);
         // While this daemon cannot read the key, no new version becomes active: other control-plane

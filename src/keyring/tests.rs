@@ -141,7 +141,7 @@ async fn an_encrypt_needs_the_metadata_of_its_key() {
     bench.wait(30).await;
     let error = bench.encrypt(EncryptFor::V1).await.unwrap_err().to_string();
     assert!(
-        error.contains("Restore it from a backup. Create it only if it never existed"),
+        error.contains("restore the key from a backup. Create it only if it never existed"),
         "{error}"
     );
     assert!(bench.script(0).encrypts.is_empty());
@@ -435,7 +435,7 @@ async fn status_stays_ok_for_the_grace_period_of_an_outage() {
     assert_eq!(bench.status(), "ok");
     bench.wait(120).await;
     let report = bench.keyring.status().unwrap();
-    assert!(report.healthz.contains("no address could answer"), "{}", report.healthz);
+    assert!(report.healthz.contains("no endpoint could serve the request"), "{}", report.healthz);
     assert!(report.key_id.as_str().starts_with("kube:v1:"));
     bench.script(0).down = false;
     bench.wait(10).await;
@@ -552,7 +552,7 @@ async fn a_local_key_encrypts_and_decrypts_without_vault() {
     );
     let last = bench.encrypt_v2().await.unwrap();
     bench.wait(HOUR).await;
-    assert!(bench.status().contains("no address could answer"), "{}", bench.status());
+    assert!(bench.status().contains("no endpoint could serve the request"), "{}", bench.status());
     bench.encrypt_v2().await.unwrap_err();
     bench.decrypt(&last.ciphertext).await.unwrap_err();
 

@@ -37,6 +37,8 @@ pub enum Level {
     Ok,
     /// Not known yet. This is normal for a few seconds, so it is not logged.
     Pending,
+    /// Advice that does not indicate a problem in itself. It does not make `status` or `check` fail.
+    Notice,
     /// Something needs attention, but works.
     Warning,
     /// Something does not work, and an operator must act.
@@ -57,7 +59,8 @@ struct Lasting {
 
 /// Everything that needs attention. A problem is left out while its cause is an error.
 pub fn problems(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
-    findings.iter().filter(|it| it.level != Level::Ok && !it.is_explained(findings))
+    let is_problem = |finding: &&Finding| !matches!(finding.level, Level::Ok | Level::Notice);
+    findings.iter().filter(is_problem).filter(|finding| !finding.is_explained(findings))
 }
 
 // === impl Finding ===
@@ -93,6 +96,7 @@ impl fmt::Display for Finding {
         let mark = match self.level {
             Level::Ok => '+',
             Level::Pending => ' ',
+            Level::Notice => '!',
             Level::Warning | Level::Error => '-',
         };
         // The text may quote an answer of Vault, which must not add lines.
@@ -106,7 +110,7 @@ impl ProblemLog {
     /// Logs what has changed since the last call.
     pub fn update(&mut self, findings: &[Finding]) {
         let current = findings.iter().filter(|it| {
-            let is_problem = matches!(it.level, Level::Warning | Level::Error);
+            let is_problem = matches!(it.level, Level::Notice | Level::Warning | Level::Error);
             is_problem && (it.patience == PATIENCE || !it.is_explained(findings))
         });
         let current: Vec<_> = current.collect();

@@ -38,9 +38,10 @@ pub fn explain(error: &Error) -> String {
         Error::InvalidMessage(_) => "it does not speak TLS on this port; is it an http:// address?",
         Error::InvalidCertificate(C::UnknownIssuer) => {
             "its certificate is not signed by the CA in vaultCACert (nor by a public CA, when \
-             vaultCACert is not set); write its CA there, or a self-signed certificate itself. If the CA \
-             is there, the server does not send its intermediate CA: append that to Vault's \
-             tls_cert_file. The machine's own CA store is not used"
+             vaultCACert is not set). Make sure that this server is your Vault and not a proxy, then write \
+             its CA there, or a self-signed certificate itself. If the CA is there, the server does not \
+             send its intermediate CA: append that to Vault's tls_cert_file. The machine's own CA store is \
+             not used"
         }
         // The text of rustls contains the current time, so it would differ each time.
         Error::InvalidCertificate(C::Expired | C::ExpiredContext { .. }) => {
@@ -52,8 +53,8 @@ pub fn explain(error: &Error) -> String {
         }
         Error::InvalidCertificate(names @ C::NotValidForNameContext { .. }) => {
             return format!(
-                "{names}; set tlsServerName to a name that it carries, or create a certificate with \
-                 this name or IP address as subjectAltName"
+                "{names}; make sure that this server is your Vault, then set tlsServerName to a name that it \
+                 carries, or create a certificate with this name or IP address as subjectAltName"
             );
         }
         Error::InvalidCertificate(C::BadSignature) => {

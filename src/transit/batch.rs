@@ -311,9 +311,8 @@ fn is_about_batches(cause: &TransitCause) -> bool {
         }
         // The answer is broken, does not come from Vault, or is an unknown error with status 500.
         TransitCause::Unavailable(error) => error.attempts.iter().any(|it| match &it.fault {
-            Fault::Broken(_) | Fault::Failed { status: 403 | 500, .. } => true,
-            Fault::Failed { reason, .. } => *reason == NOT_VAULTS,
-            Fault::Declined { reason, .. } => reason == NOT_VAULTS,
+            Fault::Broken(_) | Fault::Forbidden(_) | Fault::Failed { status: 500, .. } => true,
+            Fault::Failed { reason, .. } | Fault::Declined { reason, .. } => reason == NOT_VAULTS,
             _ => false,
         }),
         _ => false,

@@ -18,13 +18,10 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 
 use super::endpoint_name::EndpointName;
-use super::error::{Fault, Refusal};
+use super::error::{ELECTION, Fault, Refusal};
 use super::request::Verb;
 use super::role::Role;
 use crate::text::redact;
-
-/// The pause before a node without a leader is asked again.
-const ELECTION: Option<Duration> = Some(Duration::from_millis(250));
 
 /// The pause before a node that is behind is asked again.
 const STANDBY_BEHIND: Duration = Duration::from_millis(100);
@@ -36,11 +33,8 @@ const RATE_LIMIT: Duration = Duration::from_secs(1);
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The reason when an answer does not come from Vault.
-pub(crate) const NOT_VAULTS: &str =
-    "the answer is not Vault's; check the address and whether it is http:// or https://";
-
-/// The reason when a rate limit rejects a request.
-pub(super) const RATE_LIMITED: &str = "limits our rate";
+pub(crate) const NOT_VAULTS: &str = "the answer is not Vault's; check the address, whether it is \
+    http:// or https://, and that no proxy replaces Vault's error responses";
 
 /// Which answers a row of [`TEXTS`] is about, by their status and the verb of their request.
 type Scope = fn(u16, Verb) -> bool;
@@ -161,13 +155,17 @@ impl Answer {
             return fault;
         }
 
-        let failed = |reason| Fault::Failed { status, reason };
+        let failed = |reason: &str| Fault::Failed { status, reason: reason.to_owned() };
         match (status, errors.is_some()) {
             (200..=299, _) => failed(NOT_VAULTS),
-            // 307 is also the answer of a standby that cannot reach the active node.
-            (300..=399, _) => self.declined(&self.redirect(), ELECTION.filter(|_| status == 307)),
+            // A standby keeps the path of the request. A proxy may redirect to its login page.
+            (307, _) if self.location().is_none_or(|location| location.contains("/v1/")) => {
+                Fault::Redirected { target: self.redirect_target() }
+            }
+            (300..=399, _) => self.declined(&self.other_redirect(), None),
             (403, true) if has(&"permission denied") => Fault::TokenRejected,
-            (403, false) => failed("refused by something before Vault"),
+            (403, true) if verb != Verb::Login => Fault::Forbidden(self.said()),
+            (403, false) => Fault::Forbidden("HTTP 403".to_owned()),
             (404, true)
                 if verb == Verb::ReadKey
                     && !["no handler for route", "namespace", "unsupported"].iter().any(has) =>
@@ -182,15 +180,22 @@ impl Answer {
             (429, true) if !has(&"quota") => {
                 self.declined(BEHIND, Some(self.retry_after(STANDBY_BEHIND)))
             }
-            (429, _) => self.declined(RATE_LIMITED, Some(self.retry_after(RATE_LIMIT))),
+            (429, is_from_vault) => {
+                Fault::RateLimited { is_from_vault, pause: self.retry_after(RATE_LIMIT) }
+            }
             (472, _) => self.cannot_serve(Role::DrSecondary),
             (473, _) => self.declined("is a performance standby that does not serve this", None),
             (474, _) => self.declined("is a standby without its active node", ELECTION),
             (530, _) => self.cannot_serve(Role::Removed),
-            (502..=504, false) => {
-                failed("a load balancer answers; probably no Vault node behind it works")
+            (502..=504, false) => failed(
+                "a load balancer responds instead of Vault; it reaches no working node, limits the \
+                 request rate, or replaces Vault's error responses",
+            ),
+            (500.., true) => {
+                let errors = redact(errors.as_deref().unwrap_or_default());
+                failed(&format!("reports a server error, which its log explains: {errors}"))
             }
-            (500.., _) => failed("has a server error, which its log explains"),
+            (500.., false) => failed("has a server error, which its log explains"),
             (_, false) => self.declined(NOT_VAULTS, ELECTION),
             (_, true) => self.bad_request(verb),
         }
@@ -224,14 +229,22 @@ impl Answer {
         Fault::CannotServe { status: self.status.as_u16(), role }
     }
 
-    /// Says where the answer redirects to, and what to do.
-    fn redirect(&self) -> String {
-        let target = self.headers.get(header::LOCATION).and_then(|target| target.to_str().ok());
-        let target = target.and_then(|target| target.split("/v1/").next()).map(redact);
+    fn location(&self) -> Option<&str> {
+        self.headers.get(header::LOCATION)?.to_str().ok()
+    }
+
+    /// The address to which the response redirects, without the path of the request.
+    fn redirect_target(&self) -> String {
+        let address = self.location().and_then(|location| location.split("/v1/").next());
+        address.map_or_else(|| "another address".to_owned(), redact)
+    }
+
+    /// Explains a redirect that does not come from a standby.
+    fn other_redirect(&self) -> String {
         format!(
             "it redirects to {}; write this address in addr, unless it is there, or belongs to the \
              login page of a proxy",
-            target.unwrap_or_else(|| "another address".to_owned())
+            self.redirect_target()
         )
     }
 

@@ -8,10 +8,12 @@ use tokio::time::{Instant, timeout_at};
 use tower::ServiceExt as _;
 use tracing::{Instrument as _, Span, field, info_span};
 
-use super::answer::Answer;
+use super::answer::{Answer, NOT_VAULTS};
+use super::auth::HIDDEN_REJECTION;
 use super::endpoints::{Endpoint, Endpoints};
-use super::error::Fault;
+use super::error::{Fault, Refusal};
 use super::health::InFlight;
+use super::redirects::ServedBy;
 use super::request::{Call, Node, Verb};
 use super::role::Role;
 use super::sys_health;
@@ -62,6 +64,9 @@ impl Attempt {
             }
             Err(Fault::Refused(refusal)) if is_login || call.node == Node::Active => refusal,
             Err(Fault::Stale(refusal)) => refusal,
+            Err(fault) if self.is_hidden_login_failure(&fault) => {
+                Refusal::BadRequest(HIDDEN_REJECTION.to_owned())
+            }
             Err(fault) => return Err(fault),
         };
         Err(if is_confirmed().await { Fault::Refused(refusal) } else { Fault::Stale(refusal) })
@@ -116,24 +121,50 @@ impl Attempt {
         let health = &self.endpoint.health;
         // A login is not hedged. If its failure did not count, every login could choose the same broken endpoint.
         let is_forwarded = self.call.forward.is_some() && self.call.verb != Verb::Login;
+        let is_own = self.call.verb.is_served_by_any_node();
         let Some(fault) = fault.filter(|fault| !fault.is_refusal()) else {
+            health.end_redirects(ServedBy::of(&self.call));
             return health.answered(took);
         };
+        // A single address may be a load balancer with other nodes that work.
+        let has_alternative = || self.endpoints.current().len() > 1;
         match fault {
-            // A single address may be a load balancer with other nodes that work.
-            Fault::CannotServe { .. } => {
-                health.failed(fault.clone(), self.endpoints.current().len() > 1);
+            Fault::CannotServe { .. } => health.failed(fault.clone(), has_alternative()),
+            Fault::Forbidden(_) if self.call.verb == Verb::Login => {
+                health.failed(fault.clone(), has_alternative());
+            }
+            Fault::Redirected { target }
+                if self.endpoints.may_be_balancer(&self.endpoint, target) =>
+            {
+                health.redirected(ServedBy::of(&self.call), fault.clone());
             }
             // If a standby forwards a request, the active node may be the problem, not the standby.
-            Fault::Declined { .. } | Fault::Deadline if is_forwarded => {}
-            Fault::Declined { pause, .. } => {
-                let is_own = self.call.verb.is_served_by_any_node();
-                health.declined(fault.clone(), pause.filter(|_| is_own));
+            Fault::Deadline if is_forwarded => {}
+            Fault::Declined { .. } | Fault::Redirected { .. } | Fault::RateLimited { .. }
+                if is_forwarded =>
+            {
+                health.declined_to_forward(fault.clone());
+            }
+            Fault::Declined { .. }
+            | Fault::Redirected { .. }
+            | Fault::RateLimited { .. }
+            | Fault::Forbidden(_)
+            | Fault::Locked(_) => {
+                health.declined(fault.clone(), fault.retry_after().filter(|_| is_own));
             }
             Fault::Deadline if took < FAIR_CHANCE => {}
-            Fault::Unsendable(_) | Fault::Locked(_) => {}
+            Fault::Unsendable(_) => {}
             _ => health.failed(fault.clone(), false),
         }
+    }
+
+    /// Whether a proxy has replaced Vault's rejection of a login, which must not be repeated because it counts
+    /// towards the lockout. If health checks get the same status, the proxy itself has rejected the request,
+    /// for example because of a missing client certificate.
+    fn is_hidden_login_failure(&self, fault: &Fault) -> bool {
+        self.call.verb == Verb::Login
+            && matches!(fault, Fault::Declined { status: 400, reason, .. } if reason == NOT_VAULTS)
+            && !self.endpoint.health.state().is_bad_request
     }
 
     /// Whether the answer certainly comes from the active node. This is the case if a standby would

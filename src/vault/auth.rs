@@ -20,6 +20,17 @@ use crate::telemetry::logs::rounded;
 /// The largest file that is read for a secret.
 const MAX_SECRET: u64 = 64 * 1024;
 
+/// Stands for Vault's error text if a proxy has replaced the response to a rejected login.
+pub(super) const HIDDEN_REJECTION: &str = "a proxy has replaced Vault's reason (HTTP 400)";
+
+/// What to do after a [`HIDDEN_REJECTION`].
+const SHOW_ERRORS: &str = "check the credentials. To see the reason, make the proxy pass on Vault's \
+    error responses (in nginx, set `proxy_intercept_errors off`)";
+
+/// Why a correction in Vault does not take effect at once after a wrong secret.
+const LOCKOUT_DELAY: &str = "To avoid Vault's lockout, a running daemon tries again only when the \
+    secret's file changes, after 20 minutes, or after a restart";
+
 /// Parts of Vault's answers to a wrong secret, in lower case, and what to do.
 const WRONG_SECRET: [(&[&str], &str); 2] = [
     (
@@ -36,7 +47,14 @@ const WRONG_SECRET: [(&[&str], &str); 2] = [
 
 /// Parts of Vault's other answers to a login, in lower case, and what to do. The first one that fits
 /// applies. `MOUNT` stands for the configured path.
-const REFUSED: [(&[&str], &str); 7] = [
+const REFUSED: [(&[&str], &str); 9] = [
+    (
+        &["source address"],
+        "if this is the address of a proxy, do not allow it, because that would admit all of the proxy's \
+         clients: pass on the client's address with the PROXY protocol or X-Forwarded-For. Otherwise, \
+         check that this node uses its own role and secret ID",
+    ),
+    (&["a proxy has replaced"], SHOW_ERRORS),
     (
         &["namespace not authorized"],
         "the role does not allow this Kubernetes namespace (bound_service_account_namespaces)",
@@ -111,13 +129,27 @@ pub(super) async fn credentials(auth: &AuthSettings) -> Result<Credentials, Auth
     Ok(Credentials::Login { path, body: serde_json::Value::Object(fields).to_string().into() })
 }
 
+/// Whether `auth` logs in with the secret ID of an AppRole.
+pub(super) fn has_secret_id(auth: &AuthSettings) -> bool {
+    let AuthSettings::Login(login) = auth else { return false };
+    login.fields.iter().any(|(name, _)| *name == "secret_id")
+}
+
+/// How a token of `auth` is replaced when it no longer works.
+pub(super) fn remedy_for_dead_token(auth: &AuthSettings) -> &'static str {
+    match auth {
+        AuthSettings::Token(SecretSource::File(_)) => "replace the token in its file",
+        AuthSettings::Token(_) => "put another into the configuration and reload",
+        AuthSettings::Login(_) => "the daemon logs in again automatically",
+    }
+}
+
 /// The path at which Vault looks up the secret ID of `auth`. `None` if it has none, or if the name
 /// of the AppRole is not known.
 pub(super) fn secret_id_lookup(auth: &AuthSettings, role: Option<&str>) -> Option<String> {
     let AuthSettings::Login(login) = auth else { return None };
-    let has_secret_id = login.fields.iter().any(|(name, _)| *name == "secret_id");
     let (mount, role) = (encode_path(&login.mount), encode_segment(role?));
-    has_secret_id.then(|| format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
+    has_secret_id(auth).then(|| format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
 }
 
 /// How long the secret ID with this `data` in Vault works. `None` if it works for ever.
@@ -195,10 +227,7 @@ impl Credentials {
 impl AuthError {
     /// The error when Vault does not accept the token of `auth`.
     pub(super) fn dead_token(auth: &AuthSettings) -> Self {
-        let remedy = match auth {
-            AuthSettings::Token(SecretSource::File(_)) => "replace the token in its file",
-            _ => "put another into the configuration and reload",
-        };
+        let remedy = remedy_for_dead_token(auth);
         Self::DeadToken(format!(
             "Vault does not accept the token: it has expired, was revoked, is used up, its entity is \
              disabled, or it must not be used from this machine (token_bound_cidrs); {remedy}"
@@ -233,8 +262,9 @@ impl AuthError {
             format!("the configured path (auth.{}.mount, or authPath beside addr)", auth.as_str());
         let advice = advice.replace("MOUNT", &mount);
         let text = format!("{} login refused ({endpoint}): {said}; {advice}", auth.title());
-        if wrong_secret.is_some() {
-            return Self::WrongSecret { text, is_certain };
+        let has_lockout = matches!(auth.as_str(), "appRole" | "userpass");
+        if wrong_secret.is_some() || (has_lockout && said == HIDDEN_REJECTION) {
+            return Self::WrongSecret { text: format!("{text}. {LOCKOUT_DELAY}"), is_certain };
         }
         // What a bare "permission denied" can mean besides.
         let or_else = match auth {

@@ -103,7 +103,7 @@ async fn try_files(
 }
 
 /// A client without open connections.
-fn new_client(endpoint: &Endpoint, tls: &LoadedTls) -> Http {
+pub(crate) fn new_client(endpoint: &Endpoint, tls: &LoadedTls) -> Http {
     let Endpoint { name, url, ip, proxy, .. } = endpoint;
     Http::new(name.clone(), url.clone(), *ip, proxy.clone(), tls.clone())
 }

@@ -7,6 +7,7 @@
 //!   endpoints are all slow still answers.
 //! - A standby that lacks recent data ("is behind") may reject a valid request. Such a rejection is
 //!   final only if the active node sends it.
+//! - After a redirect, an endpoint that may be a load balancer is asked again almost at once. See `redirects`.
 //! - A rejected login counts towards Vault's lockout, so it cannot simply be repeated on the active
 //!   node. Instead, the first attempt already asks a standby to forward it.
 
@@ -28,6 +29,7 @@ use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
 use super::forwarding;
 use super::health::{InFlight, State};
+use super::redirects::ServedBy;
 use super::request::{Call, Node, Verb};
 use super::role::Role;
 use crate::clock::{Deadline, jitter};
@@ -38,6 +40,9 @@ const MAX_IN_FLIGHT: usize = 3;
 /// The pause before a call asks an endpoint again. After a rejection, a standby can catch up in this
 /// time, which takes 126 ms at most. The circuit limits the requests to an endpoint that is down.
 const PAUSE: Duration = Duration::from_millis(150);
+
+/// The same after a redirect from an endpoint that may be a load balancer. It only lets other endpoints go first.
+const AFTER_REDIRECT: Duration = Duration::from_millis(5);
 
 /// The same after [`Fault::Locked`]; an administrator has to unlock the namespace.
 const LOCKED: Duration = Duration::from_secs(5);
@@ -92,6 +97,7 @@ struct Progress<'a> {
 struct Started {
     endpoint: Arc<Endpoint>,
     began: Instant,
+    served_by: ServedBy,
     /// Why it failed, and when this call may ask the endpoint again. `None` while it is running.
     failed: Option<(Fault, Instant)>,
 }
@@ -192,7 +198,7 @@ impl Progress<'_> {
                 let endpoints = self.dispatcher.endpoints.current();
                 free_at.is_some() || endpoints.iter().any(|e| !e.health.state().is_checked)
             }
-            Node::Active => false,
+            Node::Active => free_at.is_some_and(|at| at <= now + AFTER_REDIRECT),
         }
     }
 
@@ -263,10 +269,11 @@ impl Progress<'_> {
         }
         let endpoints = Arc::clone(&self.dispatcher.endpoints);
         let number = index + 1;
+        let served_by = ServedBy::of(&call);
         let attempt = Attempt { endpoints, endpoint: Arc::clone(&endpoint), call, number, reason };
         self.running.push(attempt.send(in_flight).map(move |result| (index, result)).boxed());
         let began = Instant::now();
-        self.attempts.push(Started { endpoint, began, failed: None });
+        self.attempts.push(Started { endpoint, began, served_by, failed: None });
         self.is_hedge = true;
         self.next_start = began + self.hedge_delay;
     }
@@ -301,6 +308,8 @@ impl Progress<'_> {
         };
         let Started { endpoint, began, .. } = &self.attempts[index];
         let verb = self.call.verb;
+        // Attempts at the same time count as one.
+        let has_failed_before = self.failures(endpoint).any(|(_, until)| until <= began);
         let is_over = match &fault {
             Fault::Refused(refusal) => {
                 return Some(Err(self.refused(refusal.clone(), &endpoint.name)));
@@ -315,10 +324,12 @@ impl Progress<'_> {
                 endpoints.len() == 1
                     || others.any(|o| self.failures(o).any(|it| it.0 == Fault::TokenRejected))
             }
+            // The proxy may have hidden a wrong secret. The next login goes to another endpoint.
+            Fault::Forbidden(_) if verb == Verb::Login => true,
+            // Waiting for the deadline would only delay the check of the token.
+            Fault::Forbidden(_) => has_failed_before && self.is_forbidden_everywhere(),
             fault => fault.maybe_processed() && !verb.is_repeatable(),
         };
-        // Attempts at the same time count as one.
-        let has_failed_before = self.failures(endpoint).any(|(_, until)| until <= began);
         let mut pause = jitter::around(PAUSE);
         let (is_rejection, is_of_hsm) = (fault.is_refusal(), matches!(fault, Fault::Hsm(_)));
         if is_rejection {
@@ -332,9 +343,13 @@ impl Progress<'_> {
             self.is_rejected |= has_failed_before && (!is_of_hsm || self.running.is_empty());
         }
         match &fault {
-            Fault::Declined { pause: Some(asked), .. } => pause = pause.max(*asked),
+            Fault::Redirected { target }
+                if self.may_retry_redirect(&self.attempts[index], target) =>
+            {
+                pause = AFTER_REDIRECT;
+            }
             Fault::Locked(_) => pause = LOCKED,
-            _ => {}
+            fault => pause = pause.max(fault.retry_after().unwrap_or_default()),
         }
         self.next_start = Instant::now();
         self.attempts[index].failed = Some((fault, self.next_start + pause));
@@ -344,6 +359,20 @@ impl Progress<'_> {
         self.needs_active = is_rejection && !is_of_hsm || self.call.node == Node::Active;
         self.is_hedge = false;
         None
+    }
+
+    /// Whether every endpoint whose circuit is closed has forbidden this call.
+    fn is_forbidden_everywhere(&self) -> bool {
+        self.dispatcher.endpoints.current().iter().all(|endpoint| {
+            endpoint.health.state().is_open()
+                || self.failures(endpoint).any(|(fault, _)| matches!(fault, Fault::Forbidden(_)))
+        })
+    }
+
+    /// Whether repeating `attempt`, which was redirected to `target`, may reach the active node.
+    fn may_retry_redirect(&self, attempt: &Started, target: &str) -> bool {
+        self.dispatcher.endpoints.may_be_balancer(&attempt.endpoint, target)
+            && attempt.endpoint.health.state().redirects.may_retry(attempt.served_by)
     }
 
     /// Learns from the attempt that brought the answer. Another endpoint counts as failed if it has

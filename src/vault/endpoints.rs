@@ -40,6 +40,15 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most endpoints of a cluster. Further ones are ignored.
 const MAX_ENDPOINTS: usize = 64;
 
+/// The problem of an endpoint whose cluster ID differs from that of the first one. Either one can be the mistake.
+pub(crate) const OTHER_CLUSTER: &str = "belongs to another Vault cluster than the first address that \
+    works, which gets all calls. Unless the keys are replicated between the two, find out which cluster \
+    has your key, and remove the other one from `addr`";
+
+/// The advice when no endpoint works, and some do not respond at all.
+const START_A_NODE: &str = ". Check that Vault runs, and that this node can reach it; \
+    `vault-kms-proxy check --online` tests each endpoint";
+
 /// Creates the transport to an endpoint from its name, its URL and its IP address. The IP address
 /// is `None` if the host was not looked up.
 pub type Connect = Box<dyn Fn(&EndpointName, &Uri, Option<IpAddr>) -> Transport + Send + Sync>;
@@ -77,8 +86,8 @@ pub struct Endpoints {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "{first} and {second} are the active nodes of two Vaults, and one is a copy of the other. Only the \
-     first one encrypts. Do not rotate the key now. Run `vault-kms-proxy reencrypt`, and then remove the \
-     addresses of the second one from `addr`"
+     first one encrypts. Do not rotate the key now. Make sure that `addr` lists the Vault that you want \
+     to keep first. Then run `vault-kms-proxy reencrypt`, and remove the other Vault from `addr` or DNS"
 )]
 pub(crate) struct Copy {
     pub(super) first: EndpointName,
@@ -171,12 +180,61 @@ impl Endpoints {
         let current = self.current();
         let errors = current.iter().map(|endpoint| AttemptError {
             endpoint: endpoint.name.clone(),
-            fault: match endpoint.health.state().last_error {
+            fault: match endpoint.health.state().recent_error() {
                 Some(error) => Fault::NotAsked(Some(error.to_string())),
                 None => otherwise.clone(),
             },
         });
         errors.chain(self.unresolved()).collect()
+    }
+
+    /// Like [`Self::errors`], for a request that another task sends. An endpoint without an error is reported
+    /// as a timeout only if it owes a response.
+    pub(super) fn errors_while_waiting(&self) -> Vec<AttemptError> {
+        let current = self.current();
+        let is_awaited = |name: &EndpointName| {
+            let mut endpoints = current.iter();
+            endpoints.any(|endpoint| endpoint.name == *name && endpoint.health.state().is_awaited())
+        };
+        let mut errors = self.errors(&Fault::Deadline);
+        errors.retain(|error| error.fault != Fault::Deadline || is_awaited(&error.endpoint));
+        errors
+    }
+
+    /// Whether `endpoint`, which has redirected a request to `target`, may be a load balancer. If `target` is
+    /// another configured address, the nodes are addressed directly, and failover finds the active one.
+    pub(super) fn may_be_balancer(&self, endpoint: &Endpoint, target: &str) -> bool {
+        let Ok(target) = target.parse() else { return true };
+        let target = EndpointName::of(&target);
+        let is_target = |other: &Arc<Endpoint>| {
+            other.url != endpoint.url && EndpointName::of(&other.url) == target
+        };
+        !self.current().iter().any(is_target)
+    }
+
+    /// Explains the silence of `endpoint` if its host name responds only over the other IP version. Vault then
+    /// probably listens on only one version, although DNS has records for both.
+    pub(crate) fn ip_version_mismatch(
+        &self,
+        endpoint: &Endpoint,
+        responds: impl Fn(&Endpoint) -> bool,
+    ) -> Option<String> {
+        let is_ipv6 = endpoint.ip?.is_ipv6();
+        let current = self.current();
+        let responds_over = |ipv6: bool| {
+            let same_name = current.iter().filter(|other| other.url == endpoint.url);
+            same_name
+                .filter(|other| other.ip.is_some_and(|ip| ip.is_ipv6() == ipv6))
+                .any(|other| responds(other))
+        };
+        let (silent, working, record) =
+            if is_ipv6 { ("IPv6", "IPv4", "AAAA") } else { ("IPv4", "IPv6", "A") };
+        (responds_over(!is_ipv6) && !responds_over(is_ipv6)).then(|| {
+            format!(
+                "The same host name responds over {working}, so calls work, but not over {silent}. Make \
+                 Vault reachable over {silent}, or remove the {record} record"
+            )
+        })
     }
 
     /// Errors for the host names without an address.
@@ -190,63 +248,85 @@ impl Endpoints {
         self.addresses.lock().iter().filter(|address| address.ips.is_empty()).map(error).collect()
     }
 
-    /// Each endpoint that fails, and each host name that cannot be looked up. `subject` is the
-    /// cluster, which causes these problems if it does not answer at all.
+    /// The problems of each endpoint and host name. If no endpoint works, the first finding is an error of
+    /// `subject`, the cluster, which summarizes the others.
     pub(super) fn findings(&self, subject: &str) -> Vec<Finding> {
         let current = self.current();
-        let cluster_id = self.cluster_id();
-        let failing = current.iter().filter_map(|endpoint| {
-            let state = endpoint.health.state();
-            let (text, advice) = if let Some((outage, error)) = state.outage() {
-                let place = if endpoint.ip.is_some() { "DNS" } else { "`addr`" };
-                let text = format!("has failed for {} s: {error}", outage.as_secs());
-                match state.is_open() {
-                    true => (
-                        text,
-                        format!("If the node is gone for good, remove its address from {place}"),
-                    ),
-                    false => (text, "See `vault list sys/quotas/rate-limit`".to_owned()),
-                }
-            } else if state.cluster_id.is_some() && state.cluster_id != cluster_id {
-                let text = "belongs to another Vault cluster, so it gets no calls while an address \
-                            before it works";
-                let advice = "Remove it from `addr`, unless the keys are replicated to it";
-                (text.to_owned(), advice.to_owned())
-            } else {
-                return None;
-            };
-            Some((format!("endpoint {}", endpoint.name), text, advice))
-        });
-        let mut failing: Vec<_> = failing.collect();
-        let mut is_down = failing.len() == current.len();
+        let mut findings: Vec<_> =
+            current.iter().filter_map(|endpoint| self.endpoint_finding(endpoint)).collect();
+        let failing = findings.iter().filter(|finding| finding.level == Level::Warning);
+        let mut is_down = failing.count() == current.len();
         for Address { url, ips, error, .. } in self.addresses.lock().iter() {
             if let Some(error) = error {
                 let host = format!("host {}", url.host().unwrap_or_default());
-                let advice = "Correct DNS or `addr`; known IPs stay in use".to_owned();
-                failing.push((host, format!("cannot be resolved: {error}"), advice));
+                let text = format!(
+                    "cannot be resolved: {error}. Correct DNS or `addr`; known IPs stay in use"
+                );
+                findings.push(Finding::new(host, Level::Warning, text));
             } else {
                 is_down &= !ips.is_empty(); // if empty, the first lookup still runs
             }
         }
-        let findings = failing.iter().map(|(name, text, advice)| {
-            let text = format!("{text}. {advice}");
-            Finding::new(name, Level::Warning, text).part_of(subject)
-        });
-        let mut findings: Vec<_> = findings.collect();
-        findings.extend(self.copy.load().iter().map(|copy| {
+
+        let summary = is_down.then(|| Finding::new(subject, Level::Error, self.outage_summary()));
+        let parts = findings.into_iter().map(|finding| finding.part_of(subject));
+        let copy = self.copy.load_full().map(|copy| {
             let subject = format!("copy of the Vault in cluster {}", self.cluster);
             Finding::new(subject, Level::Error, copy.to_string())
-        }));
-        if is_down {
-            let texts = failing.iter().map(|(name, text, _)| format!("{name}: {text}"));
-            let text = format!(
-                "no address answers: {}. Repair a node; `vault-kms-proxy check --online` tests each \
-                 of them",
-                texts.collect::<Vec<_>>().join("; ")
-            );
-            findings.insert(0, Finding::new(subject, Level::Error, text));
+        });
+        summary.into_iter().chain(parts).chain(copy).collect()
+    }
+
+    fn endpoint_finding(&self, endpoint: &Endpoint) -> Option<Finding> {
+        let state = endpoint.health.state();
+        let (level, text) = if let Some((outage, error)) = state.outage() {
+            let failure = describe_failure(outage, error);
+            let responds = |other: &Endpoint| {
+                let other = other.health.state();
+                other.is_checked && other.passes_checks() && other.outage().is_none()
+            };
+            match self.ip_version_mismatch(endpoint, responds) {
+                // Other errors contain their own advice.
+                _ if !error.is_silence() => (Level::Warning, failure),
+                Some(mismatch) => (Level::Notice, format!("{failure}. {mismatch}")),
+                None => {
+                    let place = if endpoint.ip.is_some() { "DNS" } else { "`addr`" };
+                    let advice = "If the node is gone for good, remove its address from";
+                    (Level::Warning, format!("{failure}. {advice} {place}"))
+                }
+            }
+        } else if state.cluster_id.is_some() && state.cluster_id != self.cluster_id() {
+            (Level::Warning, OTHER_CLUSTER.to_owned())
+        } else {
+            let redirect = state.redirects.persistent()?;
+            let text = format!("serves only some requests, so calls need retries. It {redirect}");
+            (Level::Notice, text)
+        };
+        Some(Finding::new(format!("endpoint {}", endpoint.name), level, text))
+    }
+
+    /// Says why no endpoint works.
+    fn outage_summary(&self) -> String {
+        let mut causes = Vec::new();
+        let mut is_any_silent = false;
+        for endpoint in self.current().iter() {
+            if let Some((outage, error)) = endpoint.health.state().outage() {
+                is_any_silent |= error.is_silence();
+                causes.push(format!(
+                    "endpoint {}: {}",
+                    endpoint.name,
+                    describe_failure(outage, error)
+                ));
+            }
         }
-        findings
+        for Address { url, error, .. } in self.addresses.lock().iter() {
+            let host = url.host().unwrap_or_default();
+            causes.extend(
+                error.iter().map(|error| format!("host {host}: cannot be resolved: {error}")),
+            );
+        }
+        let advice = if is_any_silent { START_A_NODE } else { "" };
+        format!("no endpoint can serve requests: {}{advice}", causes.join("; "))
     }
 
     /// Updates the endpoints. Those that stay keep their health and connections.
@@ -321,6 +401,10 @@ impl Endpoints {
             sleep(jitter::around(pause)).await;
         }
     }
+}
+
+fn describe_failure(duration: Duration, error: &Fault) -> String {
+    format!("has failed for {} s: {error}", duration.as_secs())
 }
 
 /// Looks up a host name through the system, which respects `/etc/hosts` and a local cache.

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::answer::RATE_LIMITED;
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
+use super::redirects::{Redirects, ServedBy};
 use super::role::{Checked, Role};
 use crate::clock::jitter;
 use crate::config::settings::ClusterName;
@@ -66,12 +66,17 @@ pub struct State {
     pub standbys_forward: bool,
     /// See [`Checked::forwards_on_request`].
     pub forwards_on_request: bool,
+    /// See [`Checked::is_bad_request`].
+    pub is_bad_request: bool,
     /// Whether a health check has ended, successfully or not.
     pub is_checked: bool,
     /// When a health check last found a standby.
     standby_at: Option<Instant>,
     /// Why the last request or health check failed. `None` after a success.
     pub last_error: Option<Fault>,
+    /// When the endpoint last declined a request, and its response. `None` after it has served one.
+    declined: Option<(Instant, Fault)>,
+    pub(super) redirects: Redirects,
     /// Failures since the last success. Enough of them open the circuit.
     failures: Option<Failures>,
     /// The end of the pause for which the endpoint has asked.
@@ -152,6 +157,7 @@ impl Health {
         // A slow answer counts at once, and fades with the next ones.
         state.latency = Some(state.latency.map_or(took, |known| took.max((known * 7 + took) / 8)));
         state.limit = None;
+        state.declined = None;
         self.recover(&mut state);
     }
 
@@ -173,12 +179,14 @@ impl Health {
     /// `pause`, because of a rate limit or an election.
     pub fn declined(&self, fault: Fault, pause: Option<Duration>) {
         let mut state = self.state.lock();
-        if let Fault::Declined { reason, pause: Some(pause), .. } = &fault
-            && reason == RATE_LIMITED
-        {
+        if let Fault::RateLimited { pause, .. } = &fault {
             let since = state.limit().map_or_else(Instant::now, |(since, ..)| *since);
             state.limit = Some((since, Instant::now() + *pause, fault.clone()));
         }
+        if matches!(fault, Fault::Forbidden(_)) {
+            state.latency = state.latency.max(Some(FAILURE_COST));
+        }
+        state.declined = Some((Instant::now(), fault.clone()));
         state.last_error = Some(fault);
         if let Some(pause) = pause {
             state.latency = state.latency.max(Some(FAILURE_COST));
@@ -186,6 +194,32 @@ impl Health {
             state.next_request = None;
             self.check_now.notify_one();
         }
+    }
+
+    /// The endpoint could not forward a request to the active node. The endpoint itself may work.
+    pub(super) fn declined_to_forward(&self, fault: Fault) {
+        self.state.lock().declined = Some((Instant::now(), fault));
+    }
+
+    /// An endpoint that may be a load balancer has redirected a request. See [`Redirects`].
+    pub(super) fn redirected(&self, kind: ServedBy, fault: Fault) {
+        let may_retry = {
+            let redirects = &mut self.state.lock().redirects;
+            redirects.record_redirect(kind, &fault);
+            redirects.may_retry(kind)
+        };
+        match kind {
+            ServedBy::AnyNode => {
+                let pause = fault.retry_after().filter(|_| !may_retry);
+                self.declined(fault, pause);
+            }
+            ServedBy::ActiveNode => self.declined_to_forward(fault),
+        }
+    }
+
+    /// A request was answered, so a series of redirects of its `kind` has ended.
+    pub(super) fn end_redirects(&self, kind: ServedBy) {
+        self.state.lock().redirects.record_success(kind);
     }
 
     /// Records what a health check has found. Returns whether the node may serve requests.
@@ -208,11 +242,16 @@ impl Health {
             Ok(checked) => {
                 state.standbys_forward = checked.standbys_forward;
                 state.forwards_on_request = checked.forwards_on_request;
+                state.is_bad_request = checked.is_bad_request;
                 state.cluster_id = checked.cluster_id.or_else(|| state.cluster_id.take());
-                role.problem().map(|problem| Fault::Unreachable(problem.to_owned()))
+                role.problem().map(Fault::Unusable)
             }
             Err(fault) => Some(fault),
         };
+        let ends_pause = role == Role::Active && state.redirects.record_active_node();
+        if ends_pause {
+            state.paused_until = None;
+        }
         let is_good = fault.is_none();
         if let Some(fault) = fault {
             self.fail(&mut state, fault, role.problem().is_some(), true);
@@ -228,7 +267,7 @@ impl Health {
             }
             self.show(&state);
         }
-        if is_first || role != previous || is_good && was_open {
+        if is_first || role != previous || is_good && was_open || ends_pause {
             self.improved.notify_waiters(); // calls may wait for the active node, or for any node
         }
         is_good
@@ -281,6 +320,18 @@ impl State {
     /// Whether it does not work now, so that another Vault in `addr` may take its place.
     pub fn is_down(&self) -> bool {
         self.is_open() && self.failures.is_some_and(|it| it.last.elapsed() < DOWN)
+    }
+
+    /// Why a call that is still waiting has not been served by this endpoint. Unlike [`Self::last_error`], this
+    /// survives a good health check, so that a response is not reported as a timeout.
+    pub(super) fn recent_error(&self) -> Option<&Fault> {
+        let declined = self.declined.as_ref().filter(|(at, _)| at.elapsed() < DOWN);
+        self.last_error.as_ref().or(declined.map(|(_, fault)| fault))
+    }
+
+    /// Whether the endpoint owes a response to a request or to its first health check.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.in_flight > 0 || !self.is_checked
     }
 
     /// The rate limit, unless no request has met it for some time.

@@ -284,6 +284,10 @@ async fn connect(
     if !answer.status().is_success() {
         let advice = match answer.status() {
             StatusCode::PROXY_AUTHENTICATION_REQUIRED => "write USER:PASSWORD@ into its URL",
+            status if status.is_server_error() => {
+                "it cannot reach Vault. Check that Vault runs, and if this node can reach Vault \
+                 directly, add the address to NO_PROXY"
+            }
             _ => "allow this address there, or add it to NO_PROXY",
         };
         return Err(format!("the proxy answers {}; {advice}", answer.status()).into());

@@ -33,6 +33,8 @@ pub struct Checked {
     /// Whether a standby forwards a request that has the header of `forwarding.rs`, as in OpenBao 2.7
     /// and later.
     pub forwards_on_request: bool,
+    /// Whether the health check itself got status 400. Vault never sends that, so a proxy rejects this client.
+    pub is_bad_request: bool,
 }
 
 // === impl Role ===

@@ -99,7 +99,13 @@ pub(crate) fn read(answer: &Answer) -> Result<Checked, Fault> {
     // Every release of HashiCorp Vault reports `performance_standby`. Recent releases of OpenBao do not.
     let is_openbao = body["performance_standby"].is_null();
     let forwards_on_request = is_openbao && major_minor(version) >= Some(forwarding::FIRST_RELEASE);
-    Ok(Checked { role, cluster_id, standbys_forward, forwards_on_request })
+    Ok(Checked {
+        role,
+        cluster_id,
+        standbys_forward,
+        forwards_on_request,
+        is_bad_request: status == 400,
+    })
 }
 
 /// The major and minor number of a version such as `2.7.2`.

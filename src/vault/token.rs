@@ -1,12 +1,13 @@
 //! The token of a cluster.
 //!
 //! One task gets, renews and replaces it (`keeper`), and publishes a [`TokenState`]. Calls wait for a
-//! token there. `client` sends the requests about tokens, and `everywhere` tries the token at each
-//! endpoint.
+//! token there. `next_login` tests the next login, and tries it early if requests are denied. `client` sends the
+//! requests about tokens, and `everywhere` tries the token at each endpoint.
 
 mod client;
 mod everywhere;
 mod keeper;
+mod next_login;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +20,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::{Instrument as _, info, info_span};
 
 use self::client::Client;
-pub use self::client::LOOKUP_SELF;
+pub use self::client::{LOOKUP_SELF, role_name};
 use super::Dispatch;
-use super::auth::AuthError;
+use super::auth::{self, AuthError};
 use super::endpoints::Endpoints;
-use super::error::{CallError, CallErrorKind, Fault};
+use super::error::{CallError, CallErrorKind};
 use super::request::Call;
 use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
@@ -53,6 +54,14 @@ pub struct TokenState {
     pub use_limit: Option<String>,
     /// Whether another token can follow this one.
     pub next_login: NextLogin,
+    /// The role that Vault chose at the login. `None` for a token from the configuration or a file.
+    pub role: Option<String>,
+    /// Set from a forbidden lookup of the token until a request with the token succeeds.
+    forbidden: Option<Forbidden>,
+    /// Whether a policy denies a request, and the daemon will not try another login to get new policies.
+    needs_restart: bool,
+    /// Whether Vault has rejected the previous token, and no other one has followed yet.
+    was_rejected: bool,
     /// Whether renewals can no longer keep the token alive.
     is_ending: bool,
     /// Why the last renewal failed.
@@ -63,6 +72,16 @@ pub struct TokenState {
     short_lives: u32,
 }
 
+/// A token whose lookup gets a 403 that does not show whether the token is invalid, or a proxy blocks the request.
+/// The token stays in use until another one works.
+#[derive(Clone, Debug)]
+struct Forbidden {
+    /// The response to the lookup, and what happens next.
+    explanation: String,
+    /// Why the last attempt to replace the token has failed.
+    login_error: Option<String>,
+}
+
 /// Whether another token can follow the present one. The texts are for an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum NextLogin {
@@ -71,8 +90,10 @@ pub enum NextLogin {
     Unknown,
     /// Nothing is known against it.
     Works,
-    /// It cannot be tested, or its secret ID will expire.
-    Doubtful(String),
+    /// The secret ID cannot be looked up, so its remaining uses are unknown.
+    Untested(String),
+    /// The secret ID has unlimited uses, but will expire.
+    Expiring(String),
     /// Each login uses up some of the secret ID.
     Limited(String),
     Fails(String),
@@ -143,7 +164,9 @@ impl TokenState {
     /// Why the next login may not work.
     pub fn doubt(&self) -> Option<&str> {
         match &self.next_login {
-            NextLogin::Doubtful(why) | NextLogin::Limited(why) => Some(why),
+            NextLogin::Untested(why) | NextLogin::Expiring(why) | NextLogin::Limited(why) => {
+                Some(why)
+            }
             _ => None,
         }
     }
@@ -161,6 +184,13 @@ impl TokenState {
 
     /// Whether calls have a token, and whether the next login will work.
     pub(super) fn finding(&self, subject: String) -> Finding {
+        if let Some(forbidden) = self.forbidden.as_ref().filter(|_| self.has_token()) {
+            let mut text = forbidden.explanation.clone();
+            if let Some(error) = &forbidden.login_error {
+                text += &format!(". The last login did not help: {error}");
+            }
+            return Finding::new(subject, Level::Error, text);
+        }
         let (level, text) = match (self.has_token(), self.refusal(), self.last_error()) {
             (false, _, Some(error)) => (Level::Error, format!("no token, so calls fail: {error}")),
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
@@ -175,6 +205,15 @@ impl TokenState {
             (true, None, None) => (Level::Ok, "has a token".to_owned()),
         };
         Finding::new(subject, level, text)
+    }
+
+    /// Tells an operator how a corrected role reaches the daemon, if that does not happen automatically.
+    pub(super) fn restart_finding(&self, cluster: &str) -> Option<Finding> {
+        let text = "a policy or a proxy denies a request. A corrected policy takes effect at once. If you \
+            change which policies the role has, restart the daemon: it does not log in again automatically, \
+            because that could use up the secret ID. The restart needs a secret ID that still works";
+        let subject = format!("role in {cluster}");
+        self.needs_restart.then(|| Finding::new(subject, Level::Notice, text))
     }
 
     fn needs_login(&self) -> bool {
@@ -285,9 +324,39 @@ impl Tokens {
         }
         sleep_until(checked.map_or(rejected, |at| at + SPACING)).await;
         *checked = Some(Instant::now());
-        if let Err(AuthError::DeadToken(_)) = self.client.look_up(&token.value).await {
-            self.drop_token(token);
+        match self.client.look_up(&token.value).await {
+            Ok(_) => self.note_success(),
+            Err(AuthError::DeadToken(_)) => self.drop_token(token),
+            Err(AuthError::Unavailable(error)) => self.note_failed_lookup(token, &error),
+            Err(_) => {}
         }
+    }
+
+    /// Records that a request with the token has succeeded.
+    pub(super) fn note_success(&self) {
+        if self.state.borrow().forbidden.is_some() {
+            self.state.send_modify(|now| now.forbidden = None);
+        }
+    }
+
+    /// Marks `token` as [`Forbidden`] if that is why its lookup has failed.
+    fn note_failed_lookup(&self, token: &Token, error: &CallError) {
+        let Some(response) = error.forbidden() else { return };
+        if self.state.borrow().use_limit.is_some() {
+            return self.drop_token(token); // it is probably used up
+        }
+        let remedy = auth::remedy_for_dead_token(&self.client.settings.auth);
+        let explanation = format!(
+            "the token may have expired or been revoked, because even its lookup is forbidden; {remedy}. \
+             The response was: {response}"
+        );
+        self.state.send_if_modified(|now| {
+            let is_new = now.holds(token) && now.forbidden.is_none();
+            if is_new {
+                now.forbidden = Some(Forbidden { explanation, login_error: None });
+            }
+            is_new
+        });
     }
 
     /// The error of a call without a token.
@@ -295,8 +364,15 @@ impl Tokens {
         let now = self.state.borrow().clone();
         let why = now.last_error().or(now.use_limit.as_deref()).map(str::to_owned);
         let why = why.unwrap_or_else(|| {
-            let errors = self.endpoints.errors(&Fault::Deadline);
-            errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+            let rejected =
+                now.was_rejected.then(|| "Vault has rejected the previous token".to_owned());
+            let errors = self.endpoints.errors_while_waiting();
+            let mut causes: Vec<_> = rejected.into_iter().collect();
+            causes.extend(errors.iter().map(ToString::to_string));
+            if errors.is_empty() {
+                causes.push("the next login has not finished".to_owned());
+            }
+            causes.join("; ")
         });
         let why = match now.token {
             Some(_) => format!("the last one has expired, and there is no other yet: {why}"),
@@ -308,7 +384,15 @@ impl Tokens {
 
     /// Forgets `token`. Its metrics keep their values, for the alert about its expiry.
     fn drop_token(&self, token: &Token) {
-        if self.state.send_if_modified(|now| now.holds(token) && now.token.take().is_some()) {
+        let is_dropped = self.state.send_if_modified(|now| {
+            let is_held = now.holds(token);
+            if is_held {
+                now.token = None;
+                now.was_rejected = true;
+            }
+            is_held
+        });
+        if is_dropped {
             info!(cluster = %self.endpoints.cluster, "Vault no longer accepts the token.");
         }
     }

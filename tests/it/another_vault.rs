@@ -76,7 +76,7 @@ async fn a_reload_to_a_vault_with_another_key_is_rejected() -> lab::Result {
     // The other key has the same name, versions and creation times.
     let moved = config.clone().addresses(&[new.address()]);
     let line = daemon.reload(&moved, "Reload failed").await?;
-    assert!(line.contains("was deleted or replaced"), "{line}");
+    assert!(line.contains("another Vault cluster than before responds"), "{line}");
     assert_eq!(v1.decrypt(&cipher).await?, DEK);
 
     // The right key has moved to the other Vault.

@@ -154,7 +154,7 @@ async fn a_token_that_needs_the_old_certificate_is_replaced() -> lab::Result {
     bao.write_client(if lab::install::is_vault()? { &bao.next_year } else { &bao.this_year })?;
     daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
     daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
-    assert!(!daemon.log().contains("no address answers"), "{}", daemon.log());
+    assert!(!daemon.log().contains("no endpoint can serve requests"), "{}", daemon.log());
     check_round_trip(&daemon).await
 }
 

@@ -199,7 +199,9 @@ async fn a_policy_error_is_explained_and_ends_by_itself() -> lab::Result {
 async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let role = "auth/approle/role/kms";
-    bao.node.admin().write(role, json!({ "token_policies": ["default"] })).await?;
+    // This policy lets the daemon see that its secret ID has unlimited uses.
+    bao.node.admin().write_policy("wrong", &policy_for(&["other"])).await?;
+    bao.node.admin().write(role, json!({ "token_policies": ["wrong"] })).await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
     daemon.wait_readyz("policy", PATIENCE).await?;
     bao.node.admin().write(role, json!({ "token_policies": ["kms"] })).await?;
@@ -210,26 +212,32 @@ async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
 /// One key is denied. Another login would fail, or return a token that may do even less.
 #[tokio::test]
 async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
-    let play = async |change: serde_json::Value, uses: u32| {
+    let play = async |is_secret_destroyed: bool| {
         let bao = Bao::start("1h", "24h").await?;
-        let (admin, role) = (bao.node.admin(), "auth/approle/role/kms");
+        let admin = bao.node.admin();
         admin.create_key("other").await?;
-        // Without this rule, the daemon cannot know that the secret ID is used up.
-        let policy = policy_for(&["kube"]);
-        let rules: Vec<_> = policy.lines().filter(|line| !line.contains("secret-id")).collect();
-        admin.write_policy("kms", &rules.join("\n")).await?;
-        admin.write(role, json!({ "secret_id_num_uses": uses })).await?;
-        replace(&bao.secret_file(), &admin.new_secret_id("kms").await?)?;
         let daemon = Daemon::start(DAEMON, bao.config().await?.keys(&["kube", "other"])).await?;
         wait_for_success(&daemon.kms()).await?;
-        admin.write(role, change).await?;
+        // Vault logs a response after it has read the secret ID. The daemon's next lookup follows in five minutes.
+        lab::eventually("the daemon has looked up its secret ID", PATIENCE, || async {
+            let log = std::fs::read_to_string(bao.node.folder().join("audit.log"))?;
+            let is_response = |line: &str| {
+                line.contains("secret-id/lookup") && line.contains(r#""type":"response""#)
+            };
+            Ok(log.lines().any(is_response).then_some(()))
+        })
+        .await?;
+        if is_secret_destroyed {
+            admin.destroy_secret_id("kms", &bao.secret_id).await?;
+        } else {
+            admin.write("auth/approle/role/kms", json!({ "token_policies": ["default"] })).await?;
+        }
         let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 1, &[]);
         daemon.wait_for_log("Another login has not helped", PATIENCE).await?;
         callers.more(20, PATIENCE).await?;
         callers.expect_no_failure().await.map(drop)
     };
-    let less = json!({ "token_policies": ["default"] });
-    tokio::try_join!(Box::pin(play(json!({}), 1)), Box::pin(play(less, 0))).map(drop)
+    tokio::try_join!(Box::pin(play(true)), Box::pin(play(false))).map(drop)
 }
 
 #[tokio::test]
@@ -257,9 +265,9 @@ async fn a_client_that_a_rate_limit_blocks_says_so() -> lab::Result {
     // Health checks succeed meanwhile.
     for _ in 0..3 {
         let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-        assert!(error.message().contains("limits our rate"), "{error}");
+        assert!(error.message().contains("rate limit quota in Vault"), "{error}");
     }
-    daemon.wait_readyz("limits our rate", PATIENCE).await.map(drop)
+    daemon.wait_readyz("rate limit quota in Vault", PATIENCE).await.map(drop)
 }
 
 #[tokio::test]

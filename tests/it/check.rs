@@ -114,9 +114,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     assert_eq!(ran.code, 1);
     assert_contains(
         &ran.stdout,
-        &[
-            "  FAIL the policy lacks: path \"transit/decrypt/kube\" { capabilities = [\"update\"] }\n",
-        ],
+        &["add to the policy: path \"transit/decrypt/kube\" { capabilities = [\"update\"] }\n"],
     );
 
     let ran = check_online(folder, with_policy(&policy, "5m").await?).await?;

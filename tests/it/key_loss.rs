@@ -46,7 +46,7 @@ async fn a_key_recreated_by_an_encrypt_is_reported() -> lab::Result {
         kms.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err(),
         kms.v2().status().await.map(drop).unwrap_err(),
     ] {
-        assert!(refused.message().contains("Restore the key from a backup"), "{refused}");
+        assert!(refused.message().contains("restore the key from a backup"), "{refused}");
     }
     // The running kube-apiserver still has its seed.
     assert_eq!(plane.write(5).await, 5);

@@ -38,7 +38,7 @@ async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
     standbys[0].kill();
     leader.seal().await?;
     standbys[1].seal().await?;
-    let begin = "cluster default: no address answers: ";
+    let begin = "cluster default: no endpoint can serve requests: ";
     eventually("the log has the outage and a summary of the calls", PATIENCE, || async {
         let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
         let log = daemon.log();
@@ -116,7 +116,7 @@ async fn a_deleted_key_is_one_error_until_it_is_restored() -> lab::Result {
     println!("{}", &daemon.log()[mark..]);
     let errors = messages(&daemon, mark, "ERROR");
     assert_eq!(errors.len(), 1, "{errors:?}");
-    for part in ["kek kube: ", "was deleted or replaced", "Restore the key from a backup"] {
+    for part in ["kek kube: ", "was deleted or replaced", "restore the key from a backup"] {
         assert!(errors[0].contains(part), "{part}: {}", errors[0]);
     }
     assert_eq!(warnings(&daemon, mark), [""; 0]);

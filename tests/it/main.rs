@@ -22,6 +22,7 @@ mod chaos;
 mod check;
 mod command_line;
 mod configuration_files;
+mod diagnosis;
 mod disaster_recovery;
 mod enable_print;
 mod etcd;

@@ -199,7 +199,7 @@ async fn the_target_of_every_redirect_is_named() -> lab::Result {
     let fake = FakeVault::start().await?;
     let redirect = Answer::raw(307, "").header("Location", "https://vault.example:8443/v1/x");
     let config = Config::new().keys(&["kube"]).token("t").addresses(&[fake.address()]);
-    let problem = "it redirects to https://vault.example:8443; write this address in addr";
+    let problem = "redirects to https://vault.example:8443 (HTTP 307)";
     // First a standby that does not forward requests, then a proxy that redirects all of them.
     for path in ["auth/", ""] {
         fake.on(path, redirect.clone());

@@ -63,6 +63,7 @@ fn check(name: &str, verb: Verb, reply: &Reply, (status, expected): (u16, Expect
         Some(Fault::TokenRejected) => Token,
         Some(Fault::CannotServe { .. }) => CannotServe,
         Some(Fault::Declined { .. } | Fault::Locked(_)) => Retry,
+        Some(Fault::Redirected { .. } | Fault::RateLimited { .. }) => Retry,
         Some(Fault::Stale(Refusal::Misconfigured(_))) => StaleMisconfigured,
         Some(Fault::Stale(refusal)) => Stale(refusal),
         Some(Fault::Refused(refusal)) => match (&expected, refusal) {
@@ -288,7 +289,7 @@ async fn answers_about_tokens_policies_mounts_and_limits() -> lab::Result {
 
     // Rate limits, without and with the `Retry-After` header.
     let pause = |reply: &Reply| match fault_of(reply, Verb::Encrypt) {
-        Some(Fault::Declined { pause, .. }) => pause,
+        Some(fault @ (Fault::Declined { .. } | Fault::RateLimited { .. })) => fault.retry_after(),
         fault => panic!("a rate limit was classified as {fault:?}"),
     };
     let limit = json!({ "rate": 1.0, "interval": "20s", "path": "transit/" });

@@ -21,6 +21,11 @@ use crate::transit::{KeyMetadata, Refusal, TransitError};
 const READ_DENIED: &str = "the token may not read the key. KMS v1 encrypts with Vault's newest version, \
     KMS v2 does not work. `vault-kms-proxy check --online` shows the missing rule";
 
+/// The same if the daemon has read the key earlier.
+const READ_NO_LONGER_ALLOWED: &str = "the token may no longer read the key. Calls work, but the daemon \
+    notices neither a rotation nor a lost key, and after a restart KMS v2 may not work. \
+    `vault-kms-proxy check --online` shows the missing rule";
+
 // === impl Kek ===
 
 impl Kek {
@@ -92,6 +97,7 @@ impl Kek {
                 let text = error.to_string();
                 (Level::Error, text.split_once(": ").map_or("", |(_, text)| text).to_owned())
             }
+            (Ok(_), _) if state.read_denied => (Level::Error, READ_NO_LONGER_ALLOWED.to_owned()),
             _ if state.read_denied => (Level::Error, READ_DENIED.to_owned()),
             (Ok(key_id), None) => (Level::Ok, key_id),
             (Ok(key_id), Some(error)) => {
@@ -174,10 +180,21 @@ impl Kek {
                     "local keys encrypt and decrypt without Vault for another {left}; {reboot}"
                 ),
             ),
+            _ if state.history.is_replaced() && keys.usable().next().is_some() => (
+                Level::Warning,
+                "the local keys still decrypt, but they do not encrypt while the Transit key is missing"
+                    .to_owned(),
+            ),
             _ if keys.refused.is_some() || (left.is_none() && !only_decrypts) => {
                 let why = keys.refused.clone();
                 let why = why.or(active.and_then(|active| keys.why_not(active)));
-                let why = why.unwrap_or_else(|| "it was not derived yet".to_owned());
+                let is_unusable = active.is_none() && (key.is_some() || state.history.is_replaced());
+                let otherwise = if is_unusable {
+                    "no version of the Transit key can encrypt"
+                } else {
+                    "it was not derived yet"
+                };
+                let why = why.unwrap_or_else(|| otherwise.to_owned());
                 let why = match seal_key_loss {
                     Some(loss) => format!("{why}, and {loss}"),
                     None => why,

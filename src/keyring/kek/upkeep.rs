@@ -15,7 +15,7 @@ use super::{
 use crate::clock::{Deadline, backoff, jitter};
 use crate::config::settings::KekSettings;
 use crate::keyring::history::{CONFIRM_AFTER, Comparison};
-use crate::keyring::{EncryptFor, KeyringError};
+use crate::keyring::{EncryptFor, KeyLoss, KeyringError};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
@@ -111,6 +111,7 @@ impl Kek {
         let is_confirmed = node == Node::Active && (result.is_ok() || is_missing);
         let is_denied = refusal == Some(&PolicyDenied);
         let may_encrypt = if is_denied { self.may_encrypt_unread().await } else { None };
+        let is_mount_missing = matches!(refusal, Some(Misconfigured(_)));
         let outcome = if result.is_ok() { "ok" } else { "error" };
         let [kek] = self.label();
         metrics::add(Metric::MetadataReads, 1, &[kek, KeyValue::new("result", outcome)]);
@@ -121,6 +122,14 @@ impl Kek {
             Ok(listed) => (listed, None),
             Err(error) => (None, Some(error)),
         };
+        if error.is_none() || is_missing {
+            let clusters = state.history.known.cluster_id.as_ref().zip(self.transit.cluster_id());
+            state.loss = match clusters {
+                Some((known, found)) if *known != found => KeyLoss::Cluster,
+                _ if is_mount_missing => KeyLoss::Mount,
+                _ => KeyLoss::Key,
+            };
+        }
         if error.is_none() && self.transit.has_copy() {
             state.history.observe_copy(listed);
         } else if error.is_none() || is_missing {
@@ -246,7 +255,7 @@ impl Kek {
                 Some((Comparison::Restored { lost: version }, _)) => {
                     return Err(KeyringError::VersionMissing { kek: self.name().clone(), version });
                 }
-                Some(_) => return Err(self.replaced()),
+                Some(_) => return Err(self.replaced(&self.state.lock())),
             }
             let result = match test {
                 true => self.test(deadline).await,

@@ -14,9 +14,11 @@ enum Expect {
     Fault,
     /// Try another endpoint. The circuit of this one opens at once.
     Eject,
+    /// Try another endpoint, and check the token.
+    Forbidden,
 }
 
-use Expect::{Eject, Fault, Final, Other, Stale, Token};
+use Expect::{Eject, Fault, Final, Forbidden, Other, Stale, Token};
 
 fn word(fault: Option<&super::Fault>) -> Expect {
     match fault {
@@ -24,6 +26,8 @@ fn word(fault: Option<&super::Fault>) -> Expect {
         Some(super::Fault::TokenRejected) => Token,
         Some(super::Fault::Stale(_)) => Stale,
         Some(super::Fault::Declined { .. } | super::Fault::Locked(_)) => Other,
+        Some(super::Fault::Redirected { .. } | super::Fault::RateLimited { .. }) => Other,
+        Some(super::Fault::Forbidden(_)) => Forbidden,
         Some(super::Fault::Failed { .. }) => Fault,
         Some(super::Fault::CannotServe { .. }) => Eject,
         Some(fault) => panic!("{fault}"),
@@ -36,10 +40,7 @@ fn fault_of(verb: Verb, status: u16, body: &str) -> Option<super::Fault> {
 
 /// The pause before the next request to the endpoint.
 fn pause(answer: &Answer) -> Option<Duration> {
-    match answer.fault.clone() {
-        Some(super::Fault::Declined { pause, .. }) => pause,
-        fault => panic!("{answer:?}: {fault:?}"),
-    }
+    answer.fault.as_ref()?.retry_after()
 }
 
 const DR: &str = "path disabled in replication DR secondary mode";
@@ -102,7 +103,7 @@ fn every_row_of_the_answer_table_holds() {
         ("policy", Decrypt, 403, ACL, Final),
         ("policy, key read", ReadKey, 403, ACL, Final),
         ("policy, lookup", LookupSelf, 403, ACL, Final),
-        ("another 403 of Vault's", Decrypt, 403, "request failed: CIDR mismatch", Final),
+        ("403 with an unknown text", Decrypt, 403, "forbidden", Forbidden),
         ("another key, or damage", Decrypt, 400, MAC, Stale),
         ("too old", Decrypt, 400, TOO_OLD, Stale),
         ("soft-deleted", Decrypt, 400, "soft-deleted key cannot be used", Stale),
@@ -148,7 +149,7 @@ fn every_row_that_is_more_than_a_text_holds() {
         ("batch with failed items, 500", Decrypt, 500, batch, Final),
         ("key not known yet, read", ReadKey, 404, r#"{"errors":[]}"#, Stale),
         ("index not reached", Decrypt, 429, r#"{"errors":[]}"#, Other),
-        ("403 of something in between", Decrypt, 403, "<html>Forbidden</html>", Fault),
+        ("403 of something in between", Decrypt, 403, "<html>Forbidden</html>", Forbidden),
         ("503 of something in between", Decrypt, 503, "<html>Unavailable</html>", Fault),
         ("empty 500", Decrypt, 500, "", Fault),
         ("errors that are no list", Decrypt, 400, r#"{"errors":"no"}"#, Other),

@@ -38,11 +38,16 @@ enum Does {
     IsBehind,
     /// Rejects a request that has an index, and responds with `GOOD` to all others.
     RejectsIndex,
+    /// Responds with `GOOD`, but redirects the requests that it is asked to forward.
+    CannotForward,
+    /// Responds with 403, but not in Vault's form.
+    Forbids,
     /// Responds with `GOOD`, and identifies itself as OpenBao 2.7 in health checks.
     ReportsOpenBao,
 }
 
 const GOOD: u16 = 200;
+const REDIRECT: u16 = 307;
 const STALE: u16 = 400;
 const TOKEN_REJECTED: u16 = 403;
 const LIMITED: u16 = 429;
@@ -73,7 +78,7 @@ fn body(status: u16) -> String {
         TOKEN_REJECTED => "invalid token",
         LIMITED => "rate limit quota exceeded",
         NO_LEADER => "local node not active but active cluster node not found",
-        GATEWAY => "",
+        GATEWAY | REDIRECT => "",
         SEALED => "Vault is sealed",
         HSM => "failed to decrypt with external key: the session was closed",
         status => panic!("{status} has no meaning here"),
@@ -238,6 +243,10 @@ fn transport(
                     }
                     Does::Refuses | Does::IsDown => {
                         Err(Fault::Unreachable("connection refused".into()))
+                    }
+                    Does::Forbids => Ok(answer(index, call.verb, 403, "", HeaderMap::new())),
+                    Does::CannotForward => {
+                        say(if call.forward.is_some() { REDIRECT } else { GOOD })
                     }
                     Does::Breaks => Err(Fault::Connection("connection reset".into())),
                     Does::Freezes => std::future::pending().await,
@@ -441,12 +450,50 @@ async fn a_dead_node_behind_a_load_balancer_fails_no_call() {
     }
 }
 
+/// Two of three nodes behind a load balancer are standbys that do not forward requests.
+#[tokio::test(start_paused = true)]
+async fn standbys_that_redirect_behind_a_load_balancer_fail_no_call() {
+    let random = Mutex::new(StdRng::seed_from_u64(1));
+    let vault = Scripted::new(1, move |_, _| match random.lock().unwrap().random_range(0..3) {
+        0 => Does::AnswersAfter(2),
+        _ => Does::SaysAfter(2, REDIRECT),
+    })
+    .await;
+    for _ in 0..1_000 {
+        assert_eq!(vault.calls(4).await, 4);
+    }
+    assert!(vault.endpoint(0).health.state().redirects.persistent().is_some());
+}
+
+/// During an election, OpenBao's standbys serve Transit requests, and redirect those for the active node.
+#[tokio::test(start_paused = true)]
+async fn an_election_behind_a_load_balancer_causes_one_burst_of_retries() {
+    let vault = Scripted::new(1, |_, _| Does::CannotForward).await;
+    for _ in 0..100 {
+        vault.is_openbao();
+        vault.send(call_of(Verb::ReadKey, Node::Active)).await.unwrap_err();
+        vault.call().await.unwrap();
+    }
+    let extra = vault.asked().len() - 200;
+    assert!((1..=30).contains(&extra), "{extra}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_health_check_does_not_turn_a_response_into_a_timeout() {
+    let vault = Scripted::new(1, |_, _| Does::Says(NO_LEADER)).await;
+    vault.call().await.unwrap_err();
+    vault.endpoint(0).health.record_check(Ok(Role::Standby.into()), ms(1));
+    let errors = vault.dispatcher.endpoints.errors(&Fault::Deadline);
+    assert!(errors[0].to_string().contains("has no active node"), "{errors:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_outage_is_not_multiplied() {
     for does in [
         Does::IsDown,
         Does::Says(NO_LEADER),
         Does::Says(SEALED),
+        Does::Says(REDIRECT),
         Does::Says(GATEWAY),
         Does::SaysAfter(5, GATEWAY),
     ] {
@@ -512,6 +559,23 @@ async fn a_login_is_repeated_only_if_vault_cannot_have_processed_it() {
         let result = vault.send(call_of(Verb::Login, Node::Any)).await;
         assert_eq!((result.is_ok(), vault.asked()), (asked.len() > 1, asked.to_vec()), "{does:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forbidden_login_is_not_repeated_and_the_next_one_goes_elsewhere() {
+    let roles = [Role::Active, Role::Standby];
+    let script = |endpoint, _| if endpoint == 0 { Does::Forbids } else { Does::Says(GOOD) };
+    let vault = Scripted::with_roles(&roles, script).await;
+    vault.send(call_of(Verb::Login, Node::Any)).await.unwrap_err();
+    assert_eq!(vault.asked(), [0]);
+    vault.send(call_of(Verb::Login, Node::Any)).await.unwrap();
+    assert_eq!(vault.asked(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_passes_the_endpoints_that_a_proxy_blocks() {
+    let script = |endpoint, _| if endpoint < 2 { Does::Forbids } else { Does::Says(GOOD) };
+    Scripted::new(3, script).await.call().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use secrecy::SecretString;
+use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::Lease;
@@ -29,10 +30,16 @@ pub(in crate::vault) struct Client {
     pub(super) dispatch: Dispatch,
 }
 
+/// The name of the role in the metadata of a token. Each auth method uses its own field.
+pub fn role_name(metadata: &Value) -> Option<String> {
+    let fields = ["role_name", "role", "cert_name"];
+    fields.iter().find_map(|field| metadata[field].as_str()).map(str::to_owned)
+}
+
 // === impl Client ===
 
 impl Client {
-    /// Logs in. Returns the token, its lease, and the name of its AppRole.
+    /// Logs in. Returns the token, its lease, and the name of the role that Vault has chosen.
     pub(super) async fn log_in(
         &self,
         path: &str,
@@ -56,13 +63,12 @@ impl Client {
         {
             lease.uses = found.uses;
         }
-        Ok((token, lease, auth["metadata"]["role_name"].as_str().map(str::to_owned)))
+        Ok((token, lease, role_name(&auth["metadata"])))
     }
 
     /// Asks Vault about a token. Returns `None` if the token is valid, but may not look itself up.
     pub(super) async fn look_up(&self, token: &Secret) -> Result<Option<Lease>, AuthError> {
-        let call = self.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(token));
-        match self.send(call).await {
+        match self.send(self.lookup(token)).await {
             Ok(answer) => Ok(Lease::read(&answer.body["data"])),
             Err(error) => match error.kind {
                 CallErrorKind::TokenRejected => Err(AuthError::dead_token(&self.settings.auth)),
@@ -70,6 +76,11 @@ impl Client {
                 _ => Err(AuthError::Unavailable(error)),
             },
         }
+    }
+
+    /// The request with which `token` looks itself up.
+    pub(in crate::vault) fn lookup(&self, token: &Secret) -> Call {
+        self.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(token))
     }
 
     /// Renews a token. The new lease is not renewable if the token is near its maximum TTL.
@@ -112,13 +123,7 @@ impl Client {
         }
     }
 
-    pub(super) fn call(
-        &self,
-        verb: Verb,
-        path: &str,
-        body: Option<Bytes>,
-        token: Option<&Secret>,
-    ) -> Call {
+    fn call(&self, verb: Verb, path: &str, body: Option<Bytes>, token: Option<&Secret>) -> Call {
         let deadline = Deadline::after(if verb == Verb::Read { SHORT_TIMEOUT } else { TIMEOUT });
         let namespace = self.settings.auth_namespace.clone();
         Call { namespace, body, token: token.cloned(), ..Call::new(verb, path, deadline) }

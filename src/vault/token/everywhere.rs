@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
-use super::{LOOKUP_SELF, NEW, Token, Tokens};
+use super::{NEW, Token, Tokens};
 use crate::clock::{Deadline, jitter};
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
-use crate::vault::request::{Call, Verb};
+use crate::vault::request::Call;
 use crate::vault::role::Role;
 
 /// The time between two tests. Another one follows each login.
@@ -57,7 +57,7 @@ impl Tokens {
                 found = problems(&roles, &results);
                 for ((endpoint, result), problem) in tested.iter().zip(&results).zip(&found) {
                     if let Some(why) = *problem {
-                        endpoint.health.failed(Fault::Unreachable(why.to_owned()), true);
+                        endpoint.health.failed(Fault::Unusable(why), true);
                     } else if result.is_ok() {
                         endpoint.health.works();
                     }
@@ -72,8 +72,7 @@ impl Tokens {
 
     /// Asks an endpoint about the token. A refusal because of the policy shows that it accepts the token.
     async fn try_at(&self, endpoint: &Endpoint, token: &Token) -> Result<(), Fault> {
-        let call = self.client.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(&token.value));
-        let call = Call { deadline: Deadline::after(TIMEOUT), ..call };
+        let call = Call { deadline: Deadline::after(TIMEOUT), ..self.client.lookup(&token.value) };
         match endpoint.transport.clone().oneshot(call).await?.fault {
             None | Some(Fault::Refused(_)) => Ok(()),
             Some(fault) => Err(fault),
@@ -88,7 +87,7 @@ fn problems(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Option<&'stati
     let is_accepted = results.iter().any(Result::is_ok);
     let is_leader_silent = all().any(|it| it == (&Role::Active, &Err(Fault::Deadline)));
     let problem = |(role, result): (&Role, &Result<_, _>)| match result {
-        Err(Fault::TokenRejected) if is_accepted => Some(REJECTS),
+        Err(Fault::TokenRejected | Fault::Forbidden(_)) if is_accepted => Some(REJECTS),
         Err(Fault::Deadline) if *role == Role::Active || is_accepted && !is_leader_silent => {
             Some(SILENT)
         }

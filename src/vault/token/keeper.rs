@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use http::StatusCode;
 use opentelemetry::KeyValue;
 use secrecy::{ExposeSecret as _, SecretString};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -18,14 +17,11 @@ use crate::clock::{backoff, jitter, node_time, node_timestamp_after};
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::telemetry::logs::rounded;
 use crate::telemetry::metrics::{self, Metric};
+use crate::vault::CallErrorKind;
 use crate::vault::auth::{self, AuthError, Credentials};
-use crate::vault::{Call, CallErrorKind, Refusal};
 
 /// How often files with secrets are read, to notice a change.
-const FILE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How often the next login is tested, besides after each login or change.
-const TEST_INTERVAL: Duration = Duration::from_secs(300);
+pub(super) const FILE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest pause after a failed login. After a wrong secret, [`AFTER_WRONG_SECRET`] applies.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -35,7 +31,7 @@ const LONGEST_SPACING: Duration = Duration::from_secs(30);
 
 /// The pause after a login with a wrong secret. After five of them within 15 minutes, Vault locks the
 /// role for all nodes that use it.
-const AFTER_WRONG_SECRET: Duration = Duration::from_secs(1_200);
+pub(super) const AFTER_WRONG_SECRET: Duration = Duration::from_secs(1_200);
 
 /// The same if `addr` contains a copy of the Vault, which may not know the secret.
 const AFTER_COPY: Duration = Duration::from_secs(60);
@@ -43,22 +39,16 @@ const AFTER_COPY: Duration = Duration::from_secs(60);
 /// The pause if a standby may have refused the secret. It knows a new one after 2.5 s at most.
 const AFTER_STANDBY: Duration = Duration::from_secs(3);
 
-/// The first and the longest pause between logins while a policy denies a key.
-const AFTER_DENIAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
-
-/// How long these logins go on after the last denied request. A rejected reload does not repeat it.
-const DENIAL_LASTS: Duration = Duration::from_secs(1_200);
-
 /// Identifies credentials. `None` if they cannot be read.
-type Digest = Option<[u8; 32]>;
+pub(super) type Digest = Option<[u8; 32]>;
 
 /// A successful login. With a token from the configuration or a file, a lookup takes its place.
-struct Login {
-    token: Token,
-    began: Instant,
-    digest: Digest,
-    /// The name of the AppRole.
-    role: Option<String>,
+pub(super) struct Login {
+    pub(super) token: Token,
+    pub(super) began: Instant,
+    pub(super) digest: Digest,
+    /// The name of the role that Vault has chosen.
+    pub(super) role: Option<String>,
 }
 
 // === impl Tokens: logins ===
@@ -74,7 +64,7 @@ impl Tokens {
         let mut short_lives = 0;
         let mut login = self.log_in_until_accepted().await;
         loop {
-            self.accept(&login.token, short_lives);
+            self.accept(&login, short_lives);
 
             // Keep the token until it ends or is rejected, or until there is a better one.
             tokio::select! {
@@ -143,7 +133,7 @@ impl Tokens {
     }
 
     /// Logs in once.
-    async fn log_in(
+    pub(super) async fn log_in(
         &self,
         credentials: Result<Credentials, AuthError>,
         digest: Digest,
@@ -188,11 +178,13 @@ impl Tokens {
     }
 
     /// Gives a new token to the calls.
-    fn accept(&self, token: &Token, short_lives: u32) {
+    fn accept(&self, login: &Login, short_lives: u32) {
+        let token = &login.token;
         let uses = token.lease.and_then(Lease::limited_uses);
         let mut state = TokenState {
             token: Some(token.clone()),
             use_limit: uses.map(|uses| auth::use_limit(self.auth(), uses)),
+            role: login.role.clone(),
             short_lives,
             ..TokenState::default()
         };
@@ -206,105 +198,7 @@ impl Tokens {
         }
     }
 
-    /// Tests the next login regularly. While a policy denies a request, tries other logins, because a token
-    /// keeps the policies that its role had at the login. Returns one whose token may send the request.
-    async fn watch_login(&self, login: &Login) -> Login {
-        // A token from the configuration has no login. One with limited uses must not be spent on tests.
-        if login.token.issued.is_none() || self.state.borrow().use_limit.is_some() {
-            return future::pending().await;
-        }
-        let (mut tested, mut test_at) = (None, Instant::now());
-        let (mut tries, mut tried_at, mut wrong) = (0, login.began, None);
-        loop {
-            let (credentials, digest) = self.credentials().await;
-            let pause = backoff(AFTER_DENIAL[0], tries + 1, AFTER_DENIAL[1]);
-            let next_login = self.state.borrow().next_login.clone();
-            let is_urgent = next_login == NextLogin::Unknown && self.denied.load().is_some();
-            if digest != tested || test_at <= Instant::now() || is_urgent {
-                let is_unused = digest != login.digest;
-                let found = self.test_login(login, credentials, is_unused, next_login).await;
-                self.state.send_modify(|now| now.next_login = found);
-                tested = digest;
-                test_at = Instant::now() + jitter::around(TEST_INTERVAL);
-            } else if matches!(next_login, NextLogin::Works | NextLogin::Doubtful(_))
-                && digest != wrong
-                && tried_at.elapsed() >= pause
-                && let Some(denied) = self.denial(&login.token).await
-            {
-                (tries, tried_at) = (tries + 1, Instant::now());
-                match self.log_in(credentials, digest).await {
-                    Ok(other) => match self.client.allows(&other.token.value, &denied).await {
-                        Some(true) => return other,
-                        _ => self.client.clone().revoke(other.token.value).await,
-                    },
-                    Err(AuthError::WrongSecret { .. }) => wrong = digest,
-                    Err(_) => {}
-                }
-                let cluster = &self.endpoints.cluster;
-                info!(%cluster, ?denied, "Another login has not helped against a denial.");
-            }
-            sleep(FILE_INTERVAL).await;
-        }
-    }
-
-    /// The last request that was denied, if `token` is still not allowed to send it.
-    async fn denial(&self, token: &Token) -> Option<Arc<Call>> {
-        let denied = self.denied.load_full()?;
-        let lasts = denied.deadline.instant().elapsed() < DENIAL_LASTS
-            && self.client.allows(&token.value, &denied).await == Some(false);
-        if !lasts {
-            self.denied.compare_and_swap(&denied, None); // a newer one stays
-        }
-        lasts.then_some(denied)
-    }
-
-    /// Finds out whether a login with `credentials` would work. `before` is the last result. This sends
-    /// no login: it could use up the secret ID, and failed ones would lock the role.
-    async fn test_login(
-        &self,
-        login: &Login,
-        credentials: Result<Credentials, AuthError>,
-        is_unused: bool,
-        before: NextLogin,
-    ) -> NextLogin {
-        let answer = match (credentials, auth::secret_id_lookup(self.auth(), login.role.as_deref()))
-        {
-            (Err(why), _) => return NextLogin::Fails(why.to_string()),
-            (Ok(Credentials::Login { body, .. }), Some(path)) => {
-                self.client.look_up_secret_id(&path, body, &login.token.value).await
-            }
-            _ => return NextLogin::Works, // only secret IDs can be tested
-        };
-        let untested = |why: &str| format!("next login not tested: {why}");
-        let used_up = NextLogin::Limited(untested("the last one used up the secret ID"));
-        match answer.map_err(|error| error.kind) {
-            Ok(answer) if answer.status == StatusCode::OK => {
-                let data = &answer.body["data"];
-                match auth::secret_id_limit(data) {
-                    Some(limit) if data["secret_id_num_uses"] != 0 => NextLogin::Limited(limit),
-                    Some(limit) => NextLogin::Doubtful(limit),
-                    None => NextLogin::Works,
-                }
-            }
-            // It was for a single login, so another program probably writes the next one.
-            Ok(_) if !is_unused && (before == NextLogin::Unknown || before == used_up) => used_up,
-            Ok(_) => NextLogin::Fails(
-                "the secret ID has expired, was destroyed or is used up; write a new one into \
-                 secretIDFile"
-                    .to_owned(),
-            ),
-            // The role was deleted.
-            Err(CallErrorKind::Refused { refusal: Refusal::BadRequest(why), .. }) => {
-                NextLogin::Fails(why)
-            }
-            Err(CallErrorKind::Refused { .. }) => {
-                NextLogin::Doubtful(untested("the policy does not allow it"))
-            }
-            Err(_) => before, // the active node has not answered
-        }
-    }
-
-    async fn credentials(&self) -> (Result<Credentials, AuthError>, Digest) {
+    pub(super) async fn credentials(&self) -> (Result<Credentials, AuthError>, Digest) {
         let credentials = auth::credentials(self.auth()).await;
         let digest = credentials.as_ref().ok().map(Credentials::digest);
         (credentials, digest)
@@ -355,7 +249,7 @@ impl Tokens {
                 }
                 Err(error) => {
                     let is_rejected = error.kind == CallErrorKind::TokenRejected;
-                    if is_rejected {
+                    if is_rejected || error.forbidden().is_some() {
                         self.check(token).await;
                     }
                     let left = lease.remaining()?;
@@ -398,7 +292,7 @@ impl Tokens {
         metrics::set(Metric::TokenTtl, original_ttl.as_secs_f64(), &[self.label()]);
     }
 
-    fn auth(&self) -> &AuthSettings {
+    pub(super) fn auth(&self) -> &AuthSettings {
         &self.client.settings.auth
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+mod early_logins;
 mod renewal;
 
 use super::*;

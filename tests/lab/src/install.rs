@@ -151,6 +151,13 @@ const PROMTOOL: [debian::Package; 2] = [
 
 const PROMTOOL_PATH: &[&str] = &["usr/bin/promtool"];
 
+const NGINX: debian::Package =
+    debian::Package { name: "nginx", programs: &["usr/sbin/nginx"], remedy: "put nginx on PATH" };
+
+/// The Debian packages of HAProxy, and of the libraries that it needs beyond those of a base system.
+const HAPROXY_PACKAGES: [&str; 4] =
+    ["haproxy", "liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1"];
+
 const KUBE_APISERVER: &str = include_str!("../kube-apiserver/main.go");
 
 /// The files of the program that renders user data with Cluster API's functions.
@@ -480,6 +487,40 @@ pub fn promtool() -> Result<PathBuf> {
         own_package.unpack(partial).or_else(|error| old_package.unpack(partial).context(error))
     })?;
     Ok(folder.join(PROMTOOL_PATH[0]))
+}
+
+/// Returns `nginx`, like [`prometheus`].
+pub fn nginx() -> Result<PathBuf> {
+    match on_path("nginx") {
+        Some(found) => Ok(found),
+        None => Ok(unpack(&NGINX)?.join(NGINX.programs[0])),
+    }
+}
+
+/// Returns `haproxy`, like [`prometheus`]. Debian's build needs the libraries in `../lib`, relative to its directory.
+pub fn haproxy() -> Result<PathBuf> {
+    const PROGRAM: &str = "sbin/haproxy";
+    if let Some(found) = on_path("haproxy") {
+        return Ok(found);
+    }
+    let directory = once(&lab_folder(), "haproxy", PROGRAM, |partial| {
+        let [haproxy, libraries @ ..] = HAPROXY_PACKAGES;
+        let remedy = "put haproxy on PATH";
+        debian::Package { name: haproxy, programs: &["usr/sbin"], remedy }.unpack(partial)?;
+        fs::rename(partial.join("usr/sbin"), partial.join("sbin"))?;
+        fs::create_dir(partial.join("lib"))?;
+        for name in libraries {
+            debian::Package { name, programs: &["usr/lib"], remedy }.unpack(partial)?;
+            let unpacked = partial.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+            for library in fs::read_dir(unpacked)? {
+                let library = library?;
+                fs::rename(library.path(), partial.join("lib").join(library.file_name()))?;
+            }
+            fs::remove_dir_all(partial.join("usr"))?;
+        }
+        Ok(())
+    })?;
+    Ok(directory.join(PROGRAM))
 }
 
 /// Returns a folder for `PYTHONPATH` with gRPC for Python, which is installed on first use.

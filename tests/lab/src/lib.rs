@@ -9,6 +9,7 @@
 //! | a real Prometheus | [`Prometheus`] |
 //! | valid and invalid certificates | [`Authority`] |
 //! | network faults, a load balancer | [`FaultProxy`], [`Gateway`] |
+//! | a real nginx or HAProxy | [`ReverseProxy`] |
 //! | signed tokens, a fake TokenReview API | [`TokenIssuer`], [`FakeTokenReview`] |
 //! | a fake Vault with scripted answers | [`FakeVault`] |
 //! | the daemon under test | [`Daemon`], [`Config`] |
@@ -55,6 +56,7 @@ pub mod otlp;
 mod port;
 mod process;
 mod prometheus;
+mod reverse_proxy;
 pub mod sequences;
 mod testbed;
 mod tls;
@@ -82,6 +84,7 @@ pub use self::node::{Audited, Node};
 pub use self::other_plugin::OtherPlugin;
 pub use self::port::free_port;
 pub use self::prometheus::Prometheus;
+pub use self::reverse_proxy::ReverseProxy;
 pub use self::testbed::{Changes, ENCRYPTED, Testbed};
 pub use self::tls::{Authority, Identity, IdentityFiles, Validity};
 pub use self::tokens::{FakeTokenReview, TokenIssuer};

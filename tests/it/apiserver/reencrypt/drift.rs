@@ -143,5 +143,5 @@ async fn different_files_are_reported(bed: &Testbed) -> lab::Result {
 async fn a_replaced_file_is_reported(bed: &Testbed) -> lab::Result {
     bed.configure("secrets: PLAIN").await?;
     assert_eq!(run(&mut reencrypt(bed)).await?.0, 2);
-    expect_reported(bed, &["unreadable_objects"], "Restore the previous file").await
+    expect_reported(bed, &["unreadable_objects"], "keep all other providers").await
 }

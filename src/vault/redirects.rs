@@ -1,0 +1,146 @@
+//! Tracks the redirects of an endpoint that may be a load balancer.
+//!
+//! A standby responds with 307 in two situations, which need opposite reactions:
+//!
+//! - During an election, every node redirects. The daemon should wait, and send few requests.
+//! - If standbys do not forward requests, a load balancer in front of all nodes returns a redirect for most
+//!   requests. The daemon should retry at once, because the next attempt may reach the active node.
+//!
+//! A single response does not show which situation it is, so the daemon retries quickly until
+//! [`MAX_IN_A_ROW`] redirects have arrived without a success. That limit is shared by all calls.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::error::Fault;
+use super::request::Call;
+
+/// The number of consecutive redirects after which the cluster is assumed to have no active node. A load balancer
+/// that chooses one of five nodes at random misses the active node this often in one of 800 requests.
+const MAX_IN_A_ROW: usize = 30;
+
+/// Redirects are reported when they have alternated with successes for this long. At the end of an election, they
+/// alternate only for a moment.
+const REPORT_AFTER: Duration = Duration::from_secs(10);
+
+/// The report ends when no redirect has been followed by a success for this long. It spans two self-tests, which
+/// may be the only requests of an idle daemon.
+const REPORT_FOR: Duration = Duration::from_secs(150);
+
+/// Which nodes can serve a request. Redirects are counted for each kind, because OpenBao's standbys keep serving
+/// Transit requests during an election, which says nothing about the active node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServedBy {
+    AnyNode,
+    ActiveNode,
+}
+
+impl ServedBy {
+    pub(super) fn of(call: &Call) -> Self {
+        let is_local = call.verb.is_served_by_any_node() && call.forward.is_none();
+        if is_local { Self::AnyNode } else { Self::ActiveNode }
+    }
+}
+
+/// The recent redirects of one endpoint.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Redirects {
+    /// The number of redirects since the last success, for each [`ServedBy`].
+    in_a_row: [usize; 2],
+    /// The last redirect of a Transit request, until a success follows.
+    pending: Option<Fault>,
+    alternation: Option<Alternation>,
+}
+
+/// A period in which redirects were followed by successes again and again.
+#[derive(Clone, Debug)]
+struct Alternation {
+    since: Instant,
+    last: Instant,
+    count: u32,
+    redirect: Fault,
+}
+
+impl Redirects {
+    pub(super) fn record_redirect(&mut self, kind: ServedBy, redirect: &Fault) {
+        let count = &mut self.in_a_row[kind as usize];
+        *count = count.saturating_add(1);
+        if kind == ServedBy::AnyNode {
+            self.pending = Some(redirect.clone());
+        }
+    }
+
+    /// Whether another attempt may follow a redirect at once.
+    pub(super) fn may_retry(&self, kind: ServedBy) -> bool {
+        self.in_a_row[kind as usize] < MAX_IN_A_ROW
+    }
+
+    /// Records a request that the endpoint has served.
+    pub(super) fn record_success(&mut self, kind: ServedBy) {
+        self.in_a_row[kind as usize] = 0;
+        self.alternation.take_if(|alternation| alternation.last.elapsed() >= REPORT_FOR);
+        let Some(redirect) = self.pending.take() else { return };
+        let now = Instant::now();
+        let earlier = self.alternation.as_ref();
+        self.alternation = Some(Alternation {
+            since: earlier.map_or(now, |earlier| earlier.since),
+            last: now,
+            count: earlier.map_or(1, |earlier| earlier.count.saturating_add(1)),
+            redirect,
+        });
+    }
+
+    /// Records that a health check has reached the active node through this endpoint, so there is no election.
+    /// Returns whether the daemon had assumed one.
+    pub(super) fn record_active_node(&mut self) -> bool {
+        let assumed_election = !self.may_retry(ServedBy::AnyNode);
+        self.in_a_row = [0; 2];
+        assumed_election
+    }
+
+    /// The last redirect, if the endpoint keeps redirecting some requests and serving others.
+    pub(super) fn persistent(&self) -> Option<&Fault> {
+        let Alternation { since, last, count, redirect } = self.alternation.as_ref()?;
+        // Two elections are not a pattern.
+        let is_lasting = *count > 2 && *last >= *since + REPORT_AFTER;
+        (is_lasting && last.elapsed() < REPORT_FOR).then_some(redirect)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    fn redirect_and_serve(redirects: &mut Redirects) {
+        let redirect = Fault::Redirected { target: "https://active:8200".to_owned() };
+        redirects.record_redirect(ServedBy::AnyNode, &redirect);
+        redirects.record_success(ServedBy::AnyNode);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_end_of_an_election_is_not_reported() {
+        let mut redirects = Redirects::default();
+        for _ in 0..20 {
+            redirect_and_serve(&mut redirects);
+            advance(Duration::from_millis(100)).await;
+        }
+        advance(REPORT_AFTER).await;
+        assert_eq!(redirects.persistent(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_redirects_are_reported_until_they_stop() {
+        let mut redirects = Redirects::default();
+        for _ in 0..3 {
+            advance(REPORT_AFTER).await;
+            assert_eq!(redirects.persistent(), None);
+            redirect_and_serve(&mut redirects);
+        }
+        assert!(redirects.persistent().is_some());
+        advance(REPORT_FOR).await;
+        assert_eq!(redirects.persistent(), None);
+    }
+}

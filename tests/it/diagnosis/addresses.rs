@@ -1,0 +1,53 @@
+//! A host name with records for an IP version on which Vault does not listen.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use lab::{Daemon, PATIENCE};
+use tokio::process::Command;
+
+use super::{Printed, round_trip, status_with, vault, with_admin_port};
+use crate::DAEMON;
+
+/// The arguments of `unshare` that run `vault-kms-proxy` with another `/etc/hosts`.
+fn with_hosts(hosts: &Path, arguments: &[&str]) -> Vec<OsString> {
+    let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
+    let mut all: Vec<OsString> =
+        ["--mount", "--map-root-user", "sh", "-c", script].map(Into::into).into();
+    all.extend([hosts.into(), DAEMON.into()]);
+    all.extend(arguments.iter().map(Into::into));
+    all
+}
+
+#[tokio::test]
+#[ignore = "needs IPv6 on loopback, and user namespaces"]
+async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
+    let (vault, config) = vault().await?;
+    let hosts = vault.folder().join("hosts");
+    std::fs::write(&hosts, "127.0.0.1 vault.test\n::1 vault.test\n")?;
+    let address = vault.address().replace("127.0.0.1", "vault.test");
+    let config = with_admin_port(config.addresses(&[&address]).with("tlsServerName", "localhost"))?;
+    let serve = with_hosts(&hosts, &["serve", "--config", "{config}", "--socket", "{socket}"]);
+    let daemon = Daemon::builder("unshare").args(serve).config(config).start().await?;
+    daemon.wait_ready(PATIENCE).await?;
+    round_trip(&daemon).await?;
+    let check = async || {
+        let mut command = Command::new("unshare");
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.args(with_hosts(&hosts, &["check", "--online", "--config"]));
+        Printed::by(command.arg(daemon.config_file())).await
+    };
+
+    // The daemon's own report must not make the check fail either, because `enable` runs it.
+    let status = status_with(&daemon, "(::1): has failed").await?;
+    let advice = "Make Vault reachable over IPv6, or remove the AAAA record";
+    check()
+        .await?
+        .expect(0, &[&format!("warn {address} (::1): "), advice, "running daemon", advice]);
+    status.expect(0, &["Warnings:", advice]);
+
+    vault.seal().await?;
+    status_with(&daemon, "no endpoint can serve requests").await?.expect(1, &["unseal it"]);
+    check().await?.expect(1, &[&format!("FAIL {address} (::1): ")]);
+    Ok(())
+}
