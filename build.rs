@@ -1,5 +1,5 @@
-//! Compiles our own proto files with protox, so that no `protoc` is needed, and sets the text of
-//! `--version`.
+//! Compiles the proto files with protox, so that `protoc` is not needed, and sets the `--version`
+//! text.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(kms, ["proto"])?;
     tonic_prost_build::configure().compile_fds(descriptors)?;
 
-    // Of etcd we are a client, and keys and values stay in the buffer that they came in.
+    // Only the etcd client is needed. `bytes` avoids copying keys and values out of the receive
+    // buffer.
     let etcd = ["etcd/kv.proto", "etcd/rpc.proto"];
     let descriptors = protox::compile(etcd, ["proto"])?;
     tonic_prost_build::configure().build_server(false).bytes(".mvccpb").compile_fds(descriptors)?;
@@ -24,8 +25,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The commit of a release build. A debug build does not name it, because each commit would then
-/// compile the crate again.
+/// The commit hash for a release build. Debug builds omit it, because every commit would otherwise
+/// trigger a rebuild.
 fn commit() -> String {
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return "development build".to_owned();
@@ -34,7 +35,8 @@ fn commit() -> String {
     if let Ok(commit) = std::env::var("VAULT_KMS_PROXY_COMMIT") {
         return commit;
     }
-    // If the file did not exist, cargo would run this script at every build.
+    // Watch the reflog only if it exists. A missing file makes cargo rerun this script on every
+    // build.
     if let Some(log) = rev_parse("--git-path", "logs/HEAD").filter(|log| Path::new(log).exists()) {
         println!("cargo:rerun-if-changed={log}");
     }

@@ -1,13 +1,16 @@
 //! Measures the cost of re-encryption in a cluster with many objects.
 //!
 //! `cargo bench --bench reencrypt` starts kube-apiserver, etcd, OpenBao and the daemon in a network
-//! namespace. It creates Secrets, which are encrypted with KMS v2, and as many ConfigMaps, which
-//! are unencrypted. Add `-- --help` to list the options.
+//! namespace. It creates Secrets, which are encrypted with KMS v2, and an equal number of
+//! ConfigMaps, which are unencrypted. Add `-- --help` to list the options.
 //!
-//! | part | measures |
+//! In production, a systemd timer runs `reencrypt` every hour. An *idle* run is one that finds
+//! nothing to re-encrypt.
+//!
+//! | Part | What it measures |
 //! |---|---|
-//! | `idle` | the bytes that a timer run with nothing to do reads from etcd, compared with `scan` |
-//! | `rotation` | the time to re-encrypt all Secrets after a key rotation, compared with kubectl |
+//! | `idle` | The bytes that an idle run reads from etcd, compared with the `scan` command |
+//! | `rotation` | The time to re-encrypt all Secrets after a key rotation, compared with kubectl |
 //!
 //! `idle` counts every byte that etcd sends to the command, including HTTP/2 framing. It does not
 //! count what kube-apiserver reads from etcd to serve the command's requests.
@@ -28,7 +31,7 @@ use base64::prelude::BASE64_STANDARD;
 use clap::{Parser, ValueEnum};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::HumanCount;
-use lab::network::{self, Needs};
+use lab::network::{self, Environment};
 use lab::{Context, Result, Testbed, fail, install};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -46,7 +49,7 @@ const PAYLOAD_BYTES: usize = 1_024;
 /// The number of concurrent requests while the benchmark creates or verifies objects.
 const CONCURRENCY: usize = 32;
 
-/// The deadline for one command. It is generous because it only has to end a command that hangs.
+/// The deadline for one command. It is generous because its only purpose is to stop a hung command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Measure the cost of re-encryption in a cluster with many objects.
@@ -70,7 +73,7 @@ struct Options {
 /// A part of the benchmark, for `--only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// The bytes that an idle timer run reads from etcd.
+    /// The bytes that an idle run reads from etcd.
     Idle,
     /// The time to re-encrypt all Secrets after a key rotation.
     Rotation,
@@ -79,7 +82,7 @@ enum Part {
 /// A TCP relay in front of etcd that counts the bytes etcd sends. It stops when dropped.
 struct CountingRelay {
     address: SocketAddr,
-    received: Arc<AtomicU64>,
+    bytes_from_etcd: Arc<AtomicU64>,
     _task: JoinSet<()>,
 }
 
@@ -94,9 +97,9 @@ async fn main() -> Result {
     if network::is_inside() {
         return Box::pin(run(&options)).await;
     }
-    tokio::task::spawn_blocking(|| Needs::KubeApiserver.prepare()).await??;
+    tokio::task::spawn_blocking(|| Environment::KubeApiserver.prepare()).await??;
     let arguments = std::env::args_os().skip(1);
-    network::run(network::command_in_namespace(Needs::KubeApiserver, arguments)?).await
+    network::run(network::command_in_namespace(Environment::KubeApiserver, arguments)?).await
 }
 
 /// Starts the cluster and runs the selected parts. Call this inside the network namespace.
@@ -106,22 +109,23 @@ async fn run(options: &Options) -> Result {
     let binary = options.binary()?;
     println!("Binary: {}", binary.display());
 
-    let bed = Testbed::start(binary, 1, "secrets: V2, PLAIN").await?;
-    let creation_time = time(create_objects(&bed, options.objects)).await?;
+    // One kube-apiserver. Secrets use KMS v2, with the `identity` provider as a fallback.
+    let testbed = Testbed::start(binary, 1, "secrets: V2, PLAIN").await?;
+    let creation_time = measure_time(create_objects(&testbed, options.objects)).await?;
     let count = HumanCount(options.objects as u64);
     println!("Created {count} Secrets and {count} ConfigMaps in {creation_time:.1?}.");
 
     if options.includes(Part::Idle) {
-        measure_idle_run(&bed).await?;
+        measure_idle_run(&testbed).await?;
     }
     if let Some(kubectl) = kubectl {
-        measure_rotations(&bed, &kubectl, options.objects).await?;
+        measure_rotations(&testbed, &kubectl, options.objects).await?;
     }
     Ok(())
 }
 
 /// Creates `count` Secrets and `count` ConfigMaps through kube-apiserver.
-async fn create_objects(bed: &Testbed, count: usize) -> Result {
+async fn create_objects(testbed: &Testbed, count: usize) -> Result {
     let text = "x".repeat(PAYLOAD_BYTES);
     let encoded = BASE64_STANDARD.encode(&text);
     for (resource, payload) in [("secrets", &encoded), ("configmaps", &text)] {
@@ -131,26 +135,27 @@ async fn create_objects(bed: &Testbed, count: usize) -> Result {
                 "metadata": { "name": format!("object-{number:05}") },
                 "data": { "payload": payload },
             });
-            bed.kubernetes.call(0, "POST", &path, &object).await.map(drop)
+            testbed.kubernetes.call(0, "POST", &path, &object).await.map(drop)
         });
         requests.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
     }
     Ok(())
 }
 
-/// Prints the bytes that an idle timer run and a full scan read from etcd.
-async fn measure_idle_run(bed: &Testbed) -> Result {
-    let relay = CountingRelay::start(bed.etcd.endpoint()).await?;
-    // The first run records its result in the state directory, so the second run is the idle one.
-    let first_run = relay.bytes_read_by(reencrypt(bed)).await?;
-    let idle_run = relay.bytes_read_by(reencrypt(bed)).await?;
-    let full_scan = relay.bytes_read_by(command(bed, "scan")).await?;
+/// Prints the bytes that an idle run and a full scan read from etcd.
+async fn measure_idle_run(testbed: &Testbed) -> Result {
+    let relay = CountingRelay::start(testbed.etcd.endpoint()).await?;
+    // The first run scans all of etcd and saves the result in the state directory. The second run
+    // is the idle one, and builds on that result.
+    let first_run = relay.bytes_read_by(reencrypt_command(testbed)).await?;
+    let idle_run = relay.bytes_read_by(reencrypt_command(testbed)).await?;
+    let full_scan = relay.bytes_read_by(subcommand(testbed, "scan")).await?;
 
     println!("\n{:<32}{:>14}{:>16}", "Read from etcd", "bytes", "ratio to scan");
     for (name, bytes) in [
         ("scan", full_scan),
         ("reencrypt, first run", first_run),
-        ("reencrypt, idle timer run", idle_run),
+        ("reencrypt, idle run", idle_run),
     ] {
         let ratio = bytes as f64 / full_scan as f64;
         println!("{name:<32}{:>14}{ratio:>16.5}", HumanCount(bytes).to_string());
@@ -158,55 +163,57 @@ async fn measure_idle_run(bed: &Testbed) -> Result {
     Ok(())
 }
 
-/// Prints how long kubectl and `reencrypt` take to re-encrypt `secrets` Secrets.
-async fn measure_rotations(bed: &Testbed, kubectl: &Path, secrets: usize) -> Result {
+/// Prints how long kubectl and `reencrypt` take to re-encrypt all Secrets.
+async fn measure_rotations(testbed: &Testbed, kubectl: &Path, secret_count: usize) -> Result {
     println!(
         "\n{:<32}{:>14}{:>16}{:>20}",
         "After a key rotation", "seconds", "Secrets/s", "ratio to kubectl"
     );
-    let baseline = time_after_rotation(bed, replace_secrets(bed, kubectl)).await?;
+    let baseline = rotate_and_measure(testbed, replace_secrets(testbed, kubectl)).await?;
     let print_row = |name: &str, elapsed: Duration| {
         let seconds = elapsed.as_secs_f64();
-        let rate = secrets as f64 / seconds;
+        let rate = secret_count as f64 / seconds;
         let ratio = elapsed.div_duration_f64(baseline);
         println!("{name:<32}{seconds:>14.1}{rate:>16.0}{ratio:>20.2}");
     };
     print_row("kubectl get | kubectl replace", baseline);
 
-    let mut unlimited = reencrypt(bed);
+    let mut unlimited = reencrypt_command(testbed);
     unlimited.arg("--rate=0");
-    for (name, command) in
-        [("reencrypt --rate=0", unlimited), ("reencrypt, default rate limit", reencrypt(bed))]
-    {
-        let elapsed = time_after_rotation(bed, run_to_success(command)).await?;
+    for (name, command) in [
+        ("reencrypt --rate=0", unlimited),
+        ("reencrypt, default rate limit", reencrypt_command(testbed)),
+    ] {
+        let elapsed = rotate_and_measure(testbed, run_to_success(command)).await?;
         print_row(name, elapsed);
     }
     Ok(())
 }
 
-/// Rotates the Transit key and returns how long `reencryption` takes.
+/// Rotates the Transit key, then runs the `reencryption` future and returns its duration.
 ///
 /// # Errors
-/// When `reencryption` fails or leaves a Secret on an old key version.
-async fn time_after_rotation(
-    bed: &Testbed,
+/// Returns an error if `reencryption` fails or leaves a Secret on an old key version.
+async fn rotate_and_measure(
+    testbed: &Testbed,
     reencryption: impl Future<Output = Result>,
 ) -> Result<Duration> {
-    bed.rotate().await?;
-    // Without a reload, the result would include up to a minute until kube-apiserver sees the key.
-    bed.kubernetes.reload_encryption_config().await?;
-    let elapsed = time(reencryption).await?;
-    verify_key_version(bed).await?;
+    testbed.rotate().await?;
+    // Without this reload of the EncryptionConfiguration, the result would include up to a minute
+    // of waiting for kube-apiserver to detect the new key version.
+    testbed.kubernetes.reload_encryption_config().await?;
+    let elapsed = measure_time(reencryption).await?;
+    verify_key_version(testbed).await?;
     Ok(elapsed)
 }
 
 /// Checks in etcd that every Secret is encrypted with the latest version of the Transit key.
-async fn verify_key_version(bed: &Testbed) -> Result {
-    let version = bed.bao.admin().key(TRANSIT_KEY).await?.latest_version;
+async fn verify_key_version(testbed: &Testbed) -> Result {
+    let version = testbed.bao.admin().key(TRANSIT_KEY).await?.latest_version;
     let marker = format!("{TRANSIT_KEY}:v{version}:");
-    let etcd = bed.etcd.client();
-    let keys = etcd.keys("/registry/secrets/").await?;
-    let checks = stream::iter(keys).map(async |key| {
+    let etcd = testbed.etcd.client();
+    let etcd_keys = etcd.keys("/registry/secrets/").await?;
+    let checks = stream::iter(etcd_keys).map(async |key| {
         let value = etcd.get(&key).await?.context(format!("{key} was deleted"))?;
         if !value.windows(marker.len()).any(|window| window == marker.as_bytes()) {
             fail!("{key} was not re-encrypted with version {version} of the Transit key");
@@ -218,14 +225,14 @@ async fn verify_key_version(bed: &Testbed) -> Result {
 
 /// Runs `kubectl get secrets --all-namespaces -o json | kubectl replace -f -`, which is how the
 /// Kubernetes documentation re-encrypts Secrets.
-async fn replace_secrets(bed: &Testbed, kubectl: &Path) -> Result {
+async fn replace_secrets(testbed: &Testbed, kubectl: &Path) -> Result {
     // kubectl writes its discovery cache to the home directory.
     let home = tempfile::tempdir()?;
     let kubectl_command = |arguments: &[&str]| {
         let mut command = Command::new(kubectl);
         command.args(arguments).env_clear().kill_on_drop(true);
         command.env("HOME", home.path());
-        command.env("KUBECONFIG", bed.kubernetes.kubeconfig());
+        command.env("KUBECONFIG", testbed.kubernetes.kubeconfig());
         command
     };
     let mut get = kubectl_command(&["get", "secrets", "--all-namespaces", "-o", "json"])
@@ -244,23 +251,25 @@ async fn replace_secrets(bed: &Testbed, kubectl: &Path) -> Result {
     Ok(())
 }
 
-/// Returns the path of the kubectl that the lab installs with kubeadm.
+/// Returns the path of the kubectl that the `lab` crate installs along with kubeadm.
 fn find_kubectl() -> Result<PathBuf> {
     let root = install::kubeadm()
         .context("kubectl is missing; run `cargo run --bin lab -- install kubeadm`")?;
     Ok(root.join("usr/bin/kubectl"))
 }
 
-/// Returns a vault-kms-proxy command that uses kube-apiserver's EncryptionConfiguration.
-fn command(bed: &Testbed, name: &str) -> Command {
-    let mut command = bed.command(name);
-    command.arg("--file").arg(bed.kubernetes.encryption_file(0));
+/// Returns the vault-kms-proxy subcommand `name`, set up to use kube-apiserver's
+/// EncryptionConfiguration.
+fn subcommand(testbed: &Testbed, name: &str) -> Command {
+    let mut command = testbed.command(name);
+    command.arg("--file").arg(testbed.kubernetes.encryption_file(0));
     command
 }
 
-/// Returns a `reencrypt` command that waits one second, instead of a minute, for writes in flight.
-fn reencrypt(bed: &Testbed) -> Command {
-    let mut command = command(bed, "reencrypt");
+/// Returns a `reencrypt` command with a short `--request-timeout`. After a key change, `reencrypt`
+/// waits that long (one minute by default) for kube-apiserver's in-flight writes to reach etcd.
+fn reencrypt_command(testbed: &Testbed) -> Command {
+    let mut command = subcommand(testbed, "reencrypt");
     command.arg("--request-timeout=1s");
     command
 }
@@ -279,7 +288,7 @@ async fn run_to_success(mut command: Command) -> Result {
 }
 
 /// Returns the wall time of `work`.
-async fn time(work: impl Future<Output = Result>) -> Result<Duration> {
+async fn measure_time(work: impl Future<Output = Result>) -> Result<Duration> {
     let start = Instant::now();
     work.await?;
     Ok(start.elapsed())
@@ -288,7 +297,7 @@ async fn time(work: impl Future<Output = Result>) -> Result<Duration> {
 // === impl Options ===
 
 impl Options {
-    /// Whether `--only` selects this part.
+    /// Whether to run `part`. Without `--only`, all parts run.
     fn includes(&self, part: Part) -> bool {
         self.only.is_none_or(|only| only == part)
     }
@@ -310,36 +319,41 @@ impl CountingRelay {
         let etcd = endpoint.trim_start_matches("http://").parse()?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let received = Arc::new(AtomicU64::new(0));
+        let bytes_from_etcd = Arc::new(AtomicU64::new(0));
         let mut task = JoinSet::new();
-        task.spawn(Self::accept(listener, etcd, Arc::clone(&received)));
-        Ok(Self { address, received, _task: task })
+        task.spawn(Self::accept(listener, etcd, Arc::clone(&bytes_from_etcd)));
+        Ok(Self { address, bytes_from_etcd, _task: task })
     }
 
     /// Runs a command through the relay, and returns the number of bytes that etcd sent to it.
     async fn bytes_read_by(&self, mut command: Command) -> Result<u64> {
         command.env("ETCDCTL_ENDPOINTS", format!("http://{}", self.address));
-        let before = self.received.load(Ordering::SeqCst);
+        let before = self.bytes_from_etcd.load(Ordering::SeqCst);
         run_to_success(command).await?;
-        Ok(self.received.load(Ordering::SeqCst) - before)
+        Ok(self.bytes_from_etcd.load(Ordering::SeqCst) - before)
     }
 
-    /// Accepts connections. A connection error is not reported here because the command reports it.
-    async fn accept(listener: TcpListener, etcd: SocketAddr, received: Arc<AtomicU64>) {
+    /// Accepts connections. Connection errors are ignored, because the command under test reports
+    /// them.
+    async fn accept(listener: TcpListener, etcd: SocketAddr, bytes_from_etcd: Arc<AtomicU64>) {
         let mut connections = JoinSet::new();
         while let Ok((client, _)) = listener.accept().await {
-            connections.spawn(Self::forward(client, etcd, Arc::clone(&received)));
+            connections.spawn(Self::forward(client, etcd, Arc::clone(&bytes_from_etcd)));
         }
     }
 
     /// Forwards one connection. Bytes are counted before they are forwarded, so the count is
     /// complete when the command exits.
-    async fn forward(mut client: TcpStream, etcd: SocketAddr, received: Arc<AtomicU64>) -> Result {
+    async fn forward(
+        mut client: TcpStream,
+        etcd: SocketAddr,
+        bytes_from_etcd: Arc<AtomicU64>,
+    ) -> Result {
         let server = TcpStream::connect(etcd).await?;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let mut counted = InspectReader::new(server, |bytes| {
-            received.fetch_add(bytes.len() as u64, Ordering::SeqCst);
+            bytes_from_etcd.fetch_add(bytes.len() as u64, Ordering::SeqCst);
         });
         tokio::io::copy_bidirectional(&mut client, &mut counted).await?;
         Ok(())

@@ -25,19 +25,25 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF, HKDFExpand
 
+# In the `local2` format, this marker precedes the local key (see `unwrap`).
 LOCAL_KEY_MARKER = b"vkp local key 2\n"
-MESSAGE_LABEL = b"vault-kms-proxy/local-key/v1/message"
+SINGLE_USE_KEY_LABEL = b"vault-kms-proxy/local-key/v1/message"
 
-# The fields of kube-apiserver's EncryptedObject message, and the value of SOURCE_TYPE for a seed.
-ENCRYPTED_DATA, ENCRYPTED_DEK_SOURCE, SOURCE_TYPE = 1, 3, 5
+# Field numbers in kube-apiserver's EncryptedObject message.
+ENCRYPTED_DATA = 1
+ENCRYPTED_DEK_SOURCE = 3
+ENCRYPTED_DEK_SOURCE_TYPE = 5
+
+# If the ENCRYPTED_DEK_SOURCE_TYPE field has this value, the ENCRYPTED_DEK_SOURCE field holds a
+# secret seed, from which the data encryption key (DEK) is derived.
 SEED = 1
 
 
-def transit_decrypt(mount, key, ciphertext):
+def transit_decrypt(mount, transit_key, ciphertext):
     """Asks Vault to decrypt a ciphertext of the form vault:vN:PAYLOAD."""
     address = os.environ["VAULT_ADDR"].rstrip("/")
     request = urllib.request.Request(
-        f"{address}/v1/{mount}/decrypt/{urllib.parse.quote(key, safe='')}",
+        f"{address}/v1/{mount}/decrypt/{urllib.parse.quote(transit_key, safe='')}",
         data=json.dumps({"ciphertext": ciphertext}).encode(),
         headers={
             "X-Vault-Token": os.environ["VAULT_TOKEN"],
@@ -45,33 +51,39 @@ def transit_decrypt(mount, key, ciphertext):
         },
     )
     context = ssl.create_default_context(cafile=os.environ.get("VAULT_CACERT"))
-    # Python 3.13 rejects certificates that Vault's own client accepts, such as a CA without a key identifier.
+    # Python 3.13 rejects certificates that Vault's own client accepts, such as a CA certificate
+    # that has no Subject Key Identifier extension.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     with urllib.request.urlopen(request, context=context, timeout=30) as response:
         return base64.b64decode(json.load(response)["data"]["plaintext"])
 
 
-def unwrap(ciphertext, mount, key):
-    """Decrypts what the plugin returned to kube-apiserver: a data encryption key (DEK) or a seed."""
+def unwrap(ciphertext, mount, transit_key):
+    """Decrypts what the plugin returned to kube-apiserver: a DEK, or the seed for deriving one."""
     name, version, *rest = ciphertext.decode().split(":")
     if len(rest) == 1:
-        return transit_decrypt(mount, key or name, f"vault:{version}:{rest[0]}")
+        return transit_decrypt(mount, transit_key or name, f"vault:{version}:{rest[0]}")
 
-    form, wrapped, _fingerprint, sealed = rest
-    if form not in ("local1", "local2"):
+    # With outage protection, the daemon encrypts the DEK with a local key instead of calling Vault.
+    # The ciphertext includes the local key, wrapped by the Transit key.
+    format_name, wrapped_local_key, _fingerprint, encoded_payload = rest
+    if format_name not in ("local1", "local2"):
         raise ValueError("the DEK has an unknown format")
-    local_key = transit_decrypt(mount, key or name, f"vault:{version}:{wrapped}")
-    if form == "local2":
+    local_key = transit_decrypt(mount, transit_key or name, f"vault:{version}:{wrapped_local_key}")
+    if format_name == "local2":
         local_key = local_key[len(LOCAL_KEY_MARKER) :]
-    head = ciphertext[: -len(sealed)]
-    sealed = base64.b64decode(sealed)
-    message_key = HKDF(SHA256(), 32, salt=sealed[:32], info=MESSAGE_LABEL).derive(local_key)
-    return AESGCM(message_key).decrypt(bytes(12), sealed[32:], head)
+
+    header = ciphertext[: -len(encoded_payload)]
+    payload = base64.b64decode(encoded_payload)
+    # Each ciphertext has its own derived key, so a zero nonce is safe.
+    single_use_key = HKDF(SHA256(), 32, salt=payload[:32], info=SINGLE_USE_KEY_LABEL).derive(local_key)
+    return AESGCM(single_use_key).decrypt(bytes(12), payload[32:], header)
 
 
 def read_varint(data, position):
     """Returns a protobuf varint, and the position after it."""
-    value = shift = 0
+    value = 0
+    shift = 0
     while True:
         byte = data[position]
         position += 1
@@ -97,21 +109,21 @@ def read_fields(data):
     return fields
 
 
-def decrypt(etcd_key, value, mount, key):
-    """Decrypts an etcd value. Its etcd key is the associated data."""
+def decrypt(etcd_key, value, mount, transit_key):
+    """Decrypts an etcd value, using its etcd key as the associated data."""
     if not value.startswith((b"k8s:enc:kms:v1:", b"k8s:enc:kms:v2:")):
-        raise ValueError("no KMS provider has encrypted this value")
+        raise ValueError("this value was not encrypted by a KMS provider")
     _, _, _, api_version, _provider, body = value.split(b":", 5)
 
     if api_version == b"v1":
         end = 2 + int.from_bytes(body[:2], "big")
-        dek = unwrap(body[2:end], mount, key)
+        dek = unwrap(body[2:end], mount, transit_key)
         data = body[end:]
     else:
         fields = read_fields(body)
-        dek = unwrap(fields[ENCRYPTED_DEK_SOURCE], mount, key)
+        dek = unwrap(fields[ENCRYPTED_DEK_SOURCE], mount, transit_key)
         data = fields[ENCRYPTED_DATA]
-        if fields.get(SOURCE_TYPE) == SEED:
+        if fields.get(ENCRYPTED_DEK_SOURCE_TYPE) == SEED:
             dek = HKDFExpand(SHA256(), 32, info=data[:32]).derive(dek)
             data = data[32:]
     return AESGCM(dek).decrypt(data[:12], data[12:], etcd_key)
@@ -135,7 +147,7 @@ def main():
     except urllib.error.HTTPError as error:
         sys.exit(f"error: Vault responded with {error.code}: {error.read().decode().strip()}")
     except InvalidTag:
-        sys.exit("error: the value is damaged, or was not encrypted with AES-GCM under this etcd key")
+        sys.exit("error: the value is damaged, does not use AES-GCM, or was copied from another etcd key")
     except (LookupError, TypeError):
         sys.exit("error: the value is damaged")
     except (OSError, ValueError) as error:

@@ -1,109 +1,132 @@
-# vault-kms-proxy: all settings for one Vault or OpenBao cluster.
+# An example of every vault-kms-proxy setting, for a daemon that uses one Vault or OpenBao cluster.
 #
-# Only keyNames, addr and a login are required. For several clusters, see several-clusters.yaml.
-# docs/configuration.md describes every setting.
+# Only keyNames, addr and an auth method are required. To use several Vault clusters, see
+# several-clusters.yaml. docs/configuration.md describes every setting.
 #
 # Check the file:    vault-kms-proxy check --config vault-plugin.yaml
 # Apply a change:    systemctl reload vault-kms-proxy   (SIGHUP)
 
-# The Transit keys. The first one encrypts, all of them decrypt. To move to another key, add it
-# to the end on every control-plane node, then move it to the front on every node. The name is
-# written into every ciphertext, so remove a key only when no object needs it any more.
+# The Transit keys. The first key is used to encrypt, and any of them can decrypt. To switch to
+# another key, add it to the end of the list on every control plane node, then move it to the front
+# on every node. Every ciphertext contains its key's name, so do not remove a key while any object
+# still needs it.
 keyNames:
   - kube-2026
-  # The long form, here for a key that has another name in Vault. Never change `name`. A new
-  # `epoch` gives the key new key_ids and accepts the loss of its old versions. In an emergency,
-  # `activeVersion: 3` sets the version that encrypts.
+  # A key can also be a mapping, for example if its name in Vault differs from its name in
+  # ciphertexts. Do not change `name`, because existing ciphertexts refer to it.
+  # `epoch` is an arbitrary label. Change it only after the Transit key was deleted or replaced, to
+  # acknowledge that its old versions are lost. The daemon then reports new key IDs.
+  # In an emergency, `activeVersion: 3` pins the version that is used for encryption.
   - name: kube-2025
-    transitKey: kube-secret-enc-key # default: the name
+    transitKey: kube-secret-enc-key # default: the value of `name`
     mount: transit                  # default: transitPath
-    namespace: platform             # default: the namespace below
+    namespace: platform             # default: the top-level `namespace`
     epoch: "1"
 
-# Every node of the cluster, or its load balancer. If a node fails, the daemon uses another one.
-# If it is slow, the next one is tried in parallel.
+# The address of every Vault node, or of the load balancer in front of them. If one Vault node
+# fails, the daemon fails over to another. If one is slow, the daemon tries the next one in
+# parallel.
 addr:
   - https://vault-0.example:8200
   - https://vault-1.example:8200
   - https://vault-2.example:8200
 
-# The login: configure exactly one method. Files are read again at each login.
+# Authentication. Configure exactly one auth method. Files are reread at each login.
 roleID: 5a3d7a2c-0f6b-4b8e-9f0e-0c5f1c1f7d11 # or roleIDFile
-secretIDFile: /etc/vault-kms-proxy/secret-id # mode 0640, readable for the group vault-kms-proxy
-#tokenFile: /run/vault-agent/token           # another program renews it
-#token: …                                    # and secretID: allowed, with a warning
+secretIDFile: /etc/vault-kms-proxy/secret-id # mode 0640, readable by the group vault-kms-proxy
+#tokenFile: /run/vault-agent/token           # a token that another program renews
+#token: …                                    # a token or secretID in this file causes a warning
 
-# The login is at <authPath>/approle, as in the Oracle plugin. Default: auth.
+# With roleID, the daemon logs in at <authPath>/approle. This setting is compatible with Oracle's
+# KMS plugin for Vault, which vault-kms-proxy can replace. Default: auth.
 authPath: auth
 
-# This block supports all login methods. It can also set another `mount`, and another `namespace`
-# than that of the keys. docs/configuration.md shows what each method needs in Vault.
+# As an alternative to the settings above, the `auth` section supports every auth method. It can
+# also set a custom `mount`, or log in to a namespace other than the one that contains the Transit
+# keys. See docs/configuration.md for how to set up each method in Vault.
 #auth:
-#  namespace: root # default: the namespace below
+#  namespace: root # default: the top-level `namespace`
 #  appRole: { roleID: …, secretIDFile: … }
 #  jwt: { role: kms, tokenFile: /run/spire/vault.jwt }
-#  cert: { role: kms } # with clientCert and clientKey
+#  cert: { role: kms } # requires clientCert and clientKey
 #  userpass: { username: kms, passwordFile: … } # or password
-#  kubernetes: { role: kms, tokenFile: … } # only with the apiserver of another cluster
+#  # Vault verifies this token by calling a kube-apiserver. Use this method only if that
+#  # kube-apiserver does not depend on this daemon.
+#  kubernetes: { role: kms, tokenFile: … }
 
-# Where the Transit engine is mounted. Default: transit.
+# Where the Transit secrets engine is mounted. Default: transit.
 transitPath: transit
 
-# The namespace of the login, and of keys without a namespace of their own. Default: none.
+# The Vault namespace of the auth method, and of Transit keys that do not set `namespace`. Default:
+# none.
 namespace: platform
 
-# PEM files. Without vaultCACert, the daemon trusts the built-in public authorities.
+# TLS files in PEM format. If vaultCACert is not set, the daemon trusts the built-in public CAs.
+# clientCert and clientKey may refer to the same file.
 vaultCACert: /etc/vault-kms-proxy/ca.pem
 clientCert: /etc/vault-kms-proxy/client.pem
-clientKey: /etc/vault-kms-proxy/client-key.pem # mode 0640; one file may hold both
+clientKey: /etc/vault-kms-proxy/client-key.pem # mode 0640
 
-# The name in the server's certificate, if it differs from the host in the address.
+# The name in Vault's TLS certificate, if it differs from the host in `addr`.
 tlsServerName: vault.example
 
-# `true` allows http:// to other machines. Use it only if something else encrypts the connection.
+# Set this to `true` to allow non-loopback http:// addresses. Do so only if the traffic is encrypted
+# by other means, such as WireGuard or IPsec.
 allowPlaintext: false
 
 # ---------------------------------------------------------------------------------------
 # All values below are the defaults, except `owner`, `group`, `legacy`, `traces.endpoint`
 # and `retired`.
 
-# The socket for kube-apiserver. Its EncryptionConfiguration contains unix:// and this path.
+# The socket that kube-apiserver connects to. In the EncryptionConfiguration, the endpoint is
+# unix:// followed by this path.
 socket:
   path: /run/vault-kms-proxy/kms.sock
-  mode: "0600"                        # "0660" with a group
+  mode: "0600"                        # use "0660" to let `group` connect
   owner: root                         # default: the daemon's own user
   group: kube-apiserver               # default: the daemon's own group
-  sharedDirectory: false              # true accepts a folder with mode 0777, such as an emptyDir
+  sharedDirectory: false              # true allows a directory with mode 0777, such as an emptyDir
 
-# How often the key versions are read, and how old a new version must be before it encrypts.
-# All nodes switch at the same time, by Vault's clock, if the delay is longer than `refresh`.
+# `refresh` is how often the daemon checks for new key versions. `activationDelay` is how old a
+# version must be before it is used for encryption. If `activationDelay` is longer than `refresh`,
+# all control plane nodes switch at the same time, based on Vault's clock.
 rotation:
   refresh: 20s
   activationDelay: 60s
 
-# named: `<name>:vN:…`. vault: `vault:vN:…`, which other plugins can read.
+# The format of new ciphertexts: `named` writes `<name>:vN:…`, and `vault` writes `vault:vN:…`. Use
+# `vault` if other KMS plugins must be able to read the ciphertexts.
 write:
   format: named
 
-# The key that is tried first for ciphertexts without a key name, such as `vault:vN:…` of other plugins.
-# The others follow in order.
+# The Transit key to try first for ciphertexts without a key name, such as the `vault:vN:…`
+# ciphertexts that other plugins write. The remaining keys are then tried in order.
 legacy:
   key: kube-2025
 
-# How long KMS v2 Status stays ok after the last success, if Vault does not answer.
+# kube-apiserver polls the plugin's health with the KMS v2 Status call. If Vault becomes
+# unavailable, Status keeps reporting `ok` for this long after the last successful call to Vault.
 status:
   grace: 120s
 
-# Encrypt and decrypt with a local key, so that kube-apiserver works while Vault does not answer. Enable this
-# only when every node runs version 0.3 or later. docs/outage-protection.md describes what it costs.
+# Outage protection keeps kube-apiserver working while Vault is unavailable. The daemon derives a
+# local key from each Transit key version, and uses it to encrypt and decrypt. Enable this only
+# after every control plane node runs vault-kms-proxy 0.3 or later, because earlier versions cannot
+# decrypt the resulting ciphertexts. See docs/outage-protection.md for the trade-offs.
 outage:
   enabled: false
+  # How long a local key remains usable after Vault last verified it.
   maxAge: 12h
+  # How often the daemon verifies each local key by asking Vault to decrypt the key's encrypted
+  # copy.
   testInterval: 60s
-  sealKeyFile: /run/vault-kms-proxy-seal/key   # 32 bytes, with which the local keys survive a reboot
+  # The seal key is unrelated to Vault's seal. It is a 32-byte key that encrypts the local keys on
+  # disk, so that they survive a reboot. Without this file, outage protection still works, but does
+  # not survive a reboot.
+  sealKeyFile: /run/vault-kms-proxy-seal/key
 
-# The address of /livez, /readyz, /metrics, /statusz and /configz, or a list of addresses, or `off`.
-# Other machines cannot read /statusz and /configz.
+# Where to serve /livez, /readyz, /metrics, /statusz and /configz: an address, a list of addresses,
+# or `off`. /statusz and /configz are served only over a loopback address.
 admin:
   listen: 127.0.0.1:9480
 
@@ -111,22 +134,25 @@ log:
   level: info  # error, warn, info, debug, trace; per module: info,vault_kms_proxy::vault=debug
   format: text # or json
 
-# Traces with OTLP over gRPC. Without an endpoint, traces are off.
+# Export traces using OTLP over gRPC. Tracing is disabled unless an endpoint is set.
 traces:
   endpoint: http://127.0.0.1:4317
   sampleRatio: 1.0
 
-# How long calls in flight may take to finish after SIGTERM.
+# How long in-flight calls may take to finish after SIGTERM.
 shutdownGrace: 10s
 
-# How long a reload waits for new and changed keys and clusters. Only the first key must answer.
-# `watchConfig: true` reloads this file when its content changes, without SIGHUP.
+# How long a reload waits for the Transit keys and Vault clusters that it adds or changes to become
+# ready. Only the first key in keyNames has to be available for the reload to succeed.
 reloadTimeout: 15s
+
+# Set this to `true` to reload this file whenever its content changes, without SIGHUP.
 watchConfig: false
 
-# Keys that nothing needs any more. Only these can be removed from keyNames.
+# Transit keys that are no longer needed. A reload can remove a key from keyNames only if the key is
+# listed here.
 retired: [kube-2024]
 
-# Where the daemon remembers which key versions it has seen. With it, a restart recognises a key that was
-# deleted or restored meanwhile.
+# Where the daemon records the key versions that it has seen. At startup, it uses this record to
+# detect whether a Transit key was deleted or restored from a backup while the daemon was stopped.
 stateDir: /var/lib/vault-kms-proxy

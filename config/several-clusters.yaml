@@ -1,11 +1,13 @@
-# vault-kms-proxy: keys in several clusters, here during a move from an old Vault to a new OpenBao.
-# The settings from `socket` on in reference.yaml can also be used here.
+# A vault-kms-proxy configuration with Transit keys in several Vault clusters. This example migrates
+# from Vault to OpenBao.
+# Every setting in reference.yaml from `socket` onward can also be used here.
 
-# The Transit key is called `kube` in both clusters, so each key has its own `name`, which is written
-# into the ciphertexts. The first key encrypts, both decrypt.
+# The Transit key is called `kube` in both Vault clusters. Ciphertexts identify a key by its `name`,
+# so each entry needs a unique `name`. The first key is used to encrypt, and both can decrypt.
 keyNames:
   - { name: kube-2026, transitKey: kube, cluster: bao }
-  - { name: kube, cluster: vault, mount: team/transit, activeVersion: 7 } # this version encrypts; causes a warning
+  # Pinning a version with activeVersion causes a warning.
+  - { name: kube, cluster: vault, mount: team/transit, activeVersion: 7 }
 
 clusters:
   bao:
@@ -18,11 +20,11 @@ clusters:
     auth:
       appRole:
         roleID: 5a3d7a2c-0f6b-4b8e-9f0e-0c5f1c1f7d11 # or roleIDFile
-        secretIDFile: /etc/vault-kms-proxy/secret-id # or secretID, with a warning
-        mount: approle                               # the login is at auth/approle
+        secretIDFile: /etc/vault-kms-proxy/secret-id # or secretID, which causes a warning
+        mount: approle                               # mounted at auth/approle
   vault:
     addr: https://vault.example:8200
     namespace: ops
     transitPath: transit
     auth:
-      tokenFile: /run/vault-agent/token # or token, with a warning
+      tokenFile: /run/vault-agent/token # or token, which causes a warning

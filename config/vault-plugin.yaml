@@ -1,12 +1,16 @@
-# The smallest configuration. `vault.sh setup` prints it for your cluster. reference.yaml shows all settings.
-keyNames: [prod-1]                          # Transit keys: the first encrypts, all decrypt
-transitPath: kms                            # the mount path of the keys; vault.sh creates this one
+# A minimal configuration. `vault.sh setup` prints one for your cluster. See reference.yaml for all
+# settings.
+
+# The Transit keys. The first key is used to encrypt, and any of them can decrypt.
+keyNames: [prod-1]
+transitPath: kms                            # the Transit mount path; vault.sh creates this mount
 addr: [https://vault.example:8200]          # every Vault node, or the load balancer
 #vaultCACert: /etc/vault-kms-proxy/ca.pem   # if a private CA signed Vault's certificate
-# The login: kubeadm gives this certificate only to the control-plane nodes of this cluster.
+# Log in with a certificate that kubeadm issues only to this cluster's control plane nodes.
 clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
 clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
 auth: { cert: { mount: kms-prod-1 } }       # the auth mount that vault.sh creates for this cluster
-# Secrets stay usable while Vault is down; docs/outage-protection.md says what this costs. Write `false` as long
-# as another KMS plugin or an older version runs in this cluster: it cannot read these Secrets.
+# Outage protection keeps Secrets usable while Vault is down. See docs/outage-protection.md for the
+# trade-offs. Keep it disabled as long as any node in this cluster runs another KMS plugin or an
+# older vault-kms-proxy, because those cannot decrypt Secrets that are written with it enabled.
 outage: { enabled: true }

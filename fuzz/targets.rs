@@ -9,14 +9,14 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, StatusCode, Uri};
 use tokio::io::AsyncReadExt as _;
 
-use crate::config::load::{self, FileForm, Sources};
+use crate::config::load::{self, FileFormat, Sources};
 use crate::config::settings::{KekName, WriteFormat};
 use crate::etcd::value::Value;
-use crate::keyring::envelope::{self, Ciphertext, Form};
+use crate::keyring::envelope::{self, Ciphertext, Envelope};
 use crate::keyring::{DecryptHints, KEK_ANNOTATION};
 use crate::server::authority::RewriteAuthority;
 use crate::transit::{VaultCiphertext, wire};
-use crate::vault::{Answer, EndpointName, Verb, sys_health};
+use crate::vault::{EndpointName, Response, Verb, health_check};
 
 /// Runs a target with an input.
 pub type Run = fn(&[u8]);
@@ -27,7 +27,7 @@ pub const TARGETS: [(&str, Run); 5] = [
     ("ciphertext", ciphertext),
     ("config", config),
     ("etcd_value", etcd_value),
-    ("vault_answer", vault_answer),
+    ("vault_response", vault_response),
 ];
 
 /// Rewrites `:authority` in the bytes of an HTTP/2 connection. The result must not depend on the
@@ -65,16 +65,16 @@ pub fn ciphertext(input: &[u8]) {
     let key_id = String::from_utf8_lossy(key_id).into();
     let hints = DecryptHints { key_id, annotations, is_test: false };
     for (bytes, hints) in [(input, &DecryptHints::default()), (rest, &hints)] {
-        match envelope::read(&keks, bytes, hints) {
-            Ok(Form::Named { kek, ciphertext }) => {
+        match envelope::parse(&keks, bytes, hints) {
+            Ok(Envelope::Named { kek, ciphertext }) => {
                 let written = match &ciphertext {
-                    Ciphertext::Vault(it) => envelope::write(WriteFormat::Named, &kek, it),
-                    Ciphertext::Local(it) => it.as_str().as_bytes().to_vec(),
+                    Ciphertext::Vault(vault) => envelope::encode(WriteFormat::Named, &kek, vault),
+                    Ciphertext::Local(local) => local.as_str().as_bytes().to_vec(),
                 };
-                let again = envelope::read(&keks, &written, &DecryptHints::default());
-                assert_eq!(again.ok(), Some(Form::Named { kek, ciphertext }));
+                let again = envelope::parse(&keks, &written, &DecryptHints::default());
+                assert_eq!(again.ok(), Some(Envelope::Named { kek, ciphertext }));
             }
-            Ok(Form::Bare { ciphertext, .. }) => {
+            Ok(Envelope::Bare { ciphertext, .. }) => {
                 assert_eq!(VaultCiphertext::parse(&ciphertext.to_vault()), Some(ciphertext));
             }
             Err(error) => assert_one_line(&error.to_string()),
@@ -82,34 +82,37 @@ pub fn ciphertext(input: &[u8]) {
     }
 }
 
-/// A configuration file, read as our own format and as that of the Oracle plugin.
+/// A configuration file, parsed both in the native format and in the Oracle plugin's format.
 pub fn config(input: &[u8]) {
     // One file for each process, because the fuzzer runs several processes.
     static FILE: LazyLock<PathBuf> = LazyLock::new(|| {
         let name = format!("vault-kms-proxy-fuzz-{}", std::process::id());
         std::env::temp_dir().join(name)
     });
-    for (extension, form) in [("yaml", FileForm::Ours), ("json", FileForm::Oracle)] {
+    for (extension, format) in [("yaml", FileFormat::Native), ("json", FileFormat::Oracle)] {
         let file = FILE.with_extension(extension);
-        std::fs::write(&file, input).expect("the temporary folder is writable");
-        let sources = Sources { file: Some(file), form, ..Sources::default() };
+        std::fs::write(&file, input).expect("the temporary directory is writable");
+        let sources = Sources { file: Some(file), format, ..Sources::default() };
         match load::load(&sources) {
             Ok(loaded) => assert!(!loaded.settings.keyring.keks.is_empty()),
-            Err(problems) => problems.iter().for_each(|p| assert_one_line(&p.one_line())),
+            Err(problems) => {
+                problems.iter().for_each(|problem| assert_one_line(&problem.one_line()))
+            }
         }
         let _ = std::fs::remove_file(FILE.with_extension(extension));
     }
 }
 
+/// Parses a value from etcd, which must not panic.
 pub fn etcd_value(input: &[u8]) {
     if let Value::Kms(kms) = Value::parse(input, &[]) {
         let _ = kms.origin();
     }
 }
 
-/// An answer of Vault, or of something else at its address. The first two bytes select the status
+/// A response from Vault, or from anything else at its address. The first two bytes select the status
 /// and the kind of request.
-pub fn vault_answer(input: &[u8]) {
+pub fn vault_response(input: &[u8]) {
     const STATUS: [u16; 12] = [200, 204, 302, 400, 403, 404, 412, 429, 472, 473, 500, 503];
     const VERBS: [Verb; 9] = [
         Verb::Encrypt,
@@ -127,13 +130,13 @@ pub fn vault_answer(input: &[u8]) {
     let body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let data = body["data"].clone();
     let status = StatusCode::from_u16(STATUS[usize::from(*status) % STATUS.len()]);
-    let endpoint = EndpointName::of(&Uri::from_static("https://vault.example:8200"));
-    let answer =
-        Answer::new(verb, status.expect("a valid status"), HeaderMap::new(), body, endpoint);
-    if let Some(fault) = &answer.fault {
+    let endpoint = EndpointName::from_url(&Uri::from_static("https://vault.example:8200"));
+    let response =
+        Response::new(verb, status.expect("a valid status"), HeaderMap::new(), body, endpoint);
+    if let Some(fault) = &response.fault {
         assert_one_line(&fault.to_string());
     }
-    if let Err(error) = sys_health::read(&answer) {
+    if let Err(error) = health_check::parse(&response) {
         assert_one_line(&error.to_string());
     }
 
@@ -141,11 +144,11 @@ pub fn vault_answer(input: &[u8]) {
         Ok(ciphertext) => {
             assert_eq!(VaultCiphertext::parse(&ciphertext.to_vault()), Some(ciphertext));
         }
-        Err(wrong) => assert_one_line(&wrong),
+        Err(error) => assert_one_line(&error),
     }
     match wire::plaintext(&data) {
         Ok(plaintext) => assert!(!plaintext.expose().is_empty()),
-        Err(wrong) => assert_one_line(&wrong),
+        Err(error) => assert_one_line(&error),
     }
     if let Ok(key) = wire::key_metadata(&data) {
         assert!(key.soft_deleted || !key.versions.is_empty());

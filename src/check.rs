@@ -1,5 +1,5 @@
-//! The checks of a loaded configuration against Vault and the running daemon. `check` runs them, and `enable` does before
-//! it changes anything.
+//! Checks a loaded configuration against Vault and the running daemon. Used by the `check` command,
+//! and by `enable` before it makes any changes.
 
 use std::time::Duration;
 
@@ -13,10 +13,13 @@ mod policy;
 mod report;
 pub(crate) mod running;
 
-/// Checks the endpoints, the login and the keys of every Vault cluster. `timeout` applies to each step.
-pub(crate) async fn vault(report: &mut Report, settings: &Settings, timeout: Duration) {
+/// Checks the endpoints, authentication and KEKs of every Vault cluster. `timeout` applies to each
+/// step.
+pub(crate) async fn check_vault(report: &mut Report, settings: &Settings, timeout: Duration) {
     for cluster in &settings.clusters {
-        Box::pin(online::check(report, settings, cluster, timeout)).await;
+        Box::pin(online::check_cluster(report, settings, cluster, timeout)).await;
     }
-    vault::closed().await;
+    // Each Vault client revokes its token in the background, so wait for that before the process
+    // exits.
+    vault::wait_for_revocations().await;
 }

@@ -1,8 +1,12 @@
-//! The command line. Each subcommand has a module, which turns arguments into options, calls the library, and turns the
-//! outcome into text and an exit code.
+//! The command-line interface. Each subcommand has a module that converts its arguments into
+//! options, calls the library, and maps the outcome to output and an exit code.
 //!
-//! Exit codes: 0 for success, 1 for a failure or a problem that was found, 64 (`EX_USAGE`) for an
-//! invalid command line or configuration. Some commands also use 2 and 3, as their help explains.
+//! The exit code is 0 on success, 1 if the command failed or found a problem, and 64 (`EX_USAGE`)
+//! if the command line or configuration is invalid. Some commands also use 2 and 3, as described in
+//! their help.
+//!
+//! Commands return `Result<ExitCode, ExitCode>` so that they can exit early with `?`. An `Err`
+//! means that the error has already been printed.
 
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
@@ -12,12 +16,12 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
-use crate::config::load::{FileForm, Flags, Sources};
+use crate::config::load::{FileFormat, Flags, Sources};
 use crate::control_plane::paths::DAEMON_CONFIG;
 
 pub mod check;
 mod control_plane;
-pub mod oracle;
+pub mod oracle_compat;
 pub mod package;
 pub mod probe;
 mod reencrypt;
@@ -27,22 +31,26 @@ mod scan;
 pub mod serve;
 pub mod status;
 
-/// `EX_USAGE` of sysexits.h.
+/// The exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
 
-/// The environment variable for the path of the configuration file. `--config` overrides it.
+/// The environment variable that holds the path of the configuration file. `--config` overrides it.
 const CONFIG_VARIABLE: &str = "VAULT_KMS_PROXY_CONFIG";
+
+/// The number of runtime threads for every command except `serve`.
+const WORKER_THREADS: usize = 4;
 
 /// A KMS plugin for kube-apiserver that keeps its keys in Vault or OpenBao.
 #[derive(Debug, Parser)]
 #[command(
     name = "vault-kms-proxy",
     version = env!("VERSION_AND_COMMIT"),
-    disable_help_subcommand = true, // --help does the same, and the list must fit on one screen
+    // A `help` subcommand would duplicate --help, and the top-level help must fit in 24 lines.
+    disable_help_subcommand = true,
     after_help = "Examples:\n  \
         vault-kms-proxy check --online\n  \
         vault-kms-proxy enable\n\n\
-        The flags of the Oracle plugin also work: -socketFile PATH -vaultConfig FILE\n\
+        Also accepts the flags of Oracle's plugin: -socketFile PATH -vaultConfig FILE\n\
         Exit codes: 0 success, 1 failure, 64 invalid command line or configuration."
 )]
 struct Arguments {
@@ -63,38 +71,38 @@ enum Command {
     Reencrypt(reencrypt::Reencrypt),
     #[command(subcommand, hide = true)]
     Package(package::Package),
-    /// Print the completion script for a shell.
+    /// Generate a shell completion script.
     Completion {
-        /// The shell.
+        /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Write the man pages to an existing folder.
+    /// Generate the man pages.
     #[command(hide = true)]
     ManPages {
-        /// The folder.
-        folder: PathBuf,
+        /// The output directory, which must exist.
+        directory: PathBuf,
     },
 }
 
-/// Runs the subcommand in `arguments`, which begin with the name of the program.
+/// Parses `arguments` and runs the subcommand. The first argument is the program name.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    // The only possible error is that a provider is already installed.
+    // Ignore the error, which only means that a crypto provider is already installed.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    // `Err` means that the command has printed an error.
-    let result = match oracle::parse(&arguments) {
+
+    let result = match oracle_compat::parse(&arguments) {
         Ok(Some(sources)) => serve::run(sources),
         Ok(None) => match Arguments::try_parse_from(&arguments) {
             Ok(arguments) => run_command(arguments.command),
             Err(error) => {
-                // clap also returns `--help` and `--version` as errors. For the other errors, its
-                // own exit code would be 2.
+                // clap also reports `--help` and `--version` as errors. For real errors, exit with
+                // 64 instead of clap's default of 2.
                 let code = if error.use_stderr() { EXIT_USAGE } else { 0 };
                 let _ = error.print();
                 Err(ExitCode::from(code))
             }
         },
-        Err(error) => Err(invalid(format_args!("error: {error}"))),
+        Err(error) => Err(usage_error(format_args!("error: {error}"))),
     };
     match result {
         Ok(code) | Err(code) => code,
@@ -119,8 +127,8 @@ fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
             print(String::from_utf8_lossy(&script));
             Ok(ExitCode::SUCCESS)
         }
-        Command::ManPages { folder } => {
-            let written = clap_mangen::generate_to(Arguments::command(), folder);
+        Command::ManPages { directory } => {
+            let written = clap_mangen::generate_to(Arguments::command(), directory);
             written.map(|()| ExitCode::SUCCESS).map_err(|error| fail(&error))
         }
     }
@@ -132,8 +140,8 @@ fn fail(error: &dyn fmt::Display) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Prints what is wrong with the command line or the configuration, and returns exit code 64.
-fn invalid(problem: impl fmt::Display) -> ExitCode {
+/// Prints a problem with the command line or the configuration, and returns exit code 64.
+fn usage_error(problem: impl fmt::Display) -> ExitCode {
     print_error(problem);
     ExitCode::from(EXIT_USAGE)
 }
@@ -144,32 +152,38 @@ fn print(text: impl fmt::Display) {
     let _ = write!(io::stdout().lock(), "{text}");
 }
 
-/// Writes one line to standard output. Names in etcd and error messages may contain line breaks, which are replaced.
+/// Writes one line to standard output. Replaces control characters with spaces, because etcd keys
+/// and error messages may contain line breaks.
 fn print_line(text: impl fmt::Display) {
     print(format_args!("{}\n", crate::text::one_line(&text.to_string())));
 }
 
-/// Writes text to standard error. Like [`print`], it does not panic. Names in etcd and answers of
-/// servers may contain control characters, which could change the terminal. They are replaced.
+/// Writes to standard error. Like [`print`], this does not panic. Control characters are replaced,
+/// because etcd keys and server responses could otherwise inject terminal escape sequences.
 fn print_error(text: impl fmt::Display) {
-    let is_harmful = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
-    let text = text.to_string().replace(is_harmful, "\u{fffd}");
+    let is_unsafe_control = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
+    let text = text.to_string().replace(is_unsafe_control, "\u{fffd}");
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Formats a table. Each column is as wide as its widest cell. The columns in `numbers` are aligned
-/// to the right.
-fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: &[[String; N]]) -> String {
-    let head = head.map(str::to_owned);
-    let rows = || std::iter::once(&head).chain(rows);
+/// Formats a table in which each column is as wide as its widest cell. `right_aligned` holds the
+/// indexes of the columns to align to the right.
+fn format_table<const N: usize>(
+    header: [&str; N],
+    right_aligned: &[usize],
+    rows: &[[String; N]],
+) -> String {
+    let header = header.map(str::to_owned);
+    let all_rows = || std::iter::once(&header).chain(rows);
     let widths: [usize; N] = std::array::from_fn(|column| {
-        rows().map(|row| row[column].chars().count()).max().unwrap_or_default()
+        all_rows().map(|row| row[column].chars().count()).max().unwrap_or_default()
     });
+
     let mut out = String::new();
-    for row in rows() {
+    for row in all_rows() {
         let mut line = String::new();
-        for (n, (cell, width)) in row.iter().zip(widths).enumerate() {
-            let _ = if numbers.contains(&n) {
+        for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
+            let _ = if right_aligned.contains(&column) {
                 write!(line, "{cell:>width$}  ")
             } else {
                 write!(line, "{cell:width$}  ")
@@ -181,32 +195,35 @@ fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: &[[String; N]
     out
 }
 
-/// The sources of a configuration, without command-line flags. If `file` is `None`, the default
-/// configuration file is used if it exists.
-fn sources(file: Option<PathBuf>, is_oracle: bool) -> Sources {
+/// Returns the configuration sources, without any command-line overrides. If `file` is `None`, uses
+/// the default configuration file, provided that it exists.
+fn config_sources(file: Option<PathBuf>) -> Sources {
     let default = || {
         let path = PathBuf::from(DAEMON_CONFIG);
-        // After an error, use the path: reading the file will report what is wrong.
+        // If `try_exists` fails, keep the path, so that the attempt to read the file reports the
+        // error.
         path.try_exists().unwrap_or(true).then_some(path)
     };
     Sources {
         file: file.or_else(default),
         environment: environment(),
         flags: Flags::default(),
-        form: if is_oracle { FileForm::Oracle } else { FileForm::Ours },
+        format: FileFormat::Native,
     }
 }
 
-/// The environment variables. Invalid UTF-8 is replaced, so that a damaged setting is reported and
-/// not ignored.
+/// Returns the environment variables. Invalid UTF-8 is converted lossily, so that a malformed
+/// setting is reported instead of ignored.
 fn environment() -> Vec<(String, String)> {
-    let text = |word: OsString| word.to_string_lossy().into_owned();
-    std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
+    let lossy = |text: OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))).collect()
 }
 
-/// Runs the work of a command other than `serve`. Each command calls this once.
-fn block_on<T>(work: impl Future<Output = T>) -> Result<T, ExitCode> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
-    Ok(runtime.map_err(|error| fail(&error))?.block_on(Box::pin(work)))
+/// Creates a runtime and runs `future` to completion. Every command except `serve` calls this once.
+fn block_on<T>(future: impl Future<Output = T>) -> Result<T, ExitCode> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(WORKER_THREADS)
+        .enable_all()
+        .build();
+    Ok(runtime.map_err(|error| fail(&error))?.block_on(Box::pin(future)))
 }

@@ -1,8 +1,8 @@
-//! Time and jitter.
+//! Clocks, deadlines, backoff and jitter.
 //!
-//! Timeouts and delays use tokio's monotonic time, which tests can pause. The switch to a new key
-//! version uses [`VaultClock`], so that all nodes switch at the same time, even if one of them has
-//! a wrong clock.
+//! Timeouts and delays use tokio's monotonic clock, which tests can pause. Key rotation is timed by
+//! [`VaultClock`], so that all control plane nodes switch to a new key version at the same moment
+//! even if their own clocks disagree.
 
 use std::time::Duration;
 
@@ -10,10 +10,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// If the time in an answer is this far behind [`VaultClock::now`], Vault's clock was set back.
-const SET_BACK: Duration = Duration::from_secs(2);
+/// A response whose `Date` is more than this far behind [`VaultClock::now`] means that Vault's
+/// clock has been set back.
+const SET_BACK_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// The time by which a call must be answered.
+/// Caps the exponent in [`backoff`], so that the shift cannot overflow.
+const MAX_DOUBLINGS: u32 = 20;
+
+/// The time by which a call must complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline(Instant);
 
@@ -23,55 +27,59 @@ pub struct Deadline(Instant);
 )]
 pub struct UnixSeconds(pub i64);
 
-/// Vault's clock, as an offset to monotonic time.
+/// An estimate of Vault's wall clock, based on the `Date` headers of its responses.
 #[derive(Debug, Default)]
 pub struct VaultClock {
-    /// When an answer arrived, and Vault's time in this answer.
-    known: Mutex<Option<(Instant, UnixSeconds)>>,
+    /// The most accurate reading of Vault's clock so far, as
+    /// `(arrival time of the response, its Date header)`.
+    sample: Mutex<Option<(Instant, UnixSeconds)>>,
 }
 
-/// The time of this machine's clock.
-#[allow(clippy::disallowed_types)] // everything else uses this function
+/// Returns the current time according to this node's wall clock.
+#[allow(clippy::disallowed_types)] // the rest of the crate reads the wall clock through here
 pub fn node_time() -> UnixSeconds {
-    let since = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
-    UnixSeconds(since.map_or(0, |d| i64::try_from(d.as_secs()).unwrap_or(i64::MAX)))
+    let now = std::time::SystemTime::now();
+    let since_epoch = now.duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
+    UnixSeconds(i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// The time of this machine's clock after `span`: UTC, rounded up to whole seconds.
+/// Formats the time `duration` from now as an RFC 3339 timestamp in UTC, rounded up to a whole
+/// second. Uses this node's wall clock.
 #[allow(clippy::disallowed_types)] // see node_time
-pub fn node_timestamp_after(span: Duration) -> String {
-    let time = std::time::SystemTime::now() + span + Duration::from_secs(1);
+pub fn node_timestamp_after(duration: Duration) -> String {
+    let time = std::time::SystemTime::now() + duration + Duration::from_secs(1);
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
-/// The pause after this many failures in a row: `first`, doubled after each further failure, at
-/// most `longest`.
-pub fn backoff(first: Duration, failures: u32, longest: Duration) -> Duration {
-    first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(longest)
+/// Returns the exponential backoff after `failures` consecutive failures. The delay starts at
+/// `initial` and doubles with each further failure, up to `max`.
+pub fn backoff(initial: Duration, failures: u32, max: Duration) -> Duration {
+    let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
+    initial.saturating_mul(1 << doublings).min(max)
 }
 
-/// Reads an HTTP `Date`, such as `Sun, 06 Nov 1994 08:49:37 GMT`.
+/// Parses an HTTP `Date` header, such as `Sun, 06 Nov 1994 08:49:37 GMT`.
 #[allow(clippy::disallowed_types)] // this does not read the machine's clock
-pub fn http_date(text: &str) -> Option<UnixSeconds> {
+pub fn parse_http_date(text: &str) -> Option<UnixSeconds> {
     let time = httpdate::parse_http_date(text).ok()?;
-    let since = time.duration_since(std::time::SystemTime::UNIX_EPOCH).ok()?;
-    i64::try_from(since.as_secs()).ok().map(UnixSeconds)
+    let since_epoch = time.duration_since(std::time::SystemTime::UNIX_EPOCH).ok()?;
+    i64::try_from(since_epoch.as_secs()).ok().map(UnixSeconds)
 }
 
 // === impl Deadline ===
 
 impl Deadline {
-    /// The deadline `span` from now.
-    pub fn after(span: Duration) -> Self {
-        Self(Instant::now() + span)
+    /// Creates a deadline that is `duration` from now.
+    pub fn after(duration: Duration) -> Self {
+        Self(Instant::now() + duration)
     }
 
-    /// The time itself, for `tokio::time::sleep_until`.
+    /// Returns the deadline as an `Instant`, for use with `tokio::time::sleep_until`.
     pub const fn instant(self) -> Instant {
         self.0
     }
 
-    /// The time left. Zero after the deadline.
+    /// Returns the time left, or zero once the deadline has passed.
     pub fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
@@ -80,50 +88,55 @@ impl Deadline {
 // === impl UnixSeconds ===
 
 impl UnixSeconds {
-    /// This time plus `span`, in whole seconds.
-    pub fn plus(self, span: Duration) -> Self {
-        Self(self.0.saturating_add(i64::try_from(span.as_secs()).unwrap_or(i64::MAX)))
+    /// Adds `duration`, rounded down to whole seconds.
+    pub fn plus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)))
     }
 }
 
 // === impl VaultClock ===
 
 impl VaultClock {
-    /// Records the `Date` header of an answer that has just arrived. The header is rounded down to
-    /// whole seconds. So a header that is ahead of [`Self::now`] is more precise, and replaces the
-    /// known time.
-    pub fn learn(&self, date: UnixSeconds) {
+    /// Records the `Date` header of a response that has just arrived.
+    ///
+    /// The header is rounded down to a whole second, so a `date` that is ahead of the current
+    /// estimate is more accurate and replaces the estimate. A `date` that is behind the estimate is
+    /// ignored, unless the gap shows that Vault's clock has been set back.
+    pub fn observe(&self, date: UnixSeconds) {
         let now = Instant::now();
-        let mut known = self.known.lock();
-        let is_better = known.is_none_or(|(at, time)| {
-            let expected = now - at;
-            let reported = Duration::from_secs(u64::try_from(date.0 - time.0).unwrap_or(0));
-            reported > expected || reported + SET_BACK < expected
+        let mut sample = self.sample.lock();
+        let is_more_accurate = sample.is_none_or(|(received_at, vault_time)| {
+            let elapsed_here = now - received_at;
+            let elapsed_on_vault =
+                Duration::from_secs(u64::try_from(date.0 - vault_time.0).unwrap_or(0));
+            elapsed_on_vault > elapsed_here || elapsed_on_vault + SET_BACK_THRESHOLD < elapsed_here
         });
-        if is_better {
-            *known = Some((now, date));
+        if is_more_accurate {
+            *sample = Some((now, date));
         }
     }
 
-    /// Vault's current time. `None` before the first answer.
+    /// Returns Vault's current time, or `None` before the first response.
     pub fn now(&self) -> Option<UnixSeconds> {
-        let known = *self.known.lock();
-        known.map(|(at, time)| time.plus(at.elapsed()))
+        let sample = *self.sample.lock();
+        sample.map(|(received_at, vault_time)| vault_time.plus(received_at.elapsed()))
     }
 }
 
-/// Random variation of delays, so that clients do not retry at the same moment. Unit tests get exact delays.
+/// Randomizes delays so that the daemons on different nodes do not retry in lockstep. Jitter is
+/// disabled in unit tests.
 pub mod jitter {
     use std::time::Duration;
 
-    /// `span`, up to 10 % shorter or longer.
-    pub fn around(span: Duration) -> Duration {
-        if cfg!(test) { span } else { span.mul_f64(rand::random_range(0.9..=1.1)) }
+    /// Returns a random duration within 10% of `duration`.
+    pub fn around(duration: Duration) -> Duration {
+        if cfg!(test) { duration } else { duration.mul_f64(rand::random_range(0.9..=1.1)) }
     }
 
-    /// Between half of `span` and `span`. For retries, which many nodes may start at the same time.
-    pub fn half(span: Duration) -> Duration {
-        if cfg!(test) { span } else { span.mul_f64(rand::random_range(0.5..=1.0)) }
+    /// Returns a random duration between 50% and 100% of `duration`. The wider spread suits
+    /// retries, which many nodes may start at the same time.
+    pub fn half_to_full(duration: Duration) -> Duration {
+        if cfg!(test) { duration } else { duration.mul_f64(rand::random_range(0.5..=1.0)) }
     }
 }
 
@@ -141,20 +154,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_latest_vault_time_counts_unless_the_clock_was_set() {
+    async fn vault_clock_keeps_the_best_sample_and_follows_jumps() {
         let clock = VaultClock::default();
         assert_eq!(clock.now(), None);
-        clock.learn(UnixSeconds(1_000)); // Vault's exact time is 1000.9
+        clock.observe(UnixSeconds(1_000)); // Vault's exact time is 1000.9
         tokio::time::advance(Duration::from_millis(200)).await;
-        clock.learn(UnixSeconds(1_001)); // Vault's exact time is 1001.1
+        clock.observe(UnixSeconds(1_001)); // Vault's exact time is 1001.1
         tokio::time::advance(Duration::from_millis(1_850)).await;
         assert_eq!(clock.now(), Some(UnixSeconds(1_002)));
-        clock.learn(UnixSeconds(1_002)); // Vault's exact time is 1002.95, so this is less precise
+        clock.observe(UnixSeconds(1_002)); // Vault's exact time is 1002.95: a worse sample
         tokio::time::advance(Duration::from_millis(200)).await;
         assert_eq!(clock.now(), Some(UnixSeconds(1_003)));
-        for set in [900, 5_000] {
-            clock.learn(UnixSeconds(set));
-            assert_eq!(clock.now(), Some(UnixSeconds(set)));
+        for jump_to in [900, 5_000] {
+            clock.observe(UnixSeconds(jump_to));
+            assert_eq!(clock.now(), Some(UnixSeconds(jump_to)));
         }
     }
 }

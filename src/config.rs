@@ -1,12 +1,15 @@
-//! Configuration: parsing, validation, and the comparison before a reload.
-//! [`mod@load`] merges all sources, and [`settings`] validates the result.
+//! Loads and validates the daemon's configuration.
+//!
+//! [`mod@load`] merges the configuration file, environment variables and command-line flags, and
+//! [`settings`] validates the result. Before a reload, [`change`] compares the new configuration
+//! with the running one.
 
 pub mod change;
 pub mod diagnostics;
 mod file;
 pub mod load;
 mod merged;
-pub mod outline;
+pub mod redacted;
 mod report;
 pub mod settings;
 pub(crate) mod values;
@@ -14,14 +17,15 @@ pub(crate) mod values;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use diagnostics::{Place, Problem, Problems};
-pub use load::{FileForm, Flags, Loaded, Sources, load};
-pub use merged::Places;
-pub use outline::Outline;
+pub use diagnostics::{Location, Problem, Problems};
+pub use load::{FileFormat, Flags, LoadedConfig, Sources, load};
+pub use merged::Locations;
+pub use redacted::RedactedConfig;
 pub use settings::Settings;
 
-/// kube-apiserver's client certificate for etcd, which `kubeadm init` and `kubeadm join` create.
+/// The client certificate that kube-apiserver presents to etcd. `kubeadm init` and `kubeadm join`
+/// create it. The daemon can be configured to log in to Vault with this certificate.
 pub(crate) const KUBEADM_CERTIFICATE: &str = "/etc/kubernetes/pki/apiserver-etcd-client.crt";
 
-/// The private key of [`KUBEADM_CERTIFICATE`].
+/// The private key for [`KUBEADM_CERTIFICATE`].
 pub(crate) const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";

@@ -1,7 +1,8 @@
-//! What the operator commands know about a Kubernetes control plane: this node, the kube-apiservers, and the objects in
-//! etcd.
+//! Inspects a Kubernetes control plane: the node that the command runs on, the kube-apiservers, and
+//! the objects in etcd. Commands such as `enable`, `scan` and `reencrypt` build on this module.
 //!
-//! This module only observes. `ARCHITECTURE.md` lists the source of each fact.
+//! This module gathers facts and provides the API clients. The commands decide what to change.
+//! `ARCHITECTURE.md` lists the source of each fact.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use crate::etcd::{Etcd, EtcdError};
 
 pub(crate) mod apiservers;
 pub(crate) mod daemon;
-pub(crate) mod data_keys;
+pub(crate) mod dek_verification;
 pub(crate) mod discovery;
 pub(crate) mod drift;
 pub(crate) mod etcd_options;
@@ -36,10 +37,12 @@ pub(crate) mod progress;
 pub(crate) mod resource;
 pub(crate) mod scan;
 
-/// The first minor version of Kubernetes whose kube-apiserver reports which EncryptionConfiguration it has loaded.
+/// The oldest supported minor version of Kubernetes (1.34). Earlier kube-apiservers do not report
+/// the hash of the EncryptionConfiguration that they have loaded.
 pub(crate) const MIN_MINOR_VERSION: u32 = 34;
 
-/// Where to find the control plane. Whatever is not set is detected on this node.
+/// Where to find the control plane's files and etcd, as given on the command line. Any field that
+/// is not set is detected from this node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Location {
     /// The EncryptionConfiguration of this node's kube-apiserver.
@@ -48,21 +51,21 @@ pub(crate) struct Location {
     pub(crate) etcd: etcd_options::EtcdOptions,
 }
 
-/// Clients of kube-apiserver and etcd.
+/// The clients for kube-apiserver and etcd.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) kubernetes: Kubernetes,
     pub(crate) etcd: Etcd,
 }
 
-/// Why the control plane could not be observed.
+/// An error that occurred while inspecting the control plane.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{0} does not exist. Pass the file in kube-apiserver's flag --encryption-provider-config \
-         with --file, or copy it from another control plane node"
+        "{0} does not exist. Use --file to pass the file that kube-apiserver's \
+         --encryption-provider-config flag points to, or copy it from another control plane node"
     )]
     MissingFile(PathBuf),
     #[error("{path}: {source}")]
@@ -70,7 +73,7 @@ pub(crate) enum Error {
     #[error("{path}: {source}")]
     InvalidManifest { path: PathBuf, source: ManifestError },
     #[error(
-        "kube-apiserver's flag --etcd-servers contains an address that is neither a URL nor a \
+        "kube-apiserver's --etcd-servers flag contains an address that is neither a URL nor a \
          socket. Pass the etcd members with --endpoints"
     )]
     UnsupportedEtcdServers,
@@ -89,7 +92,7 @@ pub(crate) enum Error {
 // === impl Clients ===
 
 impl Clients {
-    /// Reads the kubeconfig and etcd's certificates, and sends no request.
+    /// Loads the kubeconfig and the etcd certificates. No connection is opened yet.
     pub(crate) fn try_new(location: &Location, node: &Node) -> Result<Self, Error> {
         let kubeconfig = location.kubeconfig.as_deref();
         let kubernetes = Kubernetes::try_new(kubeconfig, node.apiserver_address())?;
@@ -106,7 +109,8 @@ impl Error {
     }
 }
 
-/// Lets `?` convert these errors to `$error`, which wraps [`Error`].
+/// Implements `From<$source>` for `$error`, a type that wraps [`Error`], so that `?` can convert
+/// through both layers.
 macro_rules! convert_errors {
     ($error:ty: $($source:ty),+) => {$(
         impl From<$source> for $error {

@@ -1,156 +1,193 @@
-//! Runs the daemon: binds the socket, serves calls, reloads the configuration, and stops.
+//! The daemon's lifecycle: it binds the socket, serves calls, reloads the configuration and shuts
+//! down.
 //!
-//! kube-apiserver waits until something listens on the socket. So the daemon binds the socket
-//! first. Then it builds the first generation, that is, the clusters and KEKs of its configuration.
-//! Neither step needs Vault.
+//! kube-apiserver waits until something is listening on the Unix socket, so the daemon binds the
+//! socket first to keep that wait short. The daemon then builds the first *generation*: the Vault
+//! clients and key encryption keys (KEKs) for one version of the configuration. Neither step needs
+//! Vault to be available.
 
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::load::{Loaded, Sources};
+use crate::config::load::{LoadedConfig, Sources};
 use crate::server;
-use crate::server::inherited::Inherited;
-use crate::server::{connection, inherited, socket};
+use crate::server::socket_activation::InheritedSockets;
+use crate::server::{connection, socket, socket_activation};
 use crate::task::OwnedTask;
 use crate::telemetry::Telemetry;
 
 mod admin;
 pub(crate) mod before_kubeadm;
-mod current;
 mod findings;
 mod generation;
 mod notify;
 pub mod process;
 mod reload;
+mod shared;
 mod state;
 pub mod statusz;
 mod watch;
 
-use current::Current;
 use notify::notify;
 use process::Signals;
 use reload::Reloader;
+use shared::SharedState;
 use state::StateFile;
 pub use watch::FileWatch;
 
-/// How long the server waits for the first generation before it serves calls, which would fail
-/// without one. Building a generation only reads a few files, so it usually takes milliseconds.
+/// How long to delay serving while the first generation is being built. Without this delay, calls
+/// that arrive before there is a generation would fail. Building a generation only reads a few
+/// files, so it usually takes milliseconds.
 const FIRST_BUILD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves until SIGTERM or SIGINT. `loaded` was read from `sources`. Create `signals` and `watch`
-/// before reading it, so that no signal and no change of the file is missed. `inherited` has the
-/// sockets that systemd has bound.
+/// Runs the daemon until it receives SIGTERM or SIGINT.
+///
+/// `loaded` is the configuration that was read from `sources`. Create `signals` and `watch` before
+/// reading the configuration, so that no signal or file change is missed. `inherited` holds the
+/// sockets passed in by systemd.
 ///
 /// # Errors
-/// When the socket cannot be bound, or when the gRPC server stops by itself. An unreachable Vault
-/// is not an error.
+/// Fails if the socket cannot be bound, or if the gRPC server stops unexpectedly. An unreachable
+/// Vault is not an error.
 pub async fn run(
     signals: Signals,
     sources: Sources,
     watch: Option<FileWatch>,
-    loaded: Loaded,
-    inherited: Inherited,
+    loaded: LoadedConfig,
+    inherited: InheritedSockets,
     telemetry: &Telemetry,
 ) -> io::Result<()> {
     process::harden();
     let Signals { hangup, stop: mut stop_signals } = signals;
-    let Loaded { settings, outline, .. } = loaded;
-    let socket = async {
+    let LoadedConfig { settings, redacted, .. } = loaded;
+
+    let bind = async {
         match inherited.kms {
-            Some(listener) => inherited::into_bound(listener, &settings.socket),
+            Some(listener) => socket_activation::into_bound(listener, &settings.socket),
             None => socket::bind(&settings.socket).await,
         }
     };
-    // Binding may wait until another daemon releases the socket. SIGTERM must work in the meantime.
+    // Binding may wait until another daemon releases the socket, so handle stop signals in the
+    // meantime.
     let socket = tokio::select! {
-        socket = socket => socket.map_err(io::Error::other)?,
+        result = bind => result.map_err(io::Error::other)?,
         signal = stop_signals.next() => {
             tracing::info!(signal, "Stopped before the socket was bound.");
             return Ok(());
         }
     };
-    let is_state_configured = outline.values.contains_key("stateDir");
-    let current = Arc::new(Current::new(outline, &sources, settings.state_dir.clone()));
-    let tasks = settings.admin.iter().map(|&address| {
-        let is_it = |held: &&TcpListener| held.local_addr().is_ok_and(|it| it == address);
-        let held = inherited.admin.as_ref().filter(is_it).and_then(|held| held.try_clone().ok());
-        let current = Arc::clone(&current);
-        OwnedTask::spawn_again("admin", move || {
-            let held = held.as_ref().and_then(|held| held.try_clone().ok());
-            admin::serve(address, held, Arc::clone(&current))
-        })
-    });
-    let mut tasks: Vec<OwnedTask> = tasks.collect();
-    let path = socket.path.clone();
+
+    let is_state_dir_configured = redacted.values.contains_key("stateDir");
+    let shared = Arc::new(SharedState::new(redacted, &sources, settings.state_dir.clone()));
+    let mut tasks: Vec<OwnedTask> = settings
+        .admin
+        .iter()
+        .map(|&address| spawn_admin(address, inherited.admin.as_ref(), Arc::clone(&shared)))
+        .collect();
+
+    let socket_path = socket.path.clone();
     let stop = CancellationToken::new();
     let connections = connection::accept(socket, stop.clone());
-    let state = StateFile::open(settings.state_dir.clone(), is_state_configured).await;
-    let state = Arc::new(state);
-    let shared = (Arc::clone(&state), Arc::clone(&current));
-    let _writes = OwnedTask::spawn_again("state file", move || {
-        let (state, current) = shared.clone();
-        state::write_changes(state, current)
-    });
+
+    let state_file = StateFile::open(settings.state_dir.clone(), is_state_dir_configured).await;
+    let state_file = Arc::new(state_file);
+    let _state_writer = spawn_state_writer(Arc::clone(&state_file), Arc::clone(&shared));
+
     let reloader = Reloader {
         hangup,
         sources,
         settings: settings.clone(),
         watch,
-        current: Arc::clone(&current),
-        state: Arc::clone(&state),
+        shared: Arc::clone(&shared),
+        state_file: Arc::clone(&state_file),
         telemetry: telemetry.clone(),
     };
-    // The task needs its own thread, because reading files can block.
+    // The reloader needs its own thread, because reading files can block.
     tasks.push(OwnedTask::spawn_on_thread(reloader.run()));
-    let shared = (Arc::clone(&state), Arc::clone(&current));
-    tasks.push(OwnedTask::spawn_again("problems", move || {
-        let (state, current) = shared.clone();
-        findings::log_problems(state, current)
-    }));
-    // The socket already listens, so clients wait and do not get a connection error.
-    let _ = tokio::time::timeout(FIRST_BUILD_TIMEOUT, current.first_attempt.cancelled()).await;
-    tracing::info!(socket = %path.display(), "Serving KMS v1beta1 and v2.");
-    let mut server = server::start(connections, &(Arc::clone(&current) as _), &stop);
-    let shared = Arc::clone(&current);
-    tasks.push(OwnedTask::spawn_again("systemd", move || {
-        notify::report_status(Arc::clone(&shared))
-    }));
+    tasks.push(spawn_problem_log(Arc::clone(&state_file), Arc::clone(&shared)));
+
+    // Wait for the first generation. The socket is already listening, so clients wait too, rather
+    // than getting a connection error.
+    let _ =
+        tokio::time::timeout(FIRST_BUILD_TIMEOUT, shared.first_build_attempted.cancelled()).await;
+    tracing::info!(socket = %socket_path.display(), "Serving KMS v1beta1 and v2.");
+    let mut server = server::start(connections, &(Arc::clone(&shared) as _), &stop);
+    tasks.push(spawn_systemd_status(Arc::clone(&shared)));
     notify(&[NotifyState::Ready]);
 
     let signal = tokio::select! {
         signal = stop_signals.next() => signal,
-        ended = &mut server => {
-            let why = format!("the gRPC server stopped unexpectedly: {ended:?}");
-            return Err(io::Error::other(why));
+        result = &mut server => {
+            let message = format!("the gRPC server stopped unexpectedly: {result:?}");
+            return Err(io::Error::other(message));
         }
     };
-    let running = current.generation();
+
+    let running = shared.generation();
     let grace = running.map_or(settings.shutdown_grace, |running| running.shutdown_grace);
-    tracing::info!(signal, ?grace, "Stopping; calls in flight may finish.");
+    tracing::info!(signal, ?grace, "Shutting down; waiting for in-flight calls to finish.");
     stop.cancel();
     drop(tasks);
     notify(&[NotifyState::Stopping, NotifyState::Status("")]);
+
+    // Drain in-flight calls until the grace period ends or a second signal arrives.
     tokio::select! {
         _ = &mut server => {}
         () = tokio::time::sleep(grace) => {
             if !server.is_finished() {
                 tracing::warn!(
-                    ?grace, "Cancelled the calls that were still in flight after shutdownGrace."
+                    ?grace, "Canceled the calls that were still in flight after shutdownGrace."
                 );
             }
         }
         signal = stop_signals.next() => {
-            tracing::warn!(signal, "Received a second stop signal; cancelled the calls in flight.");
+            tracing::warn!(signal, "Received a second stop signal; canceled the in-flight calls.");
         }
     }
+
     server.abort();
-    state.finish(&*current);
-    current.end();
+    state_file.save_final(&*shared);
+    shared.clear();
     tracing::info!("Stopped.");
     Ok(())
+}
+
+/// Serves the health and metrics endpoints on `address`, reusing systemd's `inherited` listener if
+/// that listener is bound to `address`.
+fn spawn_admin(
+    address: SocketAddr,
+    inherited: Option<&TcpListener>,
+    shared: Arc<SharedState>,
+) -> OwnedTask {
+    let inherited = inherited
+        .filter(|listener| listener.local_addr().is_ok_and(|bound| bound == address))
+        .and_then(|listener| listener.try_clone().ok());
+    OwnedTask::spawn_restartable("admin", move || {
+        let listener = inherited.as_ref().and_then(|listener| listener.try_clone().ok());
+        admin::serve(address, listener, Arc::clone(&shared))
+    })
+}
+
+/// Spawns the task that saves each change to the state file.
+fn spawn_state_writer(state_file: Arc<StateFile>, shared: Arc<SharedState>) -> OwnedTask {
+    OwnedTask::spawn_restartable("state file", move || {
+        state::write_changes(Arc::clone(&state_file), Arc::clone(&shared) as _)
+    })
+}
+
+/// Spawns the task that logs health problems as they appear and are resolved.
+fn spawn_problem_log(state_file: Arc<StateFile>, shared: Arc<SharedState>) -> OwnedTask {
+    OwnedTask::spawn_restartable("problems", move || {
+        findings::log_problems(Arc::clone(&state_file), Arc::clone(&shared))
+    })
+}
+
+/// Spawns the task that sends the status line and watchdog pings to systemd.
+fn spawn_systemd_status(shared: Arc<SharedState>) -> OwnedTask {
+    OwnedTask::spawn_restartable("systemd", move || notify::report_status(Arc::clone(&shared)))
 }

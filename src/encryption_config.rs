@@ -1,6 +1,7 @@
-//! kube-apiserver's EncryptionConfiguration: which provider encrypts and decrypts each resource.
+//! Parses and formats kube-apiserver's EncryptionConfiguration, which defines the providers that
+//! encrypt and decrypt each resource.
 //!
-//! The rules follow `k8s.io/apiserver/pkg/server/options/encryptionconfig`.
+//! The matching rules follow `k8s.io/apiserver/pkg/server/options/encryptionconfig`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -13,9 +14,11 @@ mod yaml;
 /// The resource that the commands encrypt by default.
 pub(crate) const SECRETS: &str = "secrets";
 
-/// A parsed EncryptionConfiguration. It may contain static keys, so its `Debug` output omits the providers' fields.
+/// A parsed EncryptionConfiguration. It may contain static keys (those of providers such as
+/// `aescbc`), so its `Debug` output omits the providers' fields.
 ///
-/// The default value has no entries, and describes a kube-apiserver that encrypts nothing.
+/// The default value has no entries, and represents a kube-apiserver that does not encrypt
+/// anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EncryptionConfig {
     #[serde(rename = "resources")]
@@ -25,34 +28,38 @@ pub(crate) struct EncryptionConfig {
     other_fields: Map<String, Value>,
 }
 
-/// An item of the top-level list `resources`.
+/// An item in the top-level `resources` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
-    /// Names such as `secrets` or `deployments.apps`, and wildcards such as `*.`, `*.apps` or `*.*`.
+    /// Names such as `secrets` or `deployments.apps`, and wildcards such as `*.`, `*.apps` or
+    /// `*.*`.
     pub(crate) resources: Vec<String>,
-    /// The first provider encrypts, and all of them decrypt.
+    /// The first provider is used to encrypt. Any of them can decrypt.
     pub(crate) providers: Vec<Provider>,
 }
 
-/// An item of an entry's `providers`, such as `identity: {}`.
+/// An item in an entry's `providers` list, such as `identity: {}`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Provider(Value);
 
-/// Why a text is not a usable EncryptionConfiguration. No variant quotes the text, which may contain keys.
+/// Why a file is not a usable EncryptionConfiguration. The messages never quote the file, because
+/// it may contain static keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ParseError {
+    /// The string is a `line:column: ` prefix, or empty if the location is unknown.
     #[error("{0}the file is not valid YAML")]
     Syntax(String),
     #[error(
-        "the file is not an EncryptionConfiguration: it needs a list `resources`, whose items have \
-         the lists `resources` and `providers`"
+        "the file is not an EncryptionConfiguration: expected a `resources` list whose items each \
+         have a `resources` list and a `providers` list"
     )]
     Structure,
-    #[error("a `name` or `secret` is not a string; put it in quotation marks")]
+    #[error("a `name` or `secret` is not a string; enclose it in quotes")]
     Unquoted,
 }
 
-/// The SHA-256 of a file, a key ID or a Lease name, as kube-apiserver shows it in its metrics.
+/// Returns the hex-encoded SHA-256 hash of `text`. kube-apiserver's metrics use this hash for its
+/// EncryptionConfiguration, for key IDs, and for its own ID (the name of its Kubernetes Lease).
 pub(crate) fn hash(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
@@ -62,7 +69,8 @@ pub(crate) fn is_wildcard(name: &str) -> bool {
     name.starts_with('*')
 }
 
-/// Splits a name in `resources` into the resource and its API group, which is empty for the core group.
+/// Splits a name in `resources` into the resource and its API group, which is empty for the core
+/// group.
 pub(crate) fn split_group(name: &str) -> (&str, &str) {
     name.split_once('.').unwrap_or((name, ""))
 }
@@ -70,40 +78,44 @@ pub(crate) fn split_group(name: &str) -> (&str, &str) {
 // === impl EncryptionConfig ===
 
 impl EncryptionConfig {
-    /// Parses a file in YAML or JSON.
+    /// Parses a YAML or JSON file.
     ///
     /// # Errors
-    /// When the text is not YAML, or lacks the structure of an EncryptionConfiguration.
+    /// Fails if the text is not valid YAML or does not have the structure of an
+    /// EncryptionConfiguration.
     pub(crate) fn parse(text: &str) -> Result<Self, ParseError> {
         let mut document: Value = serde_saphyr::from_str(text).map_err(|error| {
-            let place = error.location().map(|at| format!("{}:{}: ", at.line(), at.column()));
-            ParseError::Syntax(place.unwrap_or_default())
+            let prefix = error
+                .location()
+                .map(|location| format!("{}:{}: ", location.line(), location.column()));
+            ParseError::Syntax(prefix.unwrap_or_default())
         })?;
         normalize(&mut document)?;
+
         let config: Self = serde_json::from_value(document).map_err(|_| ParseError::Structure)?;
-        let is_complete = |entry: &Entry| !entry.providers.is_empty();
-        if config.entries.is_empty() || !config.entries.iter().all(is_complete) {
+        let has_providers = |entry: &Entry| !entry.providers.is_empty();
+        if config.entries.is_empty() || !config.entries.iter().all(has_providers) {
             return Err(ParseError::Structure);
         }
         Ok(config)
     }
 
-    /// The index of the entry whose first provider encrypts `resource`, such as `deployments.apps`. An entry that
-    /// names the resource takes precedence over a wildcard for its group, and that over `*.*`.
+    /// Returns the index of the entry that applies to `resource`, such as `deployments.apps`. An
+    /// exact name takes precedence over a group wildcard, which takes precedence over `*.*`.
     pub(crate) fn entry_index(&self, resource: &str) -> Option<usize> {
         let (name, group) = split_group(resource);
-        [(name, group), ("*", group), ("*", "*")].into_iter().find_map(|wanted| {
-            let matches = |name: &String| split_group(name) == wanted;
+        [(name, group), ("*", group), ("*", "*")].into_iter().find_map(|pattern| {
+            let matches = |name: &String| split_group(name) == pattern;
             self.entries.iter().position(|entry| entry.resources.iter().any(matches))
         })
     }
 
-    /// The entry at [`Self::entry_index`].
+    /// Returns the entry that applies to `resource`. See [`Self::entry_index`].
     pub(crate) fn entry(&self, resource: &str) -> Option<&Entry> {
         self.entry_index(resource).map(|index| &self.entries[index])
     }
 
-    /// The resources that the entries name, without wildcards.
+    /// The resources that are listed by name in any entry, excluding wildcards.
     pub(crate) fn named_resources(&self) -> impl Iterator<Item = &str> {
         self.entries.iter().flat_map(Entry::named_resources)
     }
@@ -113,38 +125,43 @@ impl EncryptionConfig {
         self.entries.iter().flat_map(|entry| &entry.providers)
     }
 
-    /// The prefixes of the values in etcd that any provider decrypts.
+    /// The prefixes, such as `k8s:enc:kms:v2:vault-v2`, of all etcd values that the providers can
+    /// decrypt.
     pub(crate) fn prefixes(&self) -> Vec<String> {
         self.providers().flat_map(Provider::prefixes).collect()
     }
 
     /// Whether kube-apiserver writes every resource unencrypted.
     pub(crate) fn writes_unencrypted(&self) -> bool {
-        self.entries.iter().all(|entry| entry.writer().is_identity())
+        self.entries.iter().all(|entry| entry.write_provider().is_identity())
     }
 
-    /// Formats the file as block-style YAML. The bytes are frozen, because nodes compare files by their hash.
+    /// Formats the file as block-style YAML. The output must be byte-identical across releases,
+    /// because control plane nodes compare their files by hash.
     pub(crate) fn to_yaml(&self) -> String {
         yaml::format(&json!(self))
     }
 
-    /// Like [`Self::to_yaml`], with a placeholder for each static key.
+    /// Like [`Self::to_yaml`], but replaces each static key with a placeholder.
     pub(crate) fn to_redacted_yaml(&self) -> String {
         let mut document = json!(self);
-        redact(&mut document, false);
+        redact_keys(&mut document);
         yaml::format(&document)
     }
 }
 
-/// Removes null fields, which kube-apiserver ignores. Rejects names and secrets that YAML has turned into numbers or
-/// booleans, because their original spelling is lost.
+/// Removes null fields, which kube-apiserver ignores.
+///
+/// Also rejects `name` and `secret` fields that were parsed as numbers or booleans. Writing them
+/// back could change them: `0x10` would become `16`.
 fn normalize(value: &mut Value) -> Result<(), ParseError> {
     match value {
         Value::Array(items) => items.iter_mut().try_for_each(normalize),
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            let mut texts = ["name", "secret"].into_iter().filter_map(|name| fields.get(name));
-            if !texts.all(Value::is_string) {
+            let mut string_fields =
+                ["name", "secret"].into_iter().filter_map(|name| fields.get(name));
+            if !string_fields.all(Value::is_string) {
                 return Err(ParseError::Unquoted);
             }
             fields.values_mut().try_for_each(normalize)
@@ -153,41 +170,62 @@ fn normalize(value: &mut Value) -> Result<(), ParseError> {
     }
 }
 
-fn redact(value: &mut Value, is_secret: bool) {
+/// Replaces every value under a `keys` or `secret` field with a placeholder, except for `name`
+/// fields.
+fn redact_keys(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| redact(item, is_secret)),
+        Value::Array(items) => items.iter_mut().for_each(redact_keys),
         Value::Object(fields) => {
-            for (name, field) in fields.iter_mut().filter(|(name, _)| *name != "name") {
-                redact(field, is_secret || name == "keys" || name == "secret");
+            for (name, field) in fields {
+                match name.as_str() {
+                    "name" => {}
+                    "keys" | "secret" => redact_all(field),
+                    _ => redact_keys(field),
+                }
             }
         }
-        _ if is_secret => *value = "(hidden)".into(),
         _ => {}
+    }
+}
+
+/// Replaces every scalar in `value` with a placeholder, except for those under `name` fields.
+fn redact_all(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(redact_all),
+        Value::Object(fields) => {
+            for (_, field) in fields.iter_mut().filter(|(name, _)| *name != "name") {
+                redact_all(field);
+            }
+        }
+        _ => *value = "(hidden)".into(),
     }
 }
 
 // === impl Entry ===
 
 impl Entry {
-    /// The provider that encrypts.
+    /// The first provider, which kube-apiserver uses to write objects.
     ///
     /// # Panics
-    /// If the entry has no provider, which [`EncryptionConfig::parse`] rejects.
-    pub(crate) fn writer(&self) -> &Provider {
+    /// Panics if the entry has no providers. [`EncryptionConfig::parse`] rejects such entries.
+    pub(crate) fn write_provider(&self) -> &Provider {
         &self.providers[0]
     }
 
-    /// The names in `resources` that are not wildcards, without the dot that may follow a core resource.
+    /// The names in `resources`, excluding wildcards. The optional trailing dot of a core resource
+    /// is removed.
     pub(crate) fn named_resources(&self) -> impl Iterator<Item = &str> {
         let named = self.resources.iter().filter(|name| !is_wildcard(name));
         named.map(|name| name.trim_end_matches('.'))
     }
 
+    /// Whether any name in `resources` is a wildcard.
     pub(crate) fn has_wildcard(&self) -> bool {
         self.resources.iter().any(|name| is_wildcard(name))
     }
 
-    /// Whether kube-apiserver can read unencrypted objects of these resources.
+    /// Whether the entry has an `identity` provider, which kube-apiserver needs to read unencrypted
+    /// objects.
     pub(crate) fn has_identity(&self) -> bool {
         self.providers.iter().any(Provider::is_identity)
     }
@@ -220,7 +258,9 @@ impl Provider {
         Some(self.0.get("kms")?["name"].as_str().unwrap_or_default())
     }
 
-    /// The socket of a KMS provider. kube-apiserver uses only the path of the URL: in `unix://run/kms.sock`, `run` is
+    /// The socket path of a KMS provider. `None` for other providers and for abstract sockets.
+    ///
+    /// kube-apiserver uses only the path component of the URL. In `unix://run/kms.sock`, `run` is
     /// the host, so the path is `/kms.sock`.
     pub(crate) fn socket(&self) -> Option<&str> {
         let url = self.0["kms"]["endpoint"].as_str()?.strip_prefix("unix:")?;
@@ -231,19 +271,19 @@ impl Provider {
         (path.starts_with('/') && !path.starts_with("/@")).then_some(path)
     }
 
-    /// The prefixes of the values in etcd that this provider decrypts. It writes the first one. The prefix of
-    /// `identity` is empty.
+    /// The prefixes of the etcd values that this provider can decrypt. New values are written with
+    /// the first prefix. `identity` has an empty prefix.
     pub(crate) fn prefixes(&self) -> Vec<String> {
         let Some((kind, fields)) = self.0.as_object().and_then(|fields| fields.iter().next())
         else {
             return Vec::new();
         };
-        let name = |owner: &Value| owner["name"].as_str().unwrap_or_default().to_owned();
+        let name = |object: &Value| object["name"].as_str().unwrap_or_default().to_owned();
         match kind.as_str() {
             "identity" => vec![String::new()],
             "kms" => {
-                let api = if self.is_kms_v2() { "v2" } else { "v1" };
-                vec![format!("k8s:enc:kms:{api}:{}", name(fields))]
+                let api_version = if self.is_kms_v2() { "v2" } else { "v1" };
+                vec![format!("k8s:enc:kms:{api_version}:{}", name(fields))]
             }
             _ => {
                 let keys = fields["keys"].as_array().into_iter().flatten();
@@ -263,22 +303,24 @@ impl std::fmt::Debug for Provider {
 pub(crate) mod tests {
     use super::*;
 
-    /// The daemon's socket in [`text`].
+    /// The daemon's socket in the files that [`yaml_from_shorthand`] builds.
     pub(crate) const SOCKET: &str = "/run/kms.sock";
 
-    /// An EncryptionConfiguration with entries such as `secrets: V2, PLAIN | configmaps: AES`. `V1` and `V2` are the
-    /// daemon's providers, and `OTHER` belongs to another plugin.
-    pub(crate) fn text(entries: &str) -> String {
+    /// Builds the text of an EncryptionConfiguration from a shorthand such as `secrets: V2, PLAIN |
+    /// configmaps: AES`. `V1` and `V2` are the daemon's providers, `OTHER` is another KMS plugin,
+    /// `PLAIN` is `identity`, and `AES` is `aescbc`.
+    pub(crate) fn yaml_from_shorthand(entries: &str) -> String {
         let other = "{kms: {apiVersion: v2, name: other, endpoint: 'unix:///run/other.sock'}}";
         lab::encryption_config(entries, SOCKET.as_ref()).replace("OTHER", other)
     }
 
-    pub(crate) fn config(entries: &str) -> EncryptionConfig {
-        EncryptionConfig::parse(&text(entries)).unwrap()
+    /// Like [`yaml_from_shorthand`], but returns the parsed file.
+    pub(crate) fn config_from_shorthand(entries: &str) -> EncryptionConfig {
+        EncryptionConfig::parse(&yaml_from_shorthand(entries)).unwrap()
     }
 
     #[test]
-    fn an_endpoint_is_parsed_as_kubernetes_does() {
+    fn parses_endpoints_like_kubernetes() {
         for (endpoint, path) in [
             ("unix:///run/kms.sock", Some("/run/kms.sock")),
             ("unix:/run/kms.sock", Some("/run/kms.sock")),
@@ -294,25 +336,27 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_most_specific_entry_encrypts_a_resource() {
-        let file = config("secrets.: V2 | '*.apps': AES | '*.': AES | '*.*': PLAIN");
+    fn selects_the_most_specific_entry() {
+        let file = config_from_shorthand("secrets.: V2 | '*.apps': AES | '*.': AES | '*.*': PLAIN");
         for (resource, index) in
             [("secrets", 0), ("deployments.apps", 1), ("configmaps", 2), ("jobs.batch", 3)]
         {
             assert_eq!(file.entry_index(resource), Some(index), "{resource}");
         }
-        assert_eq!(config("deployments: V2").entry_index("deployments.apps"), None);
+        assert_eq!(config_from_shorthand("deployments: V2").entry_index("deployments.apps"), None);
     }
 
     #[test]
     fn null_fields_are_ignored() {
-        let file = config("secrets: {aescbc: null, identity: {}}");
+        let file = config_from_shorthand("secrets: {aescbc: null, identity: {}}");
         assert_eq!(file.prefixes(), [""]);
     }
 
     #[test]
     fn invalid_files_are_rejected() {
-        let unquoted = text("secrets: {aescbc: {keys: [{name: 0x10, secret: AA==}]}}");
+        // YAML parses the unquoted `0x10` as a number.
+        let unquoted =
+            yaml_from_shorthand("secrets: {aescbc: {keys: [{name: 0x10, secret: AA==}]}}");
         for (text, error) in [
             (unquoted.as_str(), ParseError::Unquoted),
             ("resources: []", ParseError::Structure),
@@ -324,10 +368,11 @@ pub(crate) mod tests {
 
     #[test]
     fn static_keys_are_hidden() {
+        // The miscapitalized `Secret` field must be hidden too.
         let keys = "[{name: key1, secret: hunter2}, {name: key2, Secret: hunter2}]";
-        let file = config(&format!("secrets: {{aescbc: {{keys: {keys}}}}}"));
-        for shown in [file.to_redacted_yaml(), format!("{file:?}")] {
-            assert!(shown.contains("key2") && !shown.contains("hunter2"), "{shown}");
+        let file = config_from_shorthand(&format!("secrets: {{aescbc: {{keys: {keys}}}}}"));
+        for output in [file.to_redacted_yaml(), format!("{file:?}")] {
+            assert!(output.contains("key2") && !output.contains("hunter2"), "{output}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! A read-only client of etcd's v3 API. It also works with kine, the default datastore of k3s.
+//! A read-only client for etcd's v3 API. It also works with kine, the default datastore of k3s,
+//! which serves that API from an SQL database.
 //!
-//! It supports only the `Range` call, so it cannot change what kube-apiserver has stored. It
-//! authenticates with a client certificate, like kube-apiserver. User names and passwords are not
-//! supported.
+//! The client implements only the `Range` and `MemberList` calls, so it cannot change what
+//! kube-apiserver has stored. Like kube-apiserver, it authenticates with a client certificate.
+//! Usernames and passwords are not supported.
 
 use std::fmt;
 
@@ -26,31 +27,31 @@ pub use error::EtcdError;
 pub struct EtcdSettings {
     /// The members, in the order to try them.
     pub endpoints: Vec<Endpoint>,
-    /// The CA of the members and the client certificate.
+    /// The CA that signed the members' certificates, and the client certificate.
     pub tls: TlsSettings,
 }
 
-/// A revision of etcd. Every change of a key creates a new one.
+/// An etcd revision. Every write creates a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision(pub i64);
 
-/// What every response shows about the datastore.
+/// Information about the datastore, taken from the header of a response.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
     /// The latest revision.
     pub revision: Revision,
-    /// Whether the server is kine. Unlike etcd, it reports no cluster ID.
+    /// Whether the server is kine. Unlike etcd, kine reports no cluster ID.
     pub is_kine: bool,
 }
 
 /// A request for one page of keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Range<'a> {
-    /// The prefix of the keys. An empty one means all keys, and does not work with kine.
+    /// The key prefix. An empty prefix selects all keys in etcd, but does not work with kine.
     pub prefix: &'a [u8],
     /// The first key of the page. `None` starts at the first key with the prefix.
     pub from: Option<&'a [u8]>,
-    /// The most keys to return.
+    /// The maximum number of keys to return.
     pub limit: u32,
     /// The revision to read. `None` reads the latest.
     pub revision: Option<Revision>,
@@ -63,9 +64,10 @@ pub struct Page {
     pub entries: Vec<Entry>,
     /// Whether more keys follow after this page.
     pub more: bool,
-    /// The number of keys in this page and all that follow.
+    /// The number of keys in this page and all following pages.
     pub count: u64,
-    /// The latest revision when etcd responded. With kine, it may be newer than the entries.
+    /// The latest revision at the time of the response. With kine, it may be newer than the
+    /// revision at which the entries were read.
     pub revision: Revision,
 }
 
@@ -74,7 +76,8 @@ pub struct Page {
 pub struct Entry {
     pub key: Bytes,
     pub value: Bytes,
-    pub changed: Revision,
+    /// The revision at which the key was last modified.
+    pub mod_revision: Revision,
 }
 
 // === impl Revision ===
@@ -89,7 +92,7 @@ impl fmt::Display for Revision {
 
 impl Entry {
     /// The key as text. Invalid UTF-8 is replaced.
-    pub fn name(&self) -> String {
+    pub fn key_lossy(&self) -> String {
         String::from_utf8_lossy(&self.key).into_owned()
     }
 }
@@ -99,13 +102,13 @@ impl fmt::Debug for Entry {
         f.debug_struct("Entry")
             .field("key", &self.key)
             .field("value", &format_args!("{} bytes", self.value.len()))
-            .field("changed", &self.changed)
+            .field("mod_revision", &self.mod_revision)
             .finish()
     }
 }
 
-/// The `range_end` for all keys with `prefix`: the first key after them. A single zero byte means
-/// that there is no end.
+/// Returns the `range_end` that selects all keys with `prefix`: the lowest key that sorts after all
+/// of them. A single zero byte means that the range is unbounded.
 fn range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -134,9 +137,9 @@ mod tests {
         let entry = Entry {
             key: Bytes::from_static(b"/registry/secrets/a/b"),
             value: Bytes::from_static(b"k8s\0hunter2"),
-            changed: Revision(7),
+            mod_revision: Revision(7),
         };
-        let shown = format!("{entry:?}");
-        assert!(!shown.contains("hunter2") && shown.contains("11 bytes"), "{shown}");
+        let output = format!("{entry:?}");
+        assert!(!output.contains("hunter2") && output.contains("11 bytes"), "{output}");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and replaces files, and checks who can read and write them.
+//! File system helpers: bounded reads, atomic replacement, and permission checks.
 
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -13,24 +13,41 @@ pub(crate) use self::trusted::{is_protected, resolve_trusted};
 
 mod trusted;
 
-/// How long files may take to be read. They may be on a network mount that hangs.
+/// The timeout for [`run_blocking`]. It is needed because a file may be on a network mount that
+/// hangs.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The threads that may read files at the same time. A thread hangs as long as its file system does,
-/// and the runtime needs other threads to look up names.
-static THREADS: Semaphore = Semaphore::const_new(64);
+/// Limits how many blocking threads can read files at once. A thread is stuck for as long as its
+/// file system hangs, so without a limit, stuck reads could use up the threads that the runtime
+/// needs for DNS lookups.
+static BLOCKING_THREADS: Semaphore = Semaphore::const_new(64);
 
-/// Reads at most `limit` bytes of a regular file. The metadata is read from the open file, not from
-/// the path, so it matches the bytes even if the file is replaced meanwhile.
+// The permission bits within one class (owner, group or others) of a file mode.
+const READ: u32 = 0o4;
+const WRITE: u32 = 0o2;
+const EXECUTE: u32 = 0o1;
+
+const GROUP_WRITABLE: u32 = 0o020;
+const WORLD_WRITABLE: u32 = 0o002;
+const STICKY: u32 = 0o1000;
+
+/// Reads at most `limit` bytes of a regular file. The metadata comes from the open file rather than
+/// the path, so the metadata matches the bytes even if the file is replaced during the read.
+///
+/// # Errors
+/// If the file cannot be read, or is not a regular file.
 pub(crate) fn read(path: &Path, limit: u64) -> io::Result<(Vec<u8>, Metadata)> {
-    // Without NONBLOCK, opening a named pipe would wait for its writer.
+    // Without NONBLOCK, opening a named pipe would block until another process opens it for
+    // writing.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    // Large enough for the whole file, because a buffer that grows would copy a secret.
+
+    // Allocate enough up front, because growing the buffer would make another copy of any secret in
+    // the file.
     let size = usize::try_from(metadata.len().min(limit)).unwrap_or_default() + 64;
     let mut bytes = Vec::with_capacity(size);
     file.take(limit).read_to_end(&mut bytes)?;
@@ -40,143 +57,167 @@ pub(crate) fn read(path: &Path, limit: u64) -> io::Result<(Vec<u8>, Metadata)> {
 /// The ownership and mode of a new file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Access {
-    /// `None` means the user of this process.
+    /// The owner, or `None` for the current user.
     pub(crate) uid: Option<u32>,
-    /// `None` means the group of this process.
+    /// The group, or `None` for the current group.
     pub(crate) gid: Option<u32>,
     pub(crate) mode: u32,
 }
 
 impl Access {
-    /// Only the user of this process can read and write the file.
+    /// Readable and writable only by the current user.
     pub(crate) const PRIVATE: Self = Self { uid: None, gid: None, mode: 0o600 };
-    /// Every user can read the file.
+    /// Readable by all users.
     pub(crate) const PUBLIC: Self = Self { uid: None, gid: None, mode: 0o644 };
 
-    /// The same ownership and mode as an existing file.
-    pub(crate) fn like(file: &Metadata) -> Self {
+    /// Copies the ownership and mode of an existing file.
+    pub(crate) fn from_metadata(file: &Metadata) -> Self {
         Self { uid: Some(file.uid()), gid: Some(file.gid()), mode: file.mode() & 0o777 }
     }
 }
 
-/// Atomically creates or replaces the file at `path`. Other programs find either the old or the new content,
-/// even after a power failure.
+/// Atomically creates or replaces the file at `path`. Readers see either the old or the new
+/// content, even after a power failure.
 ///
-/// No symbolic link in the file's directory is followed, so that directory may belong to another user. The path
-/// to the directory is followed as usual; see [`resolve_trusted`].
+/// Symbolic links inside the file's directory are never followed, so this is safe even if another
+/// user owns that directory. Links on the path to the directory are followed as usual; use
+/// [`resolve_trusted`] to check them.
 pub(crate) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let next = path.with_file_name(format!(".{name}.new"));
-    // A process that was killed may have left this file. If it stays, the next line fails.
-    let _ = std::fs::remove_file(&next);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-    // The daemon's systemd unit forbids `fchown`, even if it changes nothing.
+    let temporary = path.with_file_name(format!(".{name}.new"));
+
+    // A killed process may have left the temporary file behind. An error can be ignored here,
+    // because `create_new` fails if the file still exists.
+    let _ = std::fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    // Call `fchown` only if needed. The daemon's systemd unit forbids the call, even when it would
+    // change nothing.
     if access.uid.is_some() || access.gid.is_some() {
         fchown(&file, access.uid, access.gid)?;
     }
     file.set_permissions(Permissions::from_mode(access.mode))?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    std::fs::rename(&next, path)?;
+
+    std::fs::rename(&temporary, path)?;
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-/// Whether both paths lead to the same file. Follows symbolic links.
-pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
-    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    real(one) == real(other)
+/// Whether both paths refer to the same file after resolving symbolic links.
+pub(crate) fn is_same_file(a: &Path, b: &Path) -> bool {
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    resolve(a) == resolve(b)
 }
 
-/// Runs `work`, which reads files, on a thread that serves no calls.
+/// Runs blocking file I/O on a separate thread, so that it cannot delay requests.
 ///
 /// # Errors
-/// When the file system does not answer within 5 s.
-pub(crate) async fn on_thread<T: Send + 'static>(
+/// If `work` does not finish within 5 seconds.
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let result = async {
-        let permit = THREADS.acquire().await.map_err(io::Error::other)?;
-        let work = tokio::task::spawn_blocking(move || {
+        let permit = BLOCKING_THREADS.acquire().await.map_err(io::Error::other)?;
+        let task = tokio::task::spawn_blocking(move || {
             let result = work();
             drop(permit);
             result
         });
-        work.await.map_err(io::Error::other)
+        task.await.map_err(io::Error::other)
     };
     tokio::time::timeout(TIMEOUT, result).await.unwrap_or_else(|_| {
-        Err(io::Error::new(io::ErrorKind::TimedOut, "the file system does not answer"))
+        Err(io::Error::new(io::ErrorKind::TimedOut, "the file system is not responding"))
     })
 }
 
-/// Whether every user, or a group other than this process's own, can write to a file or folder.
-pub(crate) fn is_shared(metadata: &Metadata) -> bool {
-    let (mode, own_group) = (metadata.mode(), rustix::process::getegid().as_raw());
-    mode & 0o002 != 0 || (mode & 0o020 != 0 && metadata.gid() != own_group)
+/// Whether a file or directory is writable by all users, or by a group other than the current one.
+pub(crate) fn is_writable_by_others(metadata: &Metadata) -> bool {
+    let mode = metadata.mode();
+    let current_gid = rustix::process::getegid().as_raw();
+    mode & WORLD_WRITABLE != 0 || (mode & GROUP_WRITABLE != 0 && metadata.gid() != current_gid)
 }
 
-/// Finds a folder above `path` in which any user can replace the file or a folder that leads to it.
-/// In a folder with the sticky bit, like `/tmp`, only the owner of an entry can replace it, so the
-/// owner must be root or this process's user. Read-only mounts are safe even with mode 0777, which
-/// Kubernetes uses for a `ConfigMap`.
-pub(crate) fn replaceable_in(path: &Path) -> Option<PathBuf> {
-    let own = rustix::process::geteuid().as_raw();
-    let is_trusted = |path: &Path| {
-        path.symlink_metadata().is_ok_and(|metadata| metadata.uid() == 0 || metadata.uid() == own)
-    };
-    let is_read_only = |folder: &Path| {
-        rustix::fs::statvfs(folder).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY))
-    };
-    let is_open = |(entry, folder): &(&Path, &Path)| {
-        let mode = folder.metadata().map_or(0, |metadata| metadata.mode());
-        mode & 0o002 != 0 && (mode & 0o1000 == 0 || !is_trusted(entry)) && !is_read_only(folder)
-    };
-    // Both a symbolic link and the file that it leads to can be replaced.
-    let real = path.canonicalize().ok()?;
-    let pairs = |path| Path::ancestors(path).zip(Path::ancestors(path).skip(1));
-    pairs(path).chain(pairs(&real)).find(is_open).map(|(_, folder)| folder.to_owned())
+/// Finds an ancestor directory that allows any user to replace `path` or one of its parent
+/// directories.
+pub(crate) fn find_world_writable_ancestor(path: &Path) -> Option<PathBuf> {
+    // Check both the given path and the resolved path, because an attacker could replace either a
+    // symbolic link or its target.
+    let resolved = path.canonicalize().ok()?;
+    let entries_with_parents = |path| Path::ancestors(path).zip(Path::ancestors(path).skip(1));
+    entries_with_parents(path)
+        .chain(entries_with_parents(&resolved))
+        .find(|(entry, directory)| can_anyone_replace(entry, directory))
+        .map(|(_, directory)| directory.to_owned())
 }
 
+/// Whether any user can replace `entry`, which is in `directory`.
+///
+/// In a sticky directory such as `/tmp`, only the owner of an entry can replace it, so an entry
+/// that belongs to root or to the current user is safe. A read-only mount is safe even with mode
+/// 0777. Kubernetes mounts `ConfigMap` volumes that way.
+fn can_anyone_replace(entry: &Path, directory: &Path) -> bool {
+    let mode = directory.metadata().map_or(0, |metadata| metadata.mode());
+    if mode & WORLD_WRITABLE == 0 {
+        return false;
+    }
+
+    let current_uid = rustix::process::geteuid().as_raw();
+    let is_trusted_owner = |metadata: Metadata| [0, current_uid].contains(&metadata.uid());
+    if mode & STICKY != 0 && entry.symlink_metadata().is_ok_and(is_trusted_owner) {
+        return false;
+    }
+
+    !rustix::fs::statvfs(directory).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+/// A Unix user, for checking which files a process running as that user could access.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct User {
+    /// Empty if the user is known only by ID.
     name: String,
     uid: u32,
-    /// The primary group and all others.
+    /// The primary group, followed by the supplementary groups.
     gids: Vec<u32>,
 }
 
-/// The folder that the packages create for the configuration and the files that it names.
-const FOLDER: &str = "/etc/vault-kms-proxy";
+/// The directory that the deb and rpm packages create for the configuration and the files it refers
+/// to.
+const CONFIG_DIRECTORY: &str = "/etc/vault-kms-proxy";
 
-pub(crate) const USERS: &str = "/etc/passwd";
-pub(crate) const GROUPS: &str = "/etc/group";
+pub(crate) const PASSWD_FILE: &str = "/etc/passwd";
+pub(crate) const GROUP_FILE: &str = "/etc/group";
 
 // === impl User ===
 
 impl User {
     /// Looks up `name` in `/etc/passwd`, and its groups in `/etc/group`.
     pub(crate) fn find(name: &str) -> Option<Self> {
-        let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-        Self::parse(name, &text(USERS), &text(GROUPS))
+        let contents = |path| std::fs::read_to_string(path).unwrap_or_default();
+        Self::parse(name, &contents(PASSWD_FILE), &contents(GROUP_FILE))
     }
 
-    /// `users` and `groups` are the texts of a passwd(5) and a group(5) file.
+    /// Looks up the user `name`. `users` and `groups` are the contents of a passwd(5) and a
+    /// group(5) file.
     fn parse(name: &str, users: &str, groups: &str) -> Option<Self> {
-        let id = |text: &str| text.parse::<u32>().ok();
-        let (uid, gid) = entries(users).find_map(|fields| match fields[..] {
-            [user, _, uid, gid, ..] if user == name => id(uid).zip(id(gid)),
+        let parse_id = |text: &str| text.parse::<u32>().ok();
+        let (uid, gid) = split_entries(users).find_map(|fields| match fields[..] {
+            [user, _, uid, gid, ..] if user == name => parse_id(uid).zip(parse_id(gid)),
             _ => None,
         })?;
-        let others = entries(groups).filter_map(|fields| match fields[..] {
-            [_, _, gid, members] if members.split(',').any(|member| member == name) => id(gid),
+        let supplementary = split_entries(groups).filter_map(|fields| match fields[..] {
+            [_, _, gid, members] if members.split(',').any(|member| member == name) => {
+                parse_id(gid)
+            }
             _ => None,
         });
-        let gids = std::iter::once(gid).chain(others).collect();
+        let gids = std::iter::once(gid).chain(supplementary).collect();
         Some(Self { name: name.to_owned(), uid, gids })
     }
 
-    /// The user who has started a process, and its groups. `status` is the text of `/proc/PID/status`. The owner
-    /// of that file can be another user.
-    pub(crate) fn of_process(status: &str) -> Option<Self> {
+    /// Parses the real user and the groups of a process from the contents of `/proc/PID/status`. Do
+    /// not use that file's owner instead, because the owner can differ from the process's real
+    /// user.
+    pub(crate) fn from_proc_status(status: &str) -> Option<Self> {
         let ids = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
             line.split_whitespace().map_while(|id| id.parse().ok())
@@ -185,61 +226,73 @@ impl User {
         Some(Self { name: String::new(), uid: ids("Uid:").next()?, gids })
     }
 
-    /// A user who has no name on this machine, such as that of a container.
+    /// Creates a user that has no name on this machine, such as a container's user.
     pub(crate) fn with_ids(uid: u32, gids: Vec<u32>) -> Self {
         Self { name: String::new(), uid, gids }
     }
 
-    /// Whether the modes of `file` and of its directory let this user read it. A container that mounts the directory
-    /// does not pass through the directories above.
+    /// Whether this user can read `file` from a container that mounts the file's directory. Only
+    /// the modes of the file and that directory matter, because the mount bypasses their ancestors.
     pub(crate) fn can_read_mounted(&self, file: &Path) -> bool {
-        let can_enter = file.parent().is_none_or(|directory| self.has_bit(directory, 1));
-        file.exists() && can_enter && self.has_bit(file, 4)
+        let can_enter =
+            file.parent().is_none_or(|directory| self.has_permission(directory, EXECUTE));
+        file.exists() && can_enter && self.has_permission(file, READ)
     }
 
-    /// The primary group.
+    /// Returns the ID of the primary group.
     pub(crate) fn gid(&self) -> Option<u32> {
         self.gids.first().copied()
     }
 
     /// Whether this user can connect to `socket`.
     pub(crate) fn can_connect(&self, socket: &Path) -> bool {
-        self.uid == 0 || socket.exists() && self.has_bit(socket, 2)
+        self.uid == 0 || (socket.exists() && self.has_permission(socket, WRITE))
     }
 
-    /// What prevents this user from reading `path`, and what to do. This does not try to open the
-    /// file, because the process may run as root, which can read every file.
+    /// If this user cannot read `path`, returns `(reason, fix)` for an error message.
+    ///
+    /// This inspects modes instead of opening the file, because the current process may be running
+    /// as root, and root can open any file.
     pub(crate) fn why_unreadable(&self, path: &Path) -> Option<(String, String)> {
         let path = path.canonicalize().ok()?;
-        let bits = std::iter::once(4).chain(std::iter::repeat(1));
-        let (closed, _) =
-            path.ancestors().zip(bits).find(|(path, bit)| !self.has_bit(path, *bit))?;
-        let (user, file, closed) = (&self.name, path.display(), closed.display());
-        Some((
-            format!("the user {user} cannot read {file}, because of the mode of {closed}"),
-            format!(
-                "put the file into {FOLDER}, and run: chgrp -R {user} {FOLDER}; \
-                 chmod -R g+rX {FOLDER}"
-            ),
-        ))
+        let required = std::iter::once(READ).chain(std::iter::repeat(EXECUTE));
+        let (inaccessible, _) = path
+            .ancestors()
+            .zip(required)
+            .find(|(ancestor, permission)| !self.has_permission(ancestor, *permission))?;
+
+        let user = &self.name;
+        let reason = format!(
+            "the user {user} cannot read {} because of the permissions on {}",
+            path.display(),
+            inaccessible.display()
+        );
+        let fix = format!(
+            "copy the file to {CONFIG_DIRECTORY}, then run: chgrp -R {user} {CONFIG_DIRECTORY}; \
+             chmod -R g+rX {CONFIG_DIRECTORY}"
+        );
+        Some((reason, fix))
     }
 
-    /// Whether this user can change the file at `path`, or replace it in one of its folders.
+    /// Whether this user can write to the file at `path` or to any directory above it.
     pub(crate) fn can_change(&self, path: &Path) -> bool {
-        path.canonicalize().is_ok_and(|path| path.ancestors().any(|path| self.has_bit(path, 2)))
+        path.canonicalize()
+            .is_ok_and(|path| path.ancestors().any(|path| self.has_permission(path, WRITE)))
     }
 
-    /// Whether the mode of `path` grants this user `bit`: 4 to read, 2 to write, 1 to enter a folder.
-    fn has_bit(&self, path: &Path, bit: u32) -> bool {
+    /// Whether the mode of `path` grants this user `permission`: [`READ`], [`WRITE`] or
+    /// [`EXECUTE`]. If the path cannot be inspected or has an access control list, the mode does
+    /// not settle the question, and the permission is assumed to be granted.
+    fn has_permission(&self, path: &Path, permission: u32) -> bool {
         let Ok(metadata) = path.metadata() else { return true };
-        let shift = if metadata.uid() == self.uid {
+        let class_shift = if metadata.uid() == self.uid {
             6
         } else if self.gids.contains(&metadata.gid()) {
             3
         } else {
             0
         };
-        (metadata.mode() >> shift) & bit != 0 || has_acl(path)
+        (metadata.mode() >> class_shift) & permission != 0 || has_acl(path)
     }
 }
 
@@ -248,8 +301,8 @@ fn has_acl(path: &Path) -> bool {
     rustix::fs::getxattr_query(path, "system.posix_acl_access").is_ok()
 }
 
-/// The lines of a passwd(5) or group(5) file, split into fields.
-pub(crate) fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
+/// Splits each line of a passwd(5) or group(5) file into its fields.
+pub(crate) fn split_entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().map(|line| line.split(':').collect())
 }
 
@@ -262,9 +315,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_hanging_file_system_causes_an_error() {
-        let (release, hangs) = std::sync::mpsc::channel::<()>();
-        let read = tokio::spawn(on_thread(move || hangs.recv()));
+    async fn a_hung_file_system_times_out() {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let read = tokio::spawn(run_blocking(move || released.recv()));
         tokio::task::yield_now().await;
         tokio::time::advance(TIMEOUT).await;
         assert_eq!(read.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -272,49 +325,51 @@ mod tests {
     }
 
     #[test]
-    fn reads_only_regular_files_and_not_beyond_the_limit() {
-        let folder = tempfile::tempdir().unwrap();
-        let (text, pipe) = (folder.path().join("text"), folder.path().join("pipe"));
+    fn reads_only_regular_files_up_to_the_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = directory.path().join("text");
+        let pipe = directory.path().join("pipe");
         std::fs::write(&text, "abcdef").unwrap();
         assert_eq!(read(&text, 3).unwrap().0, b"abc");
         mknodat(CWD, &pipe, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
-        for path in [pipe.as_path(), folder.path()] {
+        for path in [pipe.as_path(), directory.path()] {
             assert_eq!(read(path, 3).unwrap_err().to_string(), "it is not a regular file");
         }
     }
 
     #[test]
-    fn a_folder_that_every_user_can_write_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().canonicalize().unwrap();
-        let (inner, link) = (folder.join("inner"), folder.join("link"));
+    fn finds_a_world_writable_ancestor() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().canonicalize().unwrap();
+        let inner = directory.join("inner");
+        let link = directory.join("link");
         let file = inner.join("file");
         std::fs::create_dir(&inner).unwrap();
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        let found = |outer: u32, inner_mode: u32, path: &Path| {
-            for (path, mode) in [(&folder, outer), (&inner, inner_mode)] {
+        let find_with_modes = |outer_mode: u32, inner_mode: u32, path: &Path| {
+            for (path, mode) in [(&directory, outer_mode), (&inner, inner_mode)] {
                 std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
             }
-            replaceable_in(path)
+            find_world_writable_ancestor(path)
         };
-        assert_eq!(found(0o755, 0o775, &file), None);
-        assert_eq!(found(0o755, 0o777, &file), Some(inner.clone()));
-        assert_eq!(found(0o755, 0o777, &link), Some(inner.clone()));
-        assert_eq!(found(0o777, 0o755, &file), Some(folder.clone()));
-        assert_eq!(found(0o755, 0o1777, &file), None, "this user owns the file");
+        assert_eq!(find_with_modes(0o755, 0o775, &file), None);
+        assert_eq!(find_with_modes(0o755, 0o777, &file), Some(inner.clone()));
+        assert_eq!(find_with_modes(0o755, 0o777, &link), Some(inner.clone()));
+        assert_eq!(find_with_modes(0o777, 0o755, &file), Some(directory.clone()));
+        assert_eq!(find_with_modes(0o755, 0o1777, &file), None, "this user owns the file");
     }
 
     #[test]
     #[ignore = "needs root"]
     fn another_users_file_in_a_sticky_directory_is_replaceable() {
-        let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path().canonicalize().unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().canonicalize().unwrap();
         std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o1777)).unwrap();
         let file = directory.join("file");
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::chown(&file, Some(65_534), None).unwrap();
-        assert_eq!(replaceable_in(&file), Some(directory));
+        assert_eq!(find_world_writable_ancestor(&file), Some(directory));
     }
 
     #[test]
@@ -327,10 +382,11 @@ mod tests {
     }
 
     #[test]
-    fn one_class_of_the_mode_counts_for_a_user() {
+    fn only_one_permission_class_applies_to_a_user() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let metadata = file.path().metadata().unwrap();
-        let (owner, group) = (metadata.uid(), metadata.gid());
+        let owner = metadata.uid();
+        let group = metadata.gid();
         for (mode, uid, gids, can_read) in [
             (0o400, owner, vec![], true),
             (0o044, owner, vec![group], false),
@@ -341,7 +397,7 @@ mod tests {
         ] {
             file.as_file().set_permissions(std::fs::Permissions::from_mode(mode)).unwrap();
             let user = User { name: "kms".to_owned(), uid, gids };
-            assert_eq!(user.has_bit(file.path(), 4), can_read, "{mode:o} {user:?}");
+            assert_eq!(user.has_permission(file.path(), READ), can_read, "{mode:o} {user:?}");
         }
     }
 }

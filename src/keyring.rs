@@ -1,17 +1,27 @@
-//! The configured KEKs, in order: the first encrypts, all decrypt.
+//! The ordered list of configured key encryption keys (KEKs).
 //!
-//! | module | what it does |
+//! Each KEK is a Transit key in Vault. The first one, called the *primary KEK*, encrypts. Any KEK
+//! can decrypt.
+//!
+//! *Outage protection* is an optional mode in which the daemon encrypts and decrypts in memory, so
+//! that kube-apiserver keeps working while Vault is unavailable. It uses *local keys*, which are
+//! derived from the Transit key. A *finding* ([`Finding`]) reports the health of one component to
+//! operators.
+//!
+//! | Module | Purpose |
 //! |---|---|
-//! | [`kek`] | one KEK: encrypt, decrypt, verify, Status; the task that reads and tests the key |
-//! | `history` | which versions a Transit key has, and whether one was lost |
-//! | [`rotation`] | which version encrypts |
-//! | [`outage`] | outage protection: which local keys there are, and what each may do |
-//! | `local_key` | the encryption with a local key |
-//! | `recent_calls` | whether most of the latest calls have failed |
-//! | `envelope` | the formats of ciphertexts |
-//! | `key_id` | the key_id, which identifies a key version for KMS v2 |
+//! | [`kek`] | Implements Encrypt, Decrypt, Status and the background tasks for one KEK |
+//! | `history` | Tracks the versions of a Transit key and detects when one is lost |
+//! | [`rotation`] | Selects the key version that encrypts |
+//! | [`outage`] | Tracks the local keys and decides when each may be used |
+//! | `local_key` | Derives local keys, and encrypts and decrypts with them |
+//! | `seal_key` | Reads the key that encrypts the saved local keys (unrelated to Vault's seal) |
+//! | `recent_calls` | Reports a finding when at least half of the recent calls have failed |
+//! | `envelope` | Parses and encodes ciphertexts |
+//! | `key_id` | Computes the key_id that identifies a key version in KMS v2 |
 
-// Errors are rare and are moved only a few times, so their size does not matter.
+// `KeyringError` is large, but errors are rare and are moved only a few times, so boxing them would
+// gain nothing.
 #![allow(clippy::result_large_err)]
 
 use std::collections::HashMap;
@@ -29,14 +39,16 @@ use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{Node, Refusal, TransitError, VaultCiphertext};
-use envelope::{Ciphertext, Form};
+use crate::transit::{Node, VaultCiphertext};
+use envelope::{Ciphertext, Envelope, MAX_CIPHERTEXT_LEN_V1, MAX_CIPHERTEXT_LEN_V2};
 use kek::Kek;
 use recent_calls::RecentCalls;
 
+pub use error::{KeyLoss, KeyringError};
 pub use key_id::{Encrypter, KeyId};
 
 pub(crate) mod envelope;
+mod error;
 #[cfg(test)]
 mod fake;
 mod history;
@@ -50,44 +62,61 @@ pub(crate) mod seal_key;
 #[cfg(test)]
 mod tests;
 
-/// The KEKs of one configuration. Owns their background tasks.
+/// The annotation that carries the name of the KEK in KMS v2 Encrypt responses.
+pub const KEK_ANNOTATION: &str = "kek.vault-kms-proxy.io";
+
+/// The `uid` of KMS v2 requests that the operator commands send to test whether a ciphertext can be
+/// decrypted. These requests do not come from kube-apiserver, so the daemon does not report their
+/// failures in its findings.
+pub(crate) const TEST_UID: &str = "vault-kms-proxy-test";
+
+/// The `healthz` value that kube-apiserver treats as healthy.
+const HEALTHZ_OK: &str = "ok";
+
+/// How long `/readyz` keeps reporting undecryptable ciphertexts after the most recent one.
+const UNDECRYPTABLE_REPORT_PERIOD: Duration = Duration::from_secs(3600);
+
+/// When several KEKs are tried for one ciphertext, each attempt except the last may use this
+/// fraction of the remaining time.
+const ATTEMPT_TIME_FRACTION: f64 = 0.4;
+
+/// The KEKs of one configuration. The keyring owns their background tasks.
 pub struct Keyring {
     settings: KeyringSettings,
-    /// Never empty. The first one encrypts.
+    /// The KEKs in configuration order, starting with the primary KEK. Never empty.
     pub keks: Vec<Arc<Kek>>,
     names: Vec<KekName>,
-    /// Decrypt calls that need another key: their number, the time of the last one, and its error.
-    undecryptable: Mutex<Option<(u64, Instant, String)>>,
+    undecryptable: Mutex<Option<UndecryptableCalls>>,
     pub(crate) recent_calls: RecentCalls,
     _tasks: Vec<Arc<OwnedTask>>,
 }
 
-/// The annotation that contains the name of the KEK in KMS v2 Encrypt responses.
-pub const KEK_ANNOTATION: &str = "kek.vault-kms-proxy.io";
+/// Recent Decrypt calls that failed because no configured KEK matches the ciphertext.
+#[derive(Clone)]
+struct UndecryptableCalls {
+    count: u64,
+    last_call: Instant,
+    last_error: String,
+}
 
-/// The `uid` of KMS v2 requests from our own commands. They try whether a key decrypts a ciphertext.
-/// If it does not, this is no problem of kube-apiserver, so it is not reported.
-pub(crate) const TEST_UID: &str = "vault-kms-proxy-test";
-
-/// How long `/readyz` reports Decrypt calls that need another key, after the last such call.
-const REPORT_FOR: Duration = Duration::from_secs(3600);
-
-/// The KMS API version of an Encrypt request.
+/// Describes the caller of Encrypt: its KMS API version and, for KMS v2, the key_id that it
+/// expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EncryptFor {
+pub enum EncryptCaller {
     V1,
     V2 {
-        /// The key_id that Status reported to this caller in the last 30 s. Encrypt uses its key
-        /// version if that version may still encrypt.
+        /// The key_id that Status reported to this caller within the last 30 seconds. Encrypt uses
+        /// the same key version, provided that the version is still allowed to encrypt.
         reported: Option<KeyId>,
     },
 }
 
+/// The result of a successful Encrypt call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encrypted {
-    /// 1 to 1,024 bytes for KMS v2, 1 to 65,535 for v1.
+    /// At most 1,024 bytes for KMS v2 and 65,535 bytes for KMS v1. Never empty.
     pub ciphertext: Vec<u8>,
-    /// The key version that encrypted it.
+    /// Identifies the key version that produced the ciphertext.
     pub key_id: KeyId,
     /// Empty for KMS v1.
     pub annotations: HashMap<String, Vec<u8>>,
@@ -98,384 +127,344 @@ pub struct Encrypted {
 pub struct DecryptHints {
     pub key_id: String,
     pub annotations: HashMap<String, Vec<u8>>,
-    /// Whether one of our own commands tries the ciphertext.
+    /// Whether an operator command sent the request, to test whether Vault can decrypt the
+    /// ciphertext (see `TEST_UID`).
     pub is_test: bool,
 }
 
 /// The KMS v2 Status response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusReport {
-    /// `ok`, or why the KEK is unhealthy.
+    /// `ok`, or the reason that the primary KEK is unhealthy.
     pub healthz: String,
-    /// The version that Encrypt uses.
+    /// Identifies the key version that Encrypt uses.
     pub key_id: KeyId,
-}
-
-/// Why a request to the keyring failed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum KeyringError {
-    #[error("{0}")]
-    Unreadable(String),
-    /// The ciphertext names no KEK, and Vault rejects it with each of them.
-    #[error("no configured KEK can decrypt it: {0}")]
-    NoKekDecrypts(String),
-    #[error("{0}")]
-    BadPlaintext(String),
-    #[error("the ciphertext contains a local key of the daemon, which is not returned")]
-    LocalKey,
-    #[error(
-        "the ciphertext was written with KEK `{named}`, which is not configured; \
-         add it to the end of keyNames (configured: {configured})"
-    )]
-    UnknownKek { named: String, configured: String },
-    #[error("KEK `{kek}` is not ready: {why}")]
-    NotReady { kek: KekName, why: String },
-    #[error(
-        "KEK `{kek}`: Vault does not list version v{version}, which this node has used; it may \
-         have been restored from an older state"
-    )]
-    VersionMissing { kek: KekName, version: u32 },
-    #[error("KEK `{kek}`: {source}")]
-    Transit { kek: KekName, source: Box<TransitError> },
-    /// The ciphertext names no KEK, and every attempt failed. At least one KEK might still decrypt
-    /// it, for example after an outage.
-    #[error("not every KEK that may have written this ciphertext has answered: {0}")]
-    Undecided(String),
-    /// A new ciphertext does not decrypt to its plaintext, or Vault refused to decrypt it, for
-    /// example by policy.
-    #[error("KEK `{kek}`: the new ciphertext could not be verified and was discarded: {why}")]
-    VerificationFailed { kek: KekName, why: String, refusal: Option<Refusal> },
-    /// Vault has no version of the key that this node has used. `key` is its mount and name.
-    #[error("KEK `{kek}`: {}", loss.explain(key))]
-    Replaced { kek: KekName, key: String, loss: KeyLoss },
-}
-
-/// How a lost key looks from this node. It selects only the advice: the daemon reacts to all kinds alike, because
-/// each of them can mean that the key was destroyed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum KeyLoss {
-    /// The key was deleted, recreated or imported.
-    #[default]
-    Key,
-    /// Vault has no Transit engine at the configured path. A moved mount and a disabled one look the same.
-    Mount,
-    /// A Vault cluster responds that is not the one in which this node has used the key.
-    Cluster,
-}
-
-// === impl KeyLoss ===
-
-impl KeyLoss {
-    /// What has happened to `key`, and how to recover.
-    fn explain(self, key: &str) -> String {
-        const KEEP_RUNNING: &str = "Do not restart kube-apiserver, because its cache may hold the only \
-                                    readable copy of your Secrets";
-        match self {
-            Self::Key => format!(
-                "the Transit key {key} was deleted or replaced: no version that this node has used exists \
-                 any more. {KEEP_RUNNING}, and do not create the key again. If you have changed \
-                 transitPath or namespace, undo that change. Otherwise, restore the key from a backup, rotate \
-                 it, and run `vault-kms-proxy reencrypt`. Without a backup, move to a key with another name: \
-                 see docs/disaster-recovery.md"
-            ),
-            Self::Mount => format!(
-                "the mount of the Transit key {key} was moved or disabled. {KEEP_RUNNING}, and do not \
-                 create the mount again. Look for the mount with `vault secrets list`. If it was moved, \
-                 move it back with `vault secrets move`, or put its new path into the policy and \
-                 transitPath and reload the daemon. If it was disabled, Vault has destroyed the key: see \
-                 docs/disaster-recovery.md"
-            ),
-            Self::Cluster => format!(
-                "another Vault cluster than before responds, and its Transit key {key} is not the one that \
-                 this node has used. {KEEP_RUNNING}, and do not change the key in that cluster. Make \
-                 `addr` and DNS lead to the original cluster, or start it again. If it is gone, see \
-                 docs/disaster-recovery.md"
-            ),
-        }
-    }
 }
 
 // === impl Keyring ===
 
 impl Keyring {
-    /// Creates the keyring and starts its tasks, so a tokio runtime is required. `keks` has one KEK
-    /// for each of `settings.keks`, in the same order.
+    /// Creates the keyring and spawns its background tasks, which requires a tokio runtime.
+    ///
+    /// `keks` must contain one KEK for each entry of `settings.keks`, in the same order.
     pub fn new(settings: KeyringSettings, keks: Vec<Arc<Kek>>) -> Arc<Self> {
-        let mut tasks: Vec<_> = keks.iter().map(Kek::upkeep).collect();
-        let (primary, grace) = (Arc::clone(&keks[0]), settings.status_grace);
-        let self_test = move || Arc::clone(&primary).self_test(grace);
-        tasks.push(Arc::new(OwnedTask::spawn_again("self-test", self_test)));
+        let mut tasks: Vec<_> = keks.iter().map(Kek::refresh_task).collect();
+
+        let primary = Arc::clone(&keks[0]);
+        let grace = settings.status_grace;
+        let self_test = move || Arc::clone(&primary).self_test_loop(grace);
+        tasks.push(Arc::new(OwnedTask::spawn_restartable("self-test", self_test)));
+
         let names = keks.iter().map(|kek| kek.name().clone()).collect();
-        let undecryptable = Mutex::default();
-        let recent_calls = RecentCalls::default();
-        Arc::new(Self { settings, keks, names, undecryptable, recent_calls, _tasks: tasks })
+        Arc::new(Self {
+            settings,
+            keks,
+            names,
+            undecryptable: Mutex::default(),
+            recent_calls: RecentCalls::default(),
+            _tasks: tasks,
+        })
     }
 
-    /// Encrypts `plaintext` with the first KEK.
+    /// Encrypts `plaintext` with the primary KEK.
     ///
     /// # Errors
-    /// When `plaintext` is empty or too long, or when encryption or verification does not succeed
-    /// before `deadline`.
+    /// Fails if `plaintext` is empty or too long, or if it cannot be encrypted and then decrypted
+    /// again, as a check, before `deadline`.
     pub async fn encrypt(
         &self,
         plaintext: &Plaintext,
-        caller: EncryptFor,
+        caller: EncryptCaller,
         deadline: Deadline,
     ) -> Result<Encrypted, KeyringError> {
-        let result = self.encrypt_unrecorded(plaintext, caller, deadline).await;
+        let result = self.encrypt_inner(plaintext, caller, deadline).await;
         self.recent_calls.record(result.as_ref().err());
         result
     }
 
-    async fn encrypt_unrecorded(
+    async fn encrypt_inner(
         &self,
         plaintext: &Plaintext,
-        caller: EncryptFor,
+        caller: EncryptCaller,
         deadline: Deadline,
     ) -> Result<Encrypted, KeyringError> {
-        let is_v2 = caller != EncryptFor::V1;
-        let longest = if is_v2 { envelope::LONGEST_V2 } else { envelope::LONGEST_V1 };
-        // If a reload has put another KEK first since the Status call, the reported KEK still
-        // encrypts.
-        let reported = self.keks.iter().find(|kek| kek.reported_version(&caller).is_some());
-        let kek = reported.unwrap_or_else(|| self.primary());
-        let (name, format) = (kek.name(), self.settings.write_format);
+        // A reload may have changed the primary KEK since the caller's last Status call. In that
+        // case, keep using the KEK that Status reported.
+        let reported_kek = self.keks.iter().find(|kek| kek.reported_version(&caller).is_some());
+        let kek = reported_kek.unwrap_or_else(|| self.primary());
+
         if plaintext.is_empty() {
-            return Err(KeyringError::BadPlaintext("there is nothing to encrypt".into()));
+            return Err(KeyringError::InvalidPlaintext("there is nothing to encrypt".into()));
         }
-        if local_key::is_wrapped_key(plaintext) {
-            return Err(KeyringError::LocalKey); // Decrypt never returns such a plaintext
+        if local_key::has_key_marker(plaintext) {
+            // Decrypt never returns a value that looks like a local key, so reject such a value now
+            // instead of producing a ciphertext that could never be decrypted.
+            return Err(KeyringError::LocalKey);
         }
+
         let encrypted = match kek.encrypt_locally(plaintext, &caller, deadline).await? {
             Some(encrypted) => encrypted,
-            None => {
-                let result = kek.encrypt(plaintext, &caller, deadline).await;
-                let (ciphertext, key_id) =
-                    result.inspect_err(|error| kek.note_unverified(error))?;
-                let annotation = || (KEK_ANNOTATION.to_owned(), name.as_str().as_bytes().to_vec());
-                let annotations = is_v2.then(annotation).into_iter().collect();
-                let ciphertext = envelope::write(format, name, &ciphertext);
-                Encrypted { ciphertext, key_id, annotations }
-            }
+            None => self.encrypt_with_vault(kek, plaintext, &caller, deadline).await?,
         };
+
         let length = encrypted.ciphertext.len();
-        if length > longest {
-            return Err(KeyringError::BadPlaintext(format!(
-                "{} bytes of plaintext make a ciphertext of {length} bytes; kube-apiserver stores \
-                 at most {longest}",
+        let max_length = match caller {
+            EncryptCaller::V1 => MAX_CIPHERTEXT_LEN_V1,
+            EncryptCaller::V2 { .. } => MAX_CIPHERTEXT_LEN_V2,
+        };
+        if length > max_length {
+            return Err(KeyringError::InvalidPlaintext(format!(
+                "{} bytes of plaintext produce a ciphertext of {length} bytes, but kube-apiserver \
+                 stores at most {max_length}",
                 plaintext.len()
             )));
         }
         Ok(encrypted)
     }
 
-    /// Decrypts any ciphertext that a configured KEK wrote.
+    /// Asks Vault to encrypt `plaintext`, and encodes the ciphertext in the configured format.
+    async fn encrypt_with_vault(
+        &self,
+        kek: &Kek,
+        plaintext: &Plaintext,
+        caller: &EncryptCaller,
+        deadline: Deadline,
+    ) -> Result<Encrypted, KeyringError> {
+        let result = kek.encrypt(plaintext, caller, deadline).await;
+        let (vault_ciphertext, key_id) =
+            result.inspect_err(|error| kek.record_verification_failure(error))?;
+
+        let mut annotations = HashMap::new();
+        if *caller != EncryptCaller::V1 {
+            annotations.insert(KEK_ANNOTATION.to_owned(), kek.name().as_str().as_bytes().to_vec());
+        }
+        let ciphertext =
+            envelope::encode(self.settings.write_format, kek.name(), &vault_ciphertext);
+        Ok(Encrypted { ciphertext, key_id, annotations })
+    }
+
+    /// Decrypts a ciphertext that was produced by any of the configured KEKs.
     ///
     /// # Errors
-    /// When the format is unknown, the KEK is not configured, or the ciphertext cannot be
-    /// decrypted.
+    /// Fails if the format is unknown, the KEK is not configured, or decryption fails.
     pub async fn decrypt(
         &self,
         ciphertext: &[u8],
         hints: &DecryptHints,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        let result = match envelope::read(&self.names, ciphertext, hints) {
-            Ok(Form::Named { kek, ciphertext }) => {
-                let kek = self.kek(&kek).expect("`read` returns only configured KEKs");
-                let result = match &ciphertext {
-                    Ciphertext::Vault(it) if hints.is_test => {
-                        kek.decrypt_by_active_node(it, None, Duration::MAX, deadline).await
-                    }
-                    Ciphertext::Vault(it) => kek.decrypt(it, Node::Any, deadline).await,
-                    Ciphertext::Local(it) => kek.decrypt_locally(it, hints.is_test, deadline).await,
-                };
-                if !hints.is_test {
-                    kek.note_decrypt(&ciphertext, result.as_ref().err());
-                }
-                result
+        let result = match envelope::parse(&self.names, ciphertext, hints) {
+            Ok(Envelope::Named { kek, ciphertext }) => {
+                self.decrypt_named(&kek, &ciphertext, hints.is_test, deadline).await
             }
-            Ok(Form::Bare { first, ciphertext }) => {
-                self.decrypt_bare(first.as_ref(), &ciphertext, hints.is_test, deadline).await
+            Ok(Envelope::Bare { preferred_kek, ciphertext }) => {
+                self.decrypt_bare(preferred_kek.as_ref(), &ciphertext, hints.is_test, deadline)
+                    .await
             }
             Err(error) => Err(error),
         };
-        match result {
-            Ok(plaintext) if local_key::is_wrapped_key(&plaintext) => Err(KeyringError::LocalKey),
-            result if hints.is_test => result,
-            result => {
-                // A ciphertext of another key has its own finding.
-                if !result.as_ref().is_err_and(KeyringError::is_wrong_key) {
-                    self.recent_calls.record(result.as_ref().err());
-                }
-                result.inspect_err(|error| self.note_undecryptable(error))
-            }
+
+        if result.as_ref().is_ok_and(local_key::has_key_marker) {
+            return Err(KeyringError::LocalKey);
         }
+        if hints.is_test {
+            return result;
+        }
+
+        // Leave out calls that failed because the Transit key does not match the ciphertext.
+        // `undecryptable_finding` reports those separately.
+        if !result.as_ref().is_err_and(KeyringError::is_wrong_key) {
+            self.recent_calls.record(result.as_ref().err());
+        }
+        result.inspect_err(|error| self.record_undecryptable(error))
     }
 
-    /// Decrypts a ciphertext that names no KEK. Tries `first`, then the KEK of `legacy.key`, then
-    /// the others in order. Skips key types without authentication: with a wrong key, they can
-    /// return a wrong plaintext instead of an error.
+    /// Decrypts a ciphertext that is prefixed with the name of a configured KEK.
+    async fn decrypt_named(
+        &self,
+        name: &KekName,
+        ciphertext: &Ciphertext,
+        is_test: bool,
+        deadline: Deadline,
+    ) -> Result<Plaintext, KeyringError> {
+        let kek = self.kek(name).expect("`envelope::parse` returns only configured KEKs");
+        let result = match ciphertext {
+            Ciphertext::Vault(vault) => decrypt_with_vault(kek, vault, is_test, deadline).await,
+            Ciphertext::Local(local) => kek.decrypt_locally(local, is_test, deadline).await,
+        };
+        if !is_test {
+            kek.record_decrypt(ciphertext, result.as_ref().err());
+        }
+        result
+    }
+
+    /// Decrypts a bare ciphertext, which does not identify its KEK, by trying each candidate KEK in
+    /// turn.
     async fn decrypt_bare(
         &self,
-        first: Option<&KekName>,
+        preferred_kek: Option<&KekName>,
         ciphertext: &VaultCiphertext,
         is_test: bool,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        let mut order: Vec<&Arc<Kek>> = Vec::new();
-        for name in first.into_iter().chain(&self.settings.legacy_key).chain(&self.names) {
-            if order.iter().all(|kek| kek.name() != name) {
-                order.extend(self.kek(name).filter(|kek| kek.detects_wrong_key()));
-            }
-        }
+        let candidates = self.candidate_keks(preferred_kek);
         let mut errors = Vec::new();
-        for (index, kek) in order.iter().enumerate() {
-            // An unreachable Vault must not use up the time for the other KEKs.
-            let share = if index + 1 < order.len() { 0.4 } else { 1.0 };
-            let share = Deadline::after(deadline.remaining().mul_f64(share));
-            let decrypted = match is_test {
-                true => kek.decrypt_by_active_node(ciphertext, None, Duration::MAX, share).await,
-                false => kek.decrypt(ciphertext, Node::Any, share).await,
-            };
-            match decrypted {
+        for (index, kek) in candidates.iter().enumerate() {
+            // Do not let one unreachable Vault use up the time that the remaining KEKs need.
+            let is_last = index + 1 == candidates.len();
+            let fraction = if is_last { 1.0 } else { ATTEMPT_TIME_FRACTION };
+            let attempt_deadline = Deadline::after(deadline.remaining().mul_f64(fraction));
+
+            match decrypt_with_vault(kek, ciphertext, is_test, attempt_deadline).await {
                 Ok(plaintext) => {
                     if !is_test {
-                        kek.note_decrypt(&Ciphertext::Vault(ciphertext.clone()), None);
+                        kek.record_decrypt(&Ciphertext::Vault(ciphertext.clone()), None);
                     }
                     return Ok(plaintext);
                 }
                 Err(error) => errors.push(error),
             }
         }
-        if errors.len() < 2 {
-            let none = "no configured KEK may try to decrypt it".to_owned();
-            return Err(errors.pop().unwrap_or(KeyringError::Unreadable(none)));
-        }
-        let all = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        match errors.iter().all(KeyringError::is_wrong_key) {
-            true => Err(KeyringError::NoKekDecrypts(all)),
-            false => Err(KeyringError::Undecided(all)),
-        }
+        Err(KeyringError::from_decrypt_attempts(errors))
     }
 
-    /// If `error` means that Decrypt needs another key, counts the call and reports it in
-    /// `/readyz`. Such calls are often the first sign of a mistake in a migration.
-    fn note_undecryptable(&self, error: &KeyringError) {
+    /// Returns the KEKs to try for a bare ciphertext: `preferred_kek`, then the KEK in the
+    /// `legacy.key` setting, then the rest in configuration order.
+    ///
+    /// KEKs with an unauthenticated key type are skipped. Given a ciphertext that it did not
+    /// produce, such a KEK could return the wrong plaintext instead of an error.
+    fn candidate_keks(&self, preferred_kek: Option<&KekName>) -> Vec<&Arc<Kek>> {
+        let mut candidates: Vec<&Arc<Kek>> = Vec::new();
+        for name in preferred_kek.into_iter().chain(&self.settings.legacy_key).chain(&self.names) {
+            if candidates.iter().all(|kek| kek.name() != name) {
+                candidates.extend(self.kek(name).filter(|kek| kek.detects_wrong_key()));
+            }
+        }
+        candidates
+    }
+
+    /// Counts a failed Decrypt call for `/readyz` if no configured KEK matches the ciphertext. Such
+    /// calls are often the first sign of a mistake in a migration.
+    fn record_undecryptable(&self, error: &KeyringError) {
         let reason = match error {
             KeyringError::UnknownKek { .. } => "unknown_key",
             error if error.is_wrong_key() => "wrong_key",
             _ => return,
         };
         metrics::add(Metric::Undecryptable, 1, &[KeyValue::new("reason", reason)]);
-        let mut noted = self.undecryptable.lock();
-        let requests = match &*noted {
-            Some((requests, last, _)) if last.elapsed() < REPORT_FOR => requests + 1,
+
+        let mut undecryptable = self.undecryptable.lock();
+        let count = match &*undecryptable {
+            Some(calls) if calls.is_recent() => calls.count + 1,
             _ => 1,
         };
-        *noted = Some((requests, Instant::now(), error.to_string()));
+        *undecryptable = Some(UndecryptableCalls {
+            count,
+            last_call: Instant::now(),
+            last_error: error.to_string(),
+        });
     }
 
-    /// The current KMS v2 Status. This does not send a request to Vault.
+    /// Returns the current KMS v2 Status without contacting Vault.
     ///
     /// # Errors
-    /// When no key version may encrypt, or neither this process nor an earlier one has read the
-    /// key's metadata.
+    /// Fails if no key version is allowed to encrypt, or if neither this process nor an earlier one
+    /// has fetched the Transit key's metadata.
     pub fn status(&self) -> Result<StatusReport, KeyringError> {
         self.primary().status(self.settings.status_grace)
     }
 
-    /// Checks whether the KEKs that `asked` selects can be used. The first KEK of the keyring
-    /// also has to encrypt and decrypt a value.
-    pub async fn ready(
+    /// Waits until each KEK that `should_check` selects is usable, and returns the result for each.
+    /// The primary KEK must also encrypt and decrypt a test value.
+    pub async fn wait_until_ready(
         &self,
-        asked: impl Fn(&KekName) -> bool,
+        should_check: impl Fn(&KekName) -> bool,
         deadline: Deadline,
     ) -> Vec<(&Arc<Kek>, Result<(), KeyringError>)> {
-        let asked = self.keks.iter().enumerate().filter(|(_, kek)| asked(kek.name()));
-        let ready =
-            asked.map(|(index, kek)| async move { (kek, kek.ready(index == 0, deadline).await) });
-        future::join_all(ready).await
+        let selected = self.keks.iter().enumerate().filter(|(_, kek)| should_check(kek.name()));
+        let checks = selected.map(|(index, kek)| async move {
+            let is_primary = index == 0;
+            (kek, kek.wait_until_ready(is_primary, deadline).await)
+        });
+        future::join_all(checks).await
     }
 
-    /// Reads the metadata of every KEK now, so that the state shows the latest rotation.
+    /// Fetches the metadata of every KEK immediately, to pick up a recent rotation.
     pub async fn refresh(&self, deadline: Deadline) {
-        future::join_all(self.keks.iter().map(|kek| kek.read_again(deadline))).await;
+        future::join_all(self.keks.iter().map(|kek| kek.refresh_metadata(deadline))).await;
     }
 
-    /// The state of the KMS v2 Status, of each KEK and of its outage protection. This does not send
-    /// a request to Vault.
+    /// Returns the findings for the KMS v2 Status, for each KEK and its outage protection, and for
+    /// undecryptable ciphertexts. Does not contact Vault.
     pub fn findings(&self) -> Vec<Finding> {
-        let primary = self.primary().finding();
-        let (level, text) = match self.status() {
-            Ok(report) if report.healthz == "ok" => (Level::Ok, report.healthz),
-            Err(error) if primary.level == Level::Pending => (Level::Pending, error.to_string()),
-            Ok(StatusReport { healthz: problem, .. }) => (Level::Error, problem),
-            Err(error) => (Level::Error, error.to_string()),
-        };
-        let status = Finding::new("status", level, text);
-        let cause = primary.cause.or((primary.level == Level::Error).then_some(primary.subject));
-        let mut findings = vec![match cause {
-            Some(cause) => status.because_of(cause),
-            None => status,
-        }];
+        let mut findings = vec![self.status_finding()];
         for kek in &self.keks {
             findings.push(kek.finding());
             findings.extend(kek.outage_finding());
         }
-        let noted = self.undecryptable.lock().clone();
-        if let Some((requests, last, error)) = noted.filter(|(_, at, _)| at.elapsed() < REPORT_FOR)
-        {
-            let ago = last.elapsed().as_secs();
-            let text = format!("{requests} requests failed, the last one {ago} s ago: {error}");
-            findings.push(Finding::new("decrypt", Level::Warning, text));
-        }
+        findings.extend(self.undecryptable_finding());
         findings
     }
 
+    /// Returns the finding that reports the result of the KMS v2 Status call.
+    fn status_finding(&self) -> Finding {
+        let primary = self.primary().finding();
+        let (level, text) = match self.status() {
+            Ok(report) if report.healthz == HEALTHZ_OK => (Level::Ok, report.healthz),
+            Ok(report) => (Level::Error, report.healthz),
+            Err(error) if primary.level == Level::Pending => (Level::Pending, error.to_string()),
+            Err(error) => (Level::Error, error.to_string()),
+        };
+        let finding = Finding::new("status", level, text);
+
+        let failed_primary = (primary.level == Level::Error).then_some(primary.subject);
+        match primary.cause.or(failed_primary) {
+            Some(cause) => finding.caused_by(cause),
+            None => finding,
+        }
+    }
+
+    /// Returns a warning if a recent Decrypt call matched none of the configured KEKs.
+    fn undecryptable_finding(&self) -> Option<Finding> {
+        let calls = self.undecryptable.lock().clone();
+        let UndecryptableCalls { count, last_call, last_error } =
+            calls.filter(UndecryptableCalls::is_recent)?;
+        let seconds = last_call.elapsed().as_secs();
+        let text = format!("{count} requests failed, the last one {seconds} s ago: {last_error}");
+        Some(Finding::new("decrypt", Level::Warning, text))
+    }
+
+    /// Looks up a KEK by its configured name.
     pub fn kek(&self, name: &KekName) -> Option<&Arc<Kek>> {
         self.keks.iter().find(|kek| kek.name() == name)
     }
 
-    /// The first KEK, which encrypts.
+    /// Returns the primary KEK, which encrypts new data.
     pub fn primary(&self) -> &Arc<Kek> {
         &self.keks[0]
     }
 }
 
-// === impl KeyringError ===
-
-impl KeyringError {
-    /// Vault's refusal, if it caused this error.
-    fn refusal(&self) -> Option<&Refusal> {
-        match self {
-            Self::Transit { source, .. } => source.refusal(),
-            Self::VerificationFailed { refusal, .. } => refusal.as_ref(),
-            _ => None,
-        }
+/// Asks Vault to decrypt `ciphertext`. Test requests (see [`TEST_UID`]) prefer Vault's active node,
+/// because a standby may still hold a key version that was removed when Vault was restored from a
+/// backup.
+async fn decrypt_with_vault(
+    kek: &Kek,
+    ciphertext: &VaultCiphertext,
+    is_test: bool,
+    deadline: Deadline,
+) -> Result<Plaintext, KeyringError> {
+    if is_test {
+        kek.decrypt_on_active_node(ciphertext, None, Duration::MAX, deadline).await
+    } else {
+        kek.decrypt(ciphertext, Node::Any, deadline).await
     }
+}
 
-    /// Whether the call failed because Vault is unavailable.
-    fn is_outage(&self) -> bool {
-        matches!(self, Self::Transit { source, .. } if source.is_outage())
-    }
+// === impl UndecryptableCalls ===
 
-    /// Whether the request is invalid, or needs a key that is not configured.
-    fn is_caused_by_request(&self) -> bool {
-        use KeyringError::{BadPlaintext, LocalKey, UnknownKek, Unreadable};
-        matches!(self, Unreadable(_) | BadPlaintext(_) | LocalKey | UnknownKek { .. })
-    }
-
-    /// Whether Vault answered that the key cannot decrypt the ciphertext.
-    fn is_wrong_key(&self) -> bool {
-        use Refusal::{BadRequest, KeyNotFound, TooNew, TooOld, Trimmed, WrongKey};
-        match self {
-            Self::NoKekDecrypts(_) => true,
-            Self::Transit { source, .. } => matches!(
-                source.refusal(),
-                Some(WrongKey | TooOld | Trimmed | TooNew | KeyNotFound | BadRequest(_))
-            ),
-            _ => false,
-        }
+impl UndecryptableCalls {
+    fn is_recent(&self) -> bool {
+        self.last_call.elapsed() < UNDECRYPTABLE_REPORT_PERIOD
     }
 }

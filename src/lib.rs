@@ -1,7 +1,89 @@
-//! A highly available KMS plugin for kube-apiserver that keeps its keys in Vault or OpenBao.
-//! `ARCHITECTURE.md` describes the modules, which of them may use which, and the life of a request.
+//! A highly available KMS plugin for Kubernetes encryption at rest. kube-apiserver sends it data
+//! encryption keys (DEKs) over gRPC, and the plugin wraps them with key encryption keys (KEKs) from
+//! the Transit secrets engine of HashiCorp Vault or OpenBao.
+//!
+//! This crate is the implementation of the `vault-kms-proxy` binary. Its items are public only for
+//! the integration tests and benchmarks, and are not a stable API.
+//!
+//! # Terms
+//!
+//! - The *operator* is the person who administers the Kubernetes cluster, not a controller.
+//! - The `keyNames` setting lists the KEKs. The first one is the *primary KEK*, which is used for
+//!   encryption. Any listed KEK can be used for decryption.
+//! - *Outage protection* is an optional feature that keeps encryption and decryption working while
+//!   Vault is unavailable. The daemon uses Vault to derive a *local key* from each KEK, and then
+//!   encrypts and decrypts with that key in memory.
+//! - The *seal key* encrypts the local keys that the daemon saves to disk so that they survive a
+//!   reboot. Each control plane node has its own seal key, usually protected by the node's TPM. The
+//!   seal key is unrelated to Vault's seal and unseal keys.
+//! - A *rollout* is the process of turning encryption on or off on all control plane nodes. The
+//!   operator runs the `enable` or `disable` command on each node.
+//! - *Drift* is a mismatch between the control plane and the encryption that the operator set up,
+//!   such as a kube-apiserver that has lost its encryption flags.
+//! - The *Oracle plugin* is Oracle's KMS plugin for Vault. This binary can replace it, and accepts
+//!   its flags and its configuration file format.
+//!
+//! # The two halves
+//!
+//! The binary contains a daemon and a set of operator commands. [`cli`] parses the arguments and
+//! calls into one half or the other. The daemon imports nothing from the operator commands.
+//!
+//! **The daemon** runs on every control plane node. Each module in this table depends only on the
+//! modules below it.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`daemon`] | Startup, reloads, the state file, and the health and metrics endpoints |
+//! | [`server`] | The Unix socket, the tower middleware, and the KMS v1 and v2 services |
+//! | [`keyring`] | Choosing the KEK and its version, ciphertext formats, and outage protection |
+//! | [`transit`] | Vault's Transit API, and request batching |
+//! | [`vault`] | Authentication, failover, circuit breaking, and HTTP over TLS |
+//!
+//! **The operator commands** are short-lived, and also talk to kube-apiserver and etcd.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `rollout` | `enable` and `disable`, which change the EncryptionConfiguration on every node |
+//! | `reencrypt` | `reencrypt`, which re-encrypts objects with the current key |
+//! | `scan` | `scan`, which reports which keys are needed to decrypt etcd or a snapshot |
+//! | `check` | `check --online`, which tests the configuration against Vault |
+//! | `package` | Helpers that the systemd units and the deb and rpm scripts run as root |
+//! | `control_plane` | Observing this node, the kube-apiservers and etcd, and detecting drift |
+//! | [`etcd`] | A read-only etcd client, and the parsers for stored values and snapshots |
+//!
+//! Both halves use [`config`], [`telemetry`], [`tls`], and a few small utility modules.
+//!
+//! # The path of a request
+//!
+//! 1. [`server::connection`] accepts kube-apiserver's connection.
+//! 2. [`server::middleware`] starts a span, records metrics, and sets the call's deadline.
+//! 3. [`server::v1`] or [`server::v2`] passes the call to the current [`keyring::Keyring`].
+//! 4. The keyring chooses a KEK: the primary KEK for Encrypt, or the KEK named in the ciphertext
+//!    for Decrypt. If outage protection is enabled, that KEK's local key usually serves the call,
+//!    and the remaining steps are skipped.
+//! 5. [`transit`] combines concurrent requests into batches.
+//! 6. [`vault::stack`] adds the token, chooses a Vault endpoint, retries or hedges if necessary,
+//!    and sends the request over TLS.
+//! 7. Before returning a new ciphertext, the keyring decrypts it and compares the result with the
+//!    original plaintext.
+//!
+//! # The path of a reload
+//!
+//! A *generation* is the set of Vault clients and KEKs that was built from one configuration. An
+//! `ArcSwap` holds the current generation, and each call loads it once.
+//!
+//! 1. SIGHUP, or a change to the configuration file, wakes the task in `daemon::reload`.
+//! 2. [`config`] merges the file, the environment and the command line, and validates the result.
+//! 3. `daemon::generation` builds the next generation alongside the current one. It reuses every
+//!    Vault client and KEK whose settings have not changed, which preserves connections and tokens.
+//! 4. The new parts are tested against Vault. In particular, the primary KEK must be able to
+//!    encrypt.
+//! 5. The new generation is swapped in. If any step fails, the current generation remains in use.
+//!    The socket stays open throughout, and calls in flight finish with the generation that they
+//!    started with.
+//!
+//! `ARCHITECTURE.md` explains the design decisions, and lists the guarantees and their tests.
 
-pub(crate) mod causes;
 pub(crate) mod check;
 pub mod cli;
 pub mod clock;
@@ -9,11 +91,12 @@ pub mod config;
 pub(crate) mod control_plane;
 pub mod daemon;
 pub(crate) mod encryption_config;
+pub(crate) mod error_chain;
 pub mod etcd;
 pub(crate) mod file;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/targets.rs"]
-pub mod fuzzed;
+pub mod fuzz_targets;
 pub mod keyring;
 pub(crate) mod package;
 pub(crate) mod reencrypt;
@@ -30,12 +113,12 @@ pub mod vault;
 
 /// Code generated from `proto/`: the KMS plugin API, and the part of etcd's API that we use.
 pub mod proto {
-    /// `KeyManagementService` of KMS v1.
+    /// The KMS v1 `KeyManagementService`.
     #[allow(clippy::all, clippy::pedantic, unreachable_pub)] // generated
     pub mod v1beta1 {
         tonic::include_proto!("v1beta1");
     }
-    /// `KeyManagementService` of KMS v2.
+    /// The KMS v2 `KeyManagementService`.
     #[allow(clippy::all, clippy::pedantic, unreachable_pub)] // generated
     pub mod v2 {
         tonic::include_proto!("v2");

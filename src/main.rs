@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use vault_kms_proxy::cli;
 
-/// Clears memory before it is freed, because h2, hyper and rustls copy plaintexts and tokens into
-/// buffers of their own. mimalloc is faster than the system allocator for the many small
-/// allocations of a request.
+/// Zeroes memory before freeing it, because h2, hyper and rustls copy plaintexts and tokens into
+/// their own buffers. mimalloc is faster than the system allocator for the many small allocations
+/// that a request makes.
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
     zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);

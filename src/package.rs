@@ -1,4 +1,5 @@
-//! What the systemd units do as root on behalf of the daemon, which has no privileges.
+//! Tasks that the systemd units and the scripts of the .deb and .rpm packages perform as root on
+//! behalf of the unprivileged daemon.
 
 pub(crate) mod credential;
 pub(crate) mod key_access;

@@ -1,20 +1,29 @@
-//! `enable` and `disable`: move a running cluster from one provider to another without a failed request.
+//! The `enable` and `disable` commands, which move a running Kubernetes cluster from one encryption
+//! provider to another without failing any API request.
 //!
-//! The same command runs on every control plane node, and each node decides for itself. In a loop, the [`driver`]
-//! observes the cluster, the [`rules`] choose a step, the [`guards`] may hold it back, and the driver performs it.
+//! A *rollout* is the process of turning encryption on or off on all control plane nodes. There is
+//! no coordinator: the operator runs the same command on every node, and each node makes its own
+//! decisions. In a loop, the [`driver`] observes the cluster, the [`rules`] choose a step, the
+//! [`guards`] may delay that step, and the driver performs it.
+//!
+//! Throughout this module, *the file* is the EncryptionConfiguration, a *node* is a control plane
+//! node, and `identity` is the Kubernetes provider that stores objects unencrypted. The *encryption
+//! flags* are kube-apiserver's `--encryption-provider-config` and
+//! `--encryption-provider-config-automatic-reload`.
 //!
 //! | Module | Role |
 //! |---|---|
-//! | [`files`], [`manifest`], [`kubeadm`] | Pure edits of the EncryptionConfiguration, the manifest and kubeadm's ConfigMap |
-//! | [`rules`] | The next step. Pure, and checked by exploring every state of two nodes |
-//! | [`guards`] | What refuses a rollout or delays a step. Pure |
-//! | [`driver`], [`restart`], [`host`] | Observation and effects |
-//! | [`preview`], [`describe`] | What would change, and the progress messages |
+//! | [`files`] | Computes the plan: a sequence of EncryptionConfigurations (pure) |
+//! | [`manifest`], [`kubeadm`] | Edit the static pod manifest and kubeadm's ConfigMap (pure) |
+//! | [`rules`] | Chooses the next step (pure, and model checked for two nodes) |
+//! | [`guards`] | Rejects a rollout or delays a step (pure) |
+//! | [`driver`], [`restart`], [`host`] | Observe the cluster and apply changes |
+//! | [`preview`], [`describe`] | Produce the preview and the progress messages |
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use self::files::{Direction, Goal, Removals, Sequence, SequenceError};
+use self::files::{Direction, Goal, PlanError, Removals, RolloutPlan};
 use self::guards::Refusal;
 use self::kubeadm::KubeadmError;
 use self::manifest::EditError;
@@ -24,7 +33,7 @@ use crate::config::settings::Settings;
 use crate::control_plane::daemon::DaemonError;
 use crate::control_plane::drift::Drift;
 use crate::control_plane::kubernetes::ApiError;
-use crate::control_plane::manifest::{FILE_FLAG, RELOAD_FLAG};
+use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use crate::control_plane::node::Node;
 use crate::control_plane::{self, Location};
 use crate::etcd::EtcdError;
@@ -41,49 +50,60 @@ pub(crate) mod preview;
 pub(crate) mod restart;
 pub(crate) mod rules;
 
-/// What the operator has asked for.
+/// The change that the operator requested.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) direction: Direction,
-    /// The resource whose entry in the EncryptionConfiguration changes.
+    /// The Kubernetes resource, such as `secrets`, whose entry in the EncryptionConfiguration
+    /// changes.
     pub(crate) resource: String,
-    /// The name of the daemon's provider. `None` keeps the one in the file.
+    /// The name of the daemon's KMS provider. `None` keeps the name that is already in the
+    /// EncryptionConfiguration.
     pub(crate) provider_name: Option<String>,
+    /// The providers to remove after the objects have been re-encrypted.
     pub(crate) removals: Removals,
 }
 
+/// The options of `enable` and `disable`.
 #[derive(Debug)]
 pub(crate) struct Options<'a> {
     pub(crate) request: Request,
     pub(crate) settings: &'a Settings,
+    /// Where to find the EncryptionConfiguration, the kubeconfig and etcd.
     pub(crate) location: Location,
     pub(crate) limits: Limits,
-    /// Whether to edit kube-apiserver's manifest and kubeadm's ConfigMap.
+    /// Whether this command may edit the encryption flags in kube-apiserver's manifest and in
+    /// kubeadm's ConfigMap. `--no-flags` turns this off.
     pub(crate) manages_flags: bool,
-    /// Whether to enable the package's systemd units.
+    /// Whether to stop and enable the systemd units of the vault-kms-proxy OS package.
     pub(crate) manages_units: bool,
 }
 
+/// How a rollout ended on this node.
 #[derive(Debug)]
 pub(crate) enum Outcome {
+    /// The rollout reached its goal.
     Finished {
-        /// The last scan.
+        /// The result of the final scan.
         result: Box<engine::Outcome>,
-        /// Whether the file still names any KMS plugin.
+        /// Whether the EncryptionConfiguration still contains a KMS provider.
         has_kms_provider: bool,
-        /// Whether etcd's files may still contain objects that were unencrypted before this run.
+        /// Whether etcd's data files may still contain old, unencrypted revisions of objects.
         leaves_unencrypted_revisions: bool,
-        /// Whether this run removed `identity` for good.
+        /// Whether this run permanently removed the `identity` provider.
         removed_identity: bool,
-        /// Drift that this command could not repair.
+        /// Remaining drift: the ways in which the control plane still differs from its intended
+        /// encryption setup.
         drift: Vec<Drift>,
     },
-    /// The command gave up waiting, and must be run on these `nodes`.
+    /// The command timed out waiting for `blocker` to clear. The operator must rerun the command on
+    /// `nodes`.
     Blocked { blocker: Blocker, nodes: Vec<String>, drift: Vec<Drift> },
     /// Some objects could not be re-encrypted.
     Incomplete(Box<engine::Outcome>),
 }
 
+/// An error that stops a rollout.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
@@ -91,10 +111,10 @@ pub(crate) enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error("{path}: {source}")]
-    Sequence { path: PathBuf, source: SequenceError },
+    Plan { path: PathBuf, source: PlanError },
     #[error(
-        "kube-apiserver's manifest cannot be edited: {0}. Add the lines that `vault-kms-proxy enable \
-         --print` shows yourself, and run this command with --no-flags"
+        "cannot edit the kube-apiserver manifest: {0}. Manually add the lines shown by \
+         `vault-kms-proxy enable --print`, then rerun this command with --no-flags"
     )]
     Manifest(#[from] EditError),
     #[error(transparent)]
@@ -104,13 +124,18 @@ pub(crate) enum Error {
     #[error(transparent)]
     Reencrypt(#[from] engine::Error),
     #[error(
-        "another program has changed {0}. If Puppet or a similar tool manages this file, pause it, \
-         and afterwards update its source to match the generated file"
+        "another program has changed {0}. If Puppet or a similar tool manages this file, pause \
+         that tool during the rollout, then update its source to match the generated file"
     )]
     FileChanged(PathBuf),
-    #[error("Vault does not respond, so it is unknown whether this node can decrypt the objects")]
+    #[error(
+        "cannot verify that this node can decrypt the objects in etcd, because Vault is \
+         unavailable"
+    )]
     VaultUnavailable,
-    #[error("some {0} are still unencrypted, so the temporary `identity` provider must stay")]
+    #[error(
+        "cannot remove the temporary `identity` provider, because some {0} are still unencrypted"
+    )]
     StillUnencrypted(String),
     #[error("`systemctl {arguments}` failed: {source}. See `journalctl -u vault-kms-proxy`")]
     Systemctl { arguments: String, source: io::Error },
@@ -118,61 +143,78 @@ pub(crate) enum Error {
 
 control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError);
 
-/// What `--print` shows.
+/// The output of `--print`.
 pub(crate) struct NextFile {
-    /// The file that follows the current one. It may contain static keys. `None` if the current one is the last.
+    /// The next EncryptionConfiguration, which may contain static keys (such as `aescbc` keys).
+    /// `None` if the rollout needs no further change to the file.
     pub(crate) text: Option<String>,
-    /// Whether the next file removes a provider, so that objects must be re-encrypted first.
+    /// Whether the next file removes a provider, in which case objects must be re-encrypted first.
     pub(crate) removes_provider: bool,
-    /// The flags that kube-apiserver needs.
+    /// The encryption flags, with their values.
     pub(crate) flags: [String; 2],
-    /// The directories that its pod must mount.
+    /// The directories that the kube-apiserver pod must mount.
     pub(crate) directories: [PathBuf; 2],
 }
 
-/// Computes the file that follows from the `named` one, or from that of this node. Contacts no server.
+/// Computes the EncryptionConfiguration that follows the current one. The current file is read from
+/// `explicit_path` if that is set, and from this node's usual location otherwise. Does not contact
+/// any server.
+///
+/// # Errors Fails if the current file cannot be read, or if it cannot be changed safely.
 pub(crate) fn next_file(
     request: &Request,
-    named: Option<&Path>,
+    explicit_path: Option<&Path>,
     socket: &Path,
 ) -> Result<NextFile, Error> {
-    let node = Node::inspect(named, socket).unwrap_or_else(|_| Node::unknown(named, socket));
-    let current = match named {
+    let node = Node::inspect(explicit_path, socket)
+        .unwrap_or_else(|_| Node::without_inspection(explicit_path, socket));
+    let current = match explicit_path {
         Some(_) => node.require_file()?.text,
         None => node.read_file()?.map_or(files::UNENCRYPTED.to_owned(), |file| file.text),
     };
-    let sequence = request.sequence(&current, &node)?;
-    let next = sequence.current + 1;
-    let text = match next <= sequence.last(request.removals) {
-        true => sequence.text(next),
-        false => sequence.without_temporary_identity().map(str::to_owned),
+
+    let plan = request.compute_plan(&current, &node)?;
+    let next_stage = plan.current_stage + 1;
+    let text = if next_stage <= plan.last_stage(request.removals) {
+        plan.text_at(next_stage)
+    } else {
+        plan.without_temporary_identity().map(str::to_owned)
     };
-    // A file that was named for this command may be a working copy.
-    let installed = match named {
-        Some(_) => Node::inspect(None, socket).unwrap_or_else(|_| Node::unknown(None, socket)).file,
+
+    // A file given on the command line may be a working copy. The flags must point to the installed
+    // file instead, so look up its path.
+    let installed_path = match explicit_path {
+        Some(_) => {
+            Node::inspect(None, socket)
+                .unwrap_or_else(|_| Node::without_inspection(None, socket))
+                .file
+        }
         None => node.file,
     };
     Ok(NextFile {
         text,
-        removes_provider: next > files::WRITE || sequence.has_temporary_identity(),
-        flags: [format!("--{FILE_FLAG}={}", installed.display()), format!("--{RELOAD_FLAG}=true")],
-        directories: [&installed, socket].map(|path| path.parent().unwrap_or(path).to_owned()),
+        removes_provider: next_stage > files::WRITE_STAGE || plan.has_temporary_identity(),
+        flags: [
+            format!("--{ENCRYPTION_CONFIG_FLAG}={}", installed_path.display()),
+            format!("--{RELOAD_FLAG}=true"),
+        ],
+        directories: [&installed_path, socket].map(|path| path.parent().unwrap_or(path).to_owned()),
     })
 }
 
 // === impl Request ===
 
 impl Request {
-    /// The files that follow from `current` on this `node`.
-    fn sequence(&self, current: &str, node: &Node) -> Result<Sequence, Error> {
+    /// Computes the rollout plan for `node`, starting from the EncryptionConfiguration `current`.
+    fn compute_plan(&self, current: &str, node: &Node) -> Result<RolloutPlan, Error> {
         let goal = Goal {
             direction: self.direction,
             resource: &self.resource,
             socket: &node.socket.to_string_lossy(),
             provider_name: self.provider_name.as_deref(),
         };
-        Sequence::new(current, goal)
-            .and_then(|sequence| sequence.check(self.removals).map(|()| sequence))
-            .map_err(|source| Error::Sequence { path: node.file.clone(), source })
+        RolloutPlan::new(current, goal)
+            .and_then(|plan| plan.check(self.removals).map(|()| plan))
+            .map_err(|source| Error::Plan { path: node.file.clone(), source })
     }
 }

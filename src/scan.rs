@@ -1,14 +1,15 @@
-//! `scan`: counts the objects in etcd or in a snapshot by the key that they need. It writes nothing.
+//! The `scan` command, which counts the objects in etcd or in an etcd snapshot, grouped by the
+//! encryption key needed to decrypt them. It never writes anything.
 
 use std::path::{Path, PathBuf};
 
 use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
-use crate::control_plane::data_keys::{self, Verification};
+use crate::control_plane::dek_verification::{self, Verification};
 use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
 use crate::control_plane::expected::{Expected, Storage};
-use crate::control_plane::inventory::{Count, Inventory};
+use crate::control_plane::inventory::{Inventory, ObjectCount};
 use crate::control_plane::kubernetes::Kubernetes;
 use crate::control_plane::node::{ConfigFile, Node};
 use crate::control_plane::{self, Location};
@@ -19,91 +20,117 @@ use crate::etcd::{EtcdError, Revision};
 pub(crate) mod keys;
 pub(crate) mod requirement;
 
+/// The options of `scan`.
 pub(crate) struct Options<'a> {
+    /// Where to find the EncryptionConfiguration, the kubeconfig and etcd.
     pub(crate) location: Location,
     /// The daemon's socket.
     pub(crate) socket: PathBuf,
-    /// The daemon's configuration, if this node has one.
+    /// The configured key encryption keys (KEKs). `None` if this node has no daemon configuration.
     pub(crate) keys: Option<&'a ConfiguredKeys>,
-    /// Read this snapshot instead of etcd.
+    /// Read this etcd snapshot instead of live etcd.
     pub(crate) snapshot: Option<&'a Path>,
     /// Read only the object with this etcd key.
     pub(crate) object: Option<&'a str>,
     /// Ask Vault to decrypt every data encryption key.
     pub(crate) verify: bool,
+    /// Fail if any object depends on one of these (`--require-none-on`). Each is a KEK, a range of
+    /// KEK versions, or `identity` (unencrypted).
     pub(crate) require_none_on: &'a [Target],
 }
 
+/// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) objects: Inventory,
+    /// The etcd revision that was scanned.
     pub(crate) revision: Revision,
+    /// The result of `--verify`, if requested.
     pub(crate) verification: Option<Verification>,
-    /// Present for a plain scan of all of etcd.
+    /// How the objects compare with this node's EncryptionConfiguration. `None` with `--snapshot`
+    /// or `--require-none-on`, or when scanning a single object.
     pub(crate) comparison: Option<Comparison>,
+    /// The result for each `--require-none-on` argument.
     pub(crate) requirements: Vec<Requirement>,
-    /// Warnings about keys that objects need, and that are not in `keyNames`.
+    /// Warnings about KEKs that objects need but that are missing from the daemon's `keyNames`
+    /// setting.
     pub(crate) missing_keys: Vec<String>,
 }
 
-/// How the objects compare with the EncryptionConfiguration of this node and the daemon's current key.
+/// How the objects compare with this node's EncryptionConfiguration and the daemon's current key
+/// ID.
 #[derive(Debug, Default)]
 pub(crate) struct Comparison {
+    /// The path of the EncryptionConfiguration.
     pub(crate) file: PathBuf,
-    /// Whether the file exists, but has no entry for Secrets.
+    /// Whether the EncryptionConfiguration exists but has no entry for Secrets.
     pub(crate) omits_secrets: bool,
-    /// The resources that were compared, and their stale objects. `None` if there was no comparison.
-    pub(crate) stale: Option<(Vec<String>, Count)>,
+    /// The resources that were compared, and how many of their objects are not stored with the
+    /// current provider and key. `None` if no comparison was possible.
+    pub(crate) stale: Option<(Vec<String>, ObjectCount)>,
+    /// The ways in which the control plane differs from its intended encryption setup.
     pub(crate) drift: Vec<Drift>,
-    /// What could not be tested, and why.
-    pub(crate) not_tested: Vec<String>,
+    /// The checks that could not be performed, each with the reason.
+    pub(crate) skipped_checks: Vec<String>,
 }
 
+/// An error that stops a scan.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
     ControlPlane(#[from] control_plane::Error),
     #[error("{path}: {problem}")]
     Snapshot { path: PathBuf, problem: String },
-    #[error("{0} contains no objects: is it from kube-apiserver's etcd?")]
+    #[error("{0} contains no objects; check that it is a snapshot of kube-apiserver's etcd")]
     EmptySnapshot(PathBuf),
-    #[error("there is no key {0}; give the complete one, such as /registry/secrets/NAMESPACE/NAME")]
+    #[error(
+        "the etcd key {0} was not found; specify the full key, such as \
+         /registry/secrets/NAMESPACE/NAME"
+    )]
     NoSuchObject(String),
 }
 
 control_plane::convert_errors!(Error: EtcdError, DaemonError);
 
 /// Runs the command.
+///
+/// # Errors
+/// Fails if etcd or the snapshot cannot be read, or if `--verify` cannot connect to the daemon.
 pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
-    // A broken manifest or file must not prevent a look at etcd.
-    let named = options.location.file.as_deref();
-    let node = Node::inspect(named, &options.socket)
-        .unwrap_or_else(|_| Node::unknown(named, &options.socket));
+    // A broken kube-apiserver manifest or EncryptionConfiguration must not prevent scanning etcd.
+    let explicit_path = options.location.file.as_deref();
+    let node = Node::inspect(explicit_path, &options.socket)
+        .unwrap_or_else(|_| Node::without_inspection(explicit_path, &options.socket));
     let file = node.require_file();
     let prefixes = file.as_ref().map(|file| file.config.prefixes()).unwrap_or_default();
-    let empty = Inventory::new(options.verify, prefixes);
+    let empty_inventory = Inventory::new(prefixes).collect_deks(options.verify);
     let (objects, revision) = match options.snapshot {
-        Some(path) => read_snapshot(path, options.object, empty)?,
-        None => read_etcd(options, &node, empty).await?,
+        Some(path) => read_snapshot(path, options.object, empty_inventory)?,
+        None => read_etcd(options, &node, empty_inventory).await?,
     };
 
-    let verification = match options.verify {
-        true => Some(data_keys::verify(&objects, &Plugin::connect(&options.socket).await?).await),
-        false => None,
+    let verification = if options.verify {
+        let plugin = Plugin::connect(&options.socket).await?;
+        Some(dek_verification::verify(&objects, &plugin).await)
+    } else {
+        None
     };
-    let is_plain_scan = options.snapshot.is_none()
+
+    let should_compare = options.snapshot.is_none()
         && options.object.is_none()
         && options.require_none_on.is_empty();
-    let comparison = match is_plain_scan {
-        true => Some(Box::pin(compare(&options.location, &node, file, &objects)).await),
-        false => None,
+    let comparison = if should_compare {
+        Some(Box::pin(compare(&options.location, &node, file, &objects)).await)
+    } else {
+        None
     };
+
     let targets = options.require_none_on.iter();
     Ok(Report {
         requirements: targets.map(|target| target.check(&objects, options.keys)).collect(),
         missing_keys: options
             .keys
-            .map(|keys| keys::missing_keys(keys, &objects))
+            .map(|keys| keys::missing_key_warnings(keys, &objects))
             .unwrap_or_default(),
         objects,
         revision,
@@ -112,26 +139,29 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     })
 }
 
+/// Adds the objects in the snapshot at `path` to `objects`. If `only_etcd_key` is set, adds only
+/// the object with that etcd key.
 fn read_snapshot(
     path: &Path,
-    only: Option<&str>,
+    only_etcd_key: Option<&str>,
     mut objects: Inventory,
 ) -> Result<(Inventory, Revision), Error> {
     let add = |key: &[u8], value: &[u8]| {
-        if only.is_none_or(|only| only.as_bytes() == key) {
+        if only_etcd_key.is_none_or(|only_etcd_key| only_etcd_key.as_bytes() == key) {
             objects.add(key, value);
         }
     };
     let revision = Snapshot::open(path)
         .and_then(|snapshot| snapshot.objects(add))
         .map_err(|error| Error::Snapshot { path: path.to_owned(), problem: error.to_string() })?;
-    match (objects.total, only) {
+    match (objects.total, only_etcd_key) {
         (0, Some(key)) => Err(Error::NoSuchObject(key.to_owned())),
         (0, None) => Err(Error::EmptySnapshot(path.to_owned())),
         _ => Ok((objects, revision)),
     }
 }
 
+/// Adds the objects in live etcd to `objects`.
 async fn read_etcd(
     options: &Options<'_>,
     node: &Node,
@@ -142,12 +172,14 @@ async fn read_etcd(
         let entry =
             etcd.get(key.as_bytes()).await?.ok_or_else(|| Error::NoSuchObject(key.to_owned()))?;
         objects.add(&entry.key, &entry.value);
-        return Ok((objects, entry.changed));
+        return Ok((objects, entry.mod_revision));
     }
-    etcd.check_members().await?;
+    etcd.check_single_cluster().await?;
     Ok(control_plane::scan::scan(&mut etcd, &objects).await?)
 }
 
+/// Compares `objects` with the EncryptionConfiguration and the current key ID. Checks that cannot
+/// be performed are listed in [`Comparison::skipped_checks`].
 async fn compare(
     location: &Location,
     node: &Node,
@@ -158,7 +190,9 @@ async fn compare(
     let file = match file {
         Ok(file) => file,
         Err(error) => {
-            comparison.not_tested.push(format!("whether objects need to be re-encrypted: {error}"));
+            comparison
+                .skipped_checks
+                .push(format!("whether objects need to be re-encrypted: {error}"));
             if matches!(error, control_plane::Error::MissingFile(_)) && node.manifest.is_some() {
                 let file = &ConfigFile::default();
                 comparison.drift =
@@ -169,17 +203,18 @@ async fn compare(
     };
     comparison.omits_secrets = file.config.entry(SECRETS).is_none();
 
-    let observed = async {
+    let observe_cluster = async {
         let mut kubernetes =
             Kubernetes::try_new(location.kubeconfig.as_deref(), node.apiserver_address())?;
         Ok::<_, control_plane::Error>(ClusterFacts::observe(&mut kubernetes, node, &file).await?)
     };
-    let cluster = observed
-        .await
-        .map_err(|error| {
-            comparison.not_tested.push(format!("the state of the kube-apiservers: {error}"))
-        })
-        .ok();
+    let cluster = match observe_cluster.await {
+        Ok(cluster) => Some(cluster),
+        Err(error) => {
+            comparison.skipped_checks.push(format!("the state of the kube-apiservers: {error}"));
+            None
+        }
+    };
     comparison.drift = drift::detect(Facts {
         node,
         file: &file,
@@ -187,28 +222,29 @@ async fn compare(
         objects: Some(objects),
     });
 
-    let expected = async {
+    let load_expected = async {
         let key_id = daemon::current_key_id(&node.socket).await?;
         let unknown = cluster.as_ref().map_or(&[][..], |cluster| &cluster.unknown_resources);
         Ok::<_, control_plane::Error>(Expected::new(&file, key_id, &node.socket, &[], unknown)?)
     };
-    match expected.await {
+    match load_expected.await {
         Ok(expected) => {
-            let stale = objects.count(|stored| expected.is_stale(stored));
+            let stale = objects.count(|category| expected.is_stale(category));
             let mut compared = Vec::new();
             for (name, storage) in expected.covered {
                 match storage {
-                    Storage::Unverifiable => comparison.not_tested.push(format!(
-                        "whether {name} have the current key: they use KMS v1 or another plugin"
+                    Storage::Unverifiable => comparison.skipped_checks.push(format!(
+                        "whether {name} are encrypted with the current key: they use KMS v1 or \
+                         another plugin"
                     )),
                     _ => compared.push(name),
                 }
             }
             comparison.stale = Some((compared, stale));
         }
-        Err(error) => {
-            comparison.not_tested.push(format!("whether objects need to be re-encrypted: {error}"))
-        }
+        Err(error) => comparison
+            .skipped_checks
+            .push(format!("whether objects need to be re-encrypted: {error}")),
     }
     comparison
 }

@@ -1,21 +1,22 @@
-//! Plaintexts, which must never appear in logs.
+//! A wrapper that keeps plaintext key material out of logs.
 
 use std::fmt;
 
-/// A plaintext data-encryption key or seed. `Debug` shows only its length. The allocator in
-/// `main.rs` clears the memory when it is freed.
+/// A plaintext data encryption key (DEK) or, with KMS v2, the seed from which kube-apiserver
+/// derives DEKs. `Debug` shows only its length. The global allocator in `main.rs` zeroes the memory
+/// when it is freed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Plaintext(Vec<u8>);
 
 // === impl Plaintext ===
 
 impl Plaintext {
-    /// Takes ownership of the bytes, without a copy.
+    /// Takes ownership of `bytes` without copying them.
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
 
-    /// The bytes. They must not reach log lines or error messages.
+    /// Returns the raw bytes. Never put them in a log line or an error message.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }

@@ -1,9 +1,13 @@
-//! The gRPC server on the unix socket that kube-apiserver connects to.
+//! The gRPC server that kube-apiserver calls over a Unix socket.
 //!
-//! [`socket`] creates the socket, or [`inherited`] takes it over from systemd. [`connection`]
-//! accepts connections. Older kube-apiservers send an invalid `:authority` header, which
-//! [`authority`] rewrites. [`layers`] adds metrics and a deadline to every call. [`v1`] and [`v2`]
-//! are the two services, and [`grpc_code`] maps errors to gRPC codes.
+//! A call passes through these modules in order:
+//!
+//! 1. [`socket`] creates the socket, or [`socket_activation`] receives it from systemd.
+//! 2. [`connection`] accepts connections, and [`authority`] repairs the invalid `:authority` header
+//!    that older kube-apiservers send.
+//! 3. [`middleware`] is the tower stack that adds tracing, metrics, logging and a deadline.
+//! 4. [`v1`] and [`v2`] implement the two versions of the KMS API, and [`grpc_code`] maps their
+//!    errors to gRPC status codes.
 
 use std::io;
 use std::sync::Arc;
@@ -22,42 +26,46 @@ use crate::proto::v2::key_management_service_server::KeyManagementServiceServer 
 pub mod authority;
 pub mod connection;
 pub mod grpc_code;
-pub mod inherited;
-pub mod layers;
+pub mod middleware;
 pub mod socket;
+pub mod socket_activation;
 pub mod v1;
 pub mod v2;
 
-/// Provides the current keyring, which a reload can replace.
+/// Provides the current [`Keyring`], the list of configured key encryption keys (KEKs). Reloading
+/// the configuration can replace the keyring.
 pub trait CurrentKeyring: Send + Sync + 'static {
-    /// The current keyring.
+    /// Returns the current keyring.
     ///
     /// # Errors
-    /// When the daemon has no keyring yet.
+    /// Fails if the daemon is still starting and has no keyring yet.
     fn current(&self) -> Result<Arc<Keyring>, NotServing>;
 }
 
+/// The daemon cannot serve calls yet. The string describes what the daemon is waiting for.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("vault-kms-proxy is starting: {0}")]
 pub struct NotServing(pub String);
 
-/// The largest accepted request. Valid ones are smaller: a Decrypt request has at most 65,535 bytes
-/// of ciphertext in KMS v1, and 1 KiB of ciphertext with 32 KiB of annotations in KMS v2.
+/// The maximum size of a request. Valid requests are much smaller. A KMS v1 Decrypt request
+/// contains at most 65,535 bytes of ciphertext. A KMS v2 Decrypt request contains at most 1 KiB of
+/// ciphertext and 32 KiB of annotations.
 const MAX_REQUEST_BYTES: usize = 256 * 1024;
 
-/// The most concurrent streams of one connection. hyper's default of 200 is too low for a starting
-/// kube-apiserver, which decrypts many objects at once.
+/// The maximum number of concurrent streams per connection. hyper's default of 200 is too low for a
+/// starting kube-apiserver, which decrypts many objects at once.
 const MAX_CONCURRENT_STREAMS: u32 = 2_048;
 
-/// The most streams that a client may reset before the server has accepted them. If a client resets
-/// more, `h2` closes the connection, and all its calls fail. `h2`'s default is 20, but a
-/// kube-apiserver can cancel all its calls at once.
+/// The maximum number of streams that a client may reset (cancel) before the server has accepted
+/// them. Above this limit, `h2` closes the connection, and every call on it fails. The default of
+/// 20 is too low, because kube-apiserver can cancel all its calls at once.
 const MAX_RESET_STREAMS: usize = MAX_CONCURRENT_STREAMS as usize;
 
-/// The most bytes in all headers of one request.
+/// The maximum total size of the headers of a request.
 const MAX_HEADER_LIST_BYTES: u32 = 32 * 1024;
 
-/// Serves calls on `connections` until `stop` is cancelled.
+/// Spawns a task that serves calls on `connections`. After `stop` is canceled, the task finishes
+/// the calls in flight and exits.
 pub fn start(
     connections: impl Stream<Item = io::Result<Connection>> + Send + 'static,
     keyring: &Arc<dyn CurrentKeyring>,
@@ -65,12 +73,12 @@ pub fn start(
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let v1 = v1::Service { keyring: Arc::clone(keyring) };
     let v2 = v2::Service { keyring: Arc::clone(keyring) };
-    // No keepalive: the kernel closes a unix socket when the client process ends.
+    // Keepalives are unnecessary: the kernel closes a Unix socket when the client process exits.
     let server = Server::builder()
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_max_header_list_size(MAX_HEADER_LIST_BYTES)
         .http2_max_pending_accept_reset_streams(Some(MAX_RESET_STREAMS))
-        .layer(layer_fn(layers::CallService))
+        .layer(layer_fn(middleware::stack))
         .add_service(V1Server::new(v1).max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(V2Server::new(v2).max_decoding_message_size(MAX_REQUEST_BYTES));
     tokio::spawn(server.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned()))

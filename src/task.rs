@@ -1,5 +1,6 @@
-//! Long-lived tasks. Each one has an owner, and ends when the owner is dropped. Panics are logged.
-//! [`OwnedTask::spawn_again`] also restarts the task after a panic.
+//! Background tasks that are canceled when their owner is dropped.
+//!
+//! Panics are logged, and [`OwnedTask::spawn_restartable`] also restarts a task that panics.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -8,10 +9,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The pause before a task is started again after a panic.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// How long to wait before restarting a task that panicked.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Owns a task. When this is dropped, the task ends at its next `await`.
+/// A handle to a background task. Dropping the handle cancels the task at its next `await`.
 #[derive(Debug)]
 pub struct OwnedTask {
     _cancel_on_drop: DropGuard,
@@ -20,47 +21,47 @@ pub struct OwnedTask {
 // === impl OwnedTask ===
 
 impl OwnedTask {
-    /// Starts a task, and starts it again after a panic. Use this only if a panic cannot corrupt
-    /// the state that the task shares.
-    pub fn spawn_again<F, B>(name: &'static str, begin: B) -> Self
+    /// Spawns the future that `make_future` returns, and spawns a new one whenever it panics. Use
+    /// this only if a panic cannot corrupt state that the task shares with others.
+    pub fn spawn_restartable<F, M>(name: &'static str, make_future: M) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
-        B: Fn() -> F + Send + 'static,
+        M: Fn() -> F + Send + 'static,
     {
         Self::spawn(async move {
-            while catch_panic(begin()).await.is_err() {
+            while catch_panic(make_future()).await.is_err() {
                 report_panic(name, "it will be restarted");
-                tokio::time::sleep(RESTART_PAUSE).await;
+                tokio::time::sleep(RESTART_DELAY).await;
             }
         })
     }
 
-    /// Starts a task that is not started again after a panic.
+    /// Spawns a task that is not restarted if it panics.
     pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(work));
-        Self { _cancel_on_drop: stop.drop_guard() }
+        let cancel = CancellationToken::new();
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(work));
+        Self { _cancel_on_drop: cancel.drop_guard() }
     }
 
-    /// Like [`Self::spawn`], but on its own thread. Use this for work that blocks or computes for a
-    /// long time: on a thread of the async runtime, it would delay calls.
+    /// Like [`Self::spawn`], but runs the task on a dedicated thread. Use this for blocking or
+    /// CPU-heavy work that would delay requests on the runtime's worker threads.
     pub fn spawn_on_thread(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        let stop = CancellationToken::new();
-        let work = stop.clone().run_until_cancelled_owned(work);
+        let cancel = CancellationToken::new();
+        let work = cancel.clone().run_until_cancelled_owned(work);
         let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || runtime.block_on(work));
-        Self { _cancel_on_drop: stop.drop_guard() }
+        Self { _cancel_on_drop: cancel.drop_guard() }
     }
 }
 
-/// Runs `work`, and returns `Err` if it panics. The panic hook has then already logged the panic.
+/// Runs `work`, and returns `Err` if it panics. The panic hook logs the panic itself.
 pub(crate) async fn catch_panic<F: Future>(work: F) -> Result<F::Output, ()> {
     // This is unwind safe: the state of `work` is dropped, and shared state is behind locks and
     // channels.
     AssertUnwindSafe(work).catch_unwind().await.map_err(|_| ())
 }
 
-/// Logs the `consequence` of a panic of `task`.
+/// Logs that `task` panicked, along with the `consequence` for the daemon.
 pub(crate) fn report_panic(task: &'static str, consequence: &'static str) {
     tracing::error!(task, "A task panicked; {consequence}. Please report this bug.");
 }
@@ -76,38 +77,38 @@ mod tests {
     async fn a_task_is_restarted_after_a_panic() {
         let starts = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&starts);
-        let _task = OwnedTask::spawn_again("test", move || {
+        let _task = OwnedTask::spawn_restartable("test", move || {
             let counter = Arc::clone(&counter);
-            async move { assert!(counter.fetch_add(1, Ordering::SeqCst) > 1, "on purpose") }
+            async move { assert!(counter.fetch_add(1, Ordering::SeqCst) > 1, "intentional panic") }
         });
-        tokio::time::sleep(10 * RESTART_PAUSE).await;
+        tokio::time::sleep(10 * RESTART_DELAY).await;
         assert_eq!(starts.load(Ordering::SeqCst), 3);
     }
 
     #[tokio::test]
-    async fn a_task_ends_with_its_owner() {
-        let (held, mut seen) = tokio::sync::mpsc::channel::<()>(1);
+    async fn dropping_the_handle_cancels_the_task() {
+        let (sender, mut receiver) = tokio::sync::mpsc::channel::<()>(1);
         let task = OwnedTask::spawn(async move {
             std::future::pending::<()>().await;
-            drop(held);
+            drop(sender);
         });
         drop(task);
-        assert_eq!(seen.recv().await, None);
+        assert_eq!(receiver.recv().await, None);
     }
 
     #[tokio::test]
-    async fn a_blocking_task_on_its_own_thread_delays_no_other() {
-        let (go, may_go) = std::sync::mpsc::channel();
-        let (held, mut seen) = tokio::sync::mpsc::channel::<()>(1);
+    async fn a_task_on_its_own_thread_does_not_block_the_runtime() {
+        let (unblock, unblocked) = std::sync::mpsc::channel();
+        let (sender, mut receiver) = tokio::sync::mpsc::channel::<()>(1);
         let task = OwnedTask::spawn_on_thread(async move {
             // On the test's own thread, this would block the `send` below until the timeout.
-            may_go.recv_timeout(Duration::from_secs(60)).unwrap();
+            unblocked.recv_timeout(Duration::from_secs(60)).unwrap();
             std::future::pending::<()>().await;
-            drop(held);
+            drop(sender);
         });
         tokio::time::sleep(Duration::from_millis(1)).await;
-        go.send(()).unwrap();
+        unblock.send(()).unwrap();
         drop(task);
-        assert_eq!(seen.recv().await, None);
+        assert_eq!(receiver.recv().await, None);
     }
 }

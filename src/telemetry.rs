@@ -1,9 +1,10 @@
 //! Logs, traces and metrics.
 //!
-//! [`install`] sets them up once for the process. They never delay a call: log lines and spans go
-//! through bounded queues to separate threads. When a queue is full, new ones are dropped.
+//! [`install`] sets up telemetry once per process. Telemetry never delays a KMS call: log lines and
+//! spans are passed to background threads through bounded queues, and are dropped when a queue is
+//! full.
 //!
-//! Without [`install`], as in unit tests, there are no logs and traces.
+//! Code that does not call [`install`], such as a unit test, produces no logs or traces.
 
 pub mod findings;
 pub mod logs;
@@ -24,86 +25,93 @@ use crate::clock::Deadline;
 use crate::config::settings::{LogSettings, TraceSettings};
 use logs::LogControl;
 
-/// `service.name` in traces and metrics.
+/// The value of `service.name` in traces and metrics.
 pub(crate) const SERVICE: &str = "vault-kms-proxy";
 
-/// Controls what [`install`] has set up.
+/// A handle to the process's logging and tracing, returned by [`install`].
 #[derive(Clone, Debug)]
 pub struct Telemetry {
-    /// Changes the filter and the format of logs.
+    /// The handle for changing the log filter at runtime.
     pub logs: LogControl,
-    /// Exports traces; `None` if they are off.
+    /// Exports traces. `None` if tracing is disabled.
     traces: Option<SdkTracerProvider>,
 }
 
 /// Identifies this process in traces and metrics.
 static RESOURCE: LazyLock<Resource> = LazyLock::new(|| {
-    let instance = format!("{:032x}", rand::random::<u128>());
+    let instance_id = format!("{:032x}", rand::random::<u128>());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     Resource::builder()
         .with_service_name(SERVICE)
         .with_attributes([
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-            KeyValue::new("service.instance.id", instance),
+            KeyValue::new("service.instance.id", instance_id),
             KeyValue::new("host.name", host),
         ])
         .build()
 });
 
-/// Sets up logs, and traces if `traces` is set.
+/// Sets up logging and, if `traces` is set, trace export.
 ///
-/// An invalid trace receiver is only logged, because it must not prevent the start. Traces are then
-/// off.
+/// Unusable trace settings must not prevent the daemon from starting, so in that case this function
+/// logs a warning and leaves tracing disabled.
 ///
-/// Call this once, inside the tokio runtime. Call [`Telemetry::shutdown`] before the process ends,
+/// Call this once, inside the tokio runtime. Call [`Telemetry::shutdown`] before the process exits,
 /// or the last log lines may be lost.
 ///
 /// # Errors
-/// When the log filter is invalid, or when the process already has a `tracing` subscriber.
+/// Fails if the log filter is invalid, or if the process already has a `tracing` subscriber.
 pub fn install(log: &LogSettings, traces: Option<&TraceSettings>) -> io::Result<Telemetry> {
     let (log_layer, logs) = logs::layer(log, io::stderr())?;
     let mut layers = vec![log_layer.boxed()];
-    let traces = traces.map(traces::layer).transpose().map(|traces| {
-        let (layer, provider) = traces?;
-        layers.push(layer.boxed());
-        Some(provider)
-    });
+    let provider = match traces.map(traces::layer) {
+        Some(Ok((trace_layer, provider))) => {
+            layers.push(trace_layer.boxed());
+            Ok(Some(provider))
+        }
+        Some(Err(error)) => Err(error),
+        None => Ok(None),
+    };
+
     let subscriber = tracing_subscriber::registry().with(layers);
     tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
-    let traces = traces.unwrap_or_else(|error| {
-        tracing::warn!(%error, "Traces are off.");
+
+    // Report an exporter error only now, because logging requires the subscriber.
+    let traces = provider.unwrap_or_else(|error| {
+        tracing::warn!(%error, "Failed to set up the trace exporter; tracing is disabled.");
         None
     });
     Ok(Telemetry { logs, traces })
 }
 
-/// Logs and counts panics. The message of a panic is only logged if it is a string literal, because a
-/// formatted message may contain secrets.
+/// Installs a panic hook that logs and counts panics. The panic message is logged only if it is a
+/// string literal, because a formatted message may contain secrets.
 pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let message =
             panic.payload().downcast_ref::<&'static str>().copied().unwrap_or("(not shown)");
         metrics::add(metrics::Metric::Panics, 1, &[]);
-        tracing::error!(place, panic = message, "A panic. Please report this bug.");
+        tracing::error!(place, panic = message, "A panic occurred. Please report this bug.");
     }));
 }
 
 // === impl Telemetry ===
 
 impl Telemetry {
-    /// Sends the last spans and writes the last log lines. Gives up at `deadline`.
+    /// Flushes pending spans and log lines, giving up at `deadline`.
     pub async fn shutdown(self, deadline: Deadline) {
         if let Some(traces) = self.traces {
-            // The shutdown blocks until all spans are sent. It must not block a thread of this
-            // runtime, because gRPC needs these threads to send the spans.
-            let finish = move || traces.shutdown_with_timeout(deadline.remaining());
-            let finish = tokio::task::spawn_blocking(finish);
-            let finished = tokio::time::timeout_at(deadline.instant(), finish).await;
-            if !matches!(finished, Ok(Ok(Ok(())))) {
-                tracing::warn!("The last spans were not sent.");
+            // Shutting down blocks until all spans are exported. Use a blocking thread, because
+            // the gRPC exporter needs the runtime's worker threads to send the spans.
+            let shutdown = tokio::task::spawn_blocking(move || {
+                traces.shutdown_with_timeout(deadline.remaining())
+            });
+            let result = tokio::time::timeout_at(deadline.instant(), shutdown).await;
+            if !matches!(result, Ok(Ok(Ok(())))) {
+                tracing::warn!("Failed to export the remaining spans before shutdown.");
             }
         }
-        self.logs.lines.flush(deadline).await;
+        self.logs.queue.flush(deadline).await;
     }
 }

@@ -1,77 +1,106 @@
-//! Prepares texts from outside for log lines and error messages.
+//! Sanitizes untrusted text for use in log lines and error messages.
 
 use std::borrow::Cow;
 
-/// Replaces control characters with spaces, because a line break in `text` could forge a line of a
-/// log or table.
+/// Replaces control characters with spaces, so that a line break in `text` cannot forge a log line
+/// or a table row.
 pub(crate) fn one_line(text: &str) -> Cow<'_, str> {
-    match text.contains(char::is_control) {
-        true => text.replace(char::is_control, " ").into(),
-        false => text.into(),
+    if text.contains(char::is_control) {
+        text.replace(char::is_control, " ").into()
+    } else {
+        text.into()
     }
 }
 
-/// The first `longest` characters of `text`, and `…` if there are more.
-pub(crate) fn shorten(mut text: String, longest: usize) -> String {
-    if let Some((end, _)) = text.char_indices().nth(longest) {
+/// Truncates `text` to `max_chars` characters, and appends `…` if anything was cut off.
+pub(crate) fn shorten(mut text: String, max_chars: usize) -> String {
+    if let Some((end, _)) = text.char_indices().nth(max_chars) {
         text.truncate(end);
         text.push('…');
     }
     text
 }
 
-// === secrets ===
+// === redaction ===
 
-/// The longest text, in characters.
-const LONGEST: usize = 200;
+/// The number of characters after which [`redact`] truncates its result.
+const MAX_REDACTED_CHARS: usize = 200;
 
-/// From this length on, letters and digits that do not form words count as a secret.
-const SUSPICIOUS: usize = 16;
+/// A string of at least this length is treated as a secret unless it looks like a name or a path
+/// (see [`looks_like_name_or_path`]).
+const MIN_SECRET_LEN: usize = 16;
 
+/// The prefixes of Vault's service, batch and recovery tokens, in the current and legacy formats.
 const TOKEN_PREFIXES: [&str; 5] = ["hvs.", "hvb.", "hvr.", "s.", "b."];
 
-/// An error text of Vault in one short line, without secrets: it can quote the request. Anything that
-/// looks like a token, a secret ID or key material is replaced.
+/// The minimum number of characters that must follow one of [`TOKEN_PREFIXES`] for a string to look
+/// like a token.
+const MIN_TOKEN_BODY_LEN: usize = 8;
+
+/// The length of one base64 group. A shorter string cannot be padded base64.
+const MIN_BASE64_LEN: usize = 4;
+
+/// The longest runs of letters and of digits that are allowed in a name or a path. A longer run
+/// might be a secret.
+const MAX_WORD_LEN: usize = 39;
+const MAX_NUMBER_LEN: usize = 11;
+
+/// Condenses an error message from Vault into one short line without secrets.
+///
+/// Vault's errors can quote the request, so anything that looks like a token, a secret ID or key
+/// material is replaced with `[hidden]`.
 pub(crate) fn redact(text: &str) -> String {
-    let words: Vec<_> = text.split_whitespace().map(without_secrets).collect();
-    if words.is_empty() { "no reason given".to_owned() } else { shorten(words.join(" "), LONGEST) }
+    let words: Vec<_> = text.split_whitespace().map(redact_word).collect();
+    if words.is_empty() {
+        return "no reason given".to_owned();
+    }
+    shorten(words.join(" "), MAX_REDACTED_CHARS)
 }
 
 /// Replaces each part of `word` that looks like a secret.
-fn without_secrets(word: &str) -> String {
+fn redact_word(word: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"+/=_-.".contains(c);
     let parts = word.split_inclusive(is_separator).map(|part| {
-        let run = part.trim_end_matches(is_separator);
-        let separator = part[run.len()..].replace(char::is_control, "");
-        format!("{}{separator}", if looks_secret(run) { "[hidden]" } else { run })
+        let candidate = part.trim_end_matches(is_separator);
+        let separator = part[candidate.len()..].replace(char::is_control, "");
+        let visible = if looks_like_secret(candidate) { "[hidden]" } else { candidate };
+        format!("{visible}{separator}")
     });
     parts.collect()
 }
 
-fn looks_secret(run: &str) -> bool {
+/// Whether `text` looks like a Vault token, padded base64, or a long random string.
+fn looks_like_secret(text: &str) -> bool {
     let is_token = TOKEN_PREFIXES
         .iter()
-        .any(|p| run.strip_prefix(p).is_some_and(|tail| tail.trim_end_matches('.').len() >= 8));
-    let is_padded = run.len() >= 4 && run.ends_with('=');
-    is_token || is_padded || (run.len() >= SUSPICIOUS && !is_plain_words(run))
+        .filter_map(|prefix| text.strip_prefix(prefix))
+        .any(|body| body.trim_end_matches('.').len() >= MIN_TOKEN_BODY_LEN);
+    let is_padded_base64 = text.len() >= MIN_BASE64_LEN && text.ends_with('=');
+    let looks_random = text.len() >= MIN_SECRET_LEN && !looks_like_name_or_path(text);
+    is_token || is_padded_base64 || looks_random
 }
 
-/// Whether every part between `-`, `_`, `.` and `/` is a word or a number, as in names and paths.
-fn is_plain_words(run: &str) -> bool {
-    run.split(['-', '_', '.', '/']).all(|part| {
-        let tail = part.get(1..).unwrap_or_default();
-        let all = |test: fn(&u8) -> bool, of: &str| of.as_bytes().iter().all(test);
-        part.len() < 40
-            && (all(u8::is_ascii_lowercase, tail) && all(u8::is_ascii_alphabetic, part)
-                || all(u8::is_ascii_uppercase, part)
-                || (part.len() < 12 && all(u8::is_ascii_digit, part))
-                || is_version(part))
-    })
+/// Whether `text` consists of words, numbers and versions, separated by `-`, `_`, `.` or `/`.
+fn looks_like_name_or_path(text: &str) -> bool {
+    text.split(['-', '_', '.', '/'])
+        .all(|part| is_word(part) || is_number(part) || is_version(part))
 }
 
-/// `v1`, `v12`: as in `/v1/auth`.
+/// Whether `part` is a lowercase, capitalized or uppercase word.
+fn is_word(part: &str) -> bool {
+    let is_lowercase_or_capitalized = part.bytes().all(|byte| byte.is_ascii_alphabetic())
+        && part.bytes().skip(1).all(|byte| byte.is_ascii_lowercase());
+    let is_uppercase = part.bytes().all(|byte| byte.is_ascii_uppercase());
+    part.len() <= MAX_WORD_LEN && (is_lowercase_or_capitalized || is_uppercase)
+}
+
+fn is_number(part: &str) -> bool {
+    part.len() <= MAX_NUMBER_LEN && part.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Whether `part` is a version of up to three digits, such as the `v1` in `/v1/auth`.
 fn is_version(part: &str) -> bool {
-    part.len() <= 4 && part.strip_prefix('v').is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
+    part.strip_prefix('v').is_some_and(|digits| digits.len() <= 3 && is_number(digits))
 }
 
 #[cfg(test)]
@@ -79,18 +108,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_between_characters() {
+    fn shorten_cuts_at_a_character_boundary() {
         assert_eq!(shorten("äöü".into(), 3), "äöü");
         assert_eq!(shorten("äöü".into(), 2), "äö…");
     }
 
     #[test]
-    fn a_text_cannot_add_a_line() {
+    fn one_line_replaces_control_characters() {
         assert_eq!(one_line("a\r\nERROR\x1b[0m"), "a  ERROR [0m");
     }
 
     #[test]
-    fn what_may_be_a_secret_is_hidden() {
+    fn redact_hides_possible_secrets() {
         for secret in [
             "hvs.CAESIJlU02LQZq",
             "hvs.CAESIJlU",
@@ -102,9 +131,11 @@ mod tests {
             "cGluZw==",
             "0123456789abcdef0123456789abcdef",
         ] {
-            for text in [secret.to_owned(), format!("bad input \"{secret}\":"), {
-                format!("vault:v1:{secret}, denied")
-            }] {
+            for text in [
+                secret.to_owned(),
+                format!("bad input \"{secret}\":"),
+                format!("vault:v1:{secret}, denied"),
+            ] {
                 let line = redact(&text);
                 assert!(!line.contains(secret), "{line}");
                 assert!(line.contains("[hidden]"), "{line}");
@@ -113,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_needs_stays() {
+    fn redact_keeps_ordinary_messages() {
         for text in [
             "no handler for route \"transit/encrypt/kube-secret-enc-key-2026\"",
             "ciphertext version is disallowed by policy (too old)",
@@ -125,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_one_line_and_bounded() {
+    fn redact_returns_one_short_line() {
         let line = redact("1 error occurred:\n\t* permission denied\n\n");
         assert_eq!(line, "1 error occurred: * permission denied");
-        assert_eq!(redact(&"a \u{1b}[31m b ".repeat(200)).chars().count(), LONGEST + 1);
+        assert_eq!(redact(&"a \u{1b}[31m b ".repeat(200)).chars().count(), MAX_REDACTED_CHARS + 1);
         assert_eq!(redact(""), "no reason given");
     }
 }

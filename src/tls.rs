@@ -1,4 +1,4 @@
-//! The TLS configuration of the connections to Vault and etcd.
+//! Loads the TLS configuration for connections to Vault and etcd.
 
 use std::fmt;
 use std::path::Path;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use hyper_rustls::{DefaultServerNameResolver, FixedServerNameResolver, ResolveServerName};
 use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, Error, NamedGroup, RootCertStore};
 use rustls_pki_types::pem::PemObject as _;
@@ -23,29 +24,34 @@ mod verifier;
 
 pub use explain::explain;
 
-/// The largest certificate file.
-const MAX_FILE: u64 = 4 << 20;
+/// The maximum size of a certificate or private key file, in bytes.
+const MAX_FILE_SIZE: u64 = 4 << 20;
 
-/// The TLS configuration as last read from its files. Clones share it. Two are equal if their files
-/// have the same content. A reload then keeps the connections.
+/// The TLS configuration as last read from its files. Clones share the same configuration.
+///
+/// Two values are equal if they have the same file contents and `tlsServerName`. A configuration
+/// reload keeps the open connections if the old and new values are equal.
 #[derive(Clone)]
 pub struct LoadedTls(Arc<ArcSwap<TlsSnapshot>>);
 
-/// A TLS configuration. When another one replaces it, its connections are not reused.
+/// One version of the TLS configuration. Once a snapshot is replaced, the connections that were
+/// opened with it are not reused.
 pub struct TlsSnapshot {
     pub config: Arc<ClientConfig>,
-    /// The same without post-quantum key exchange. So its first message fits into one packet.
+    /// A fallback for `config` without post-quantum key exchange. Its `ClientHello` fits in one
+    /// packet, so it passes through firewalls that block a larger `ClientHello`.
     pub classic: Arc<ClientConfig>,
-    /// The name that a certificate must have: `tlsServerName`, or the host of the URL.
+    /// The name that the server certificate must be valid for: `tlsServerName`, or the host of the
+    /// URL.
     pub server_name: Arc<dyn ResolveServerName + Send + Sync>,
     pub(crate) verifier: Arc<Verifier>,
-    /// The client certificate, if there is one.
+    /// The client certificate and its private key, if configured.
     pub(crate) client: Option<Arc<CertifiedKey>>,
-    /// Identifies the content of the files, and `tlsServerName`.
+    /// A hash of the file contents and `tlsServerName`.
     digest: [u8; 32],
 }
 
-/// TLS settings that cannot be used. The text names the file and what is wrong with it.
+/// TLS settings that cannot be used. The message names the file and the problem.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(String);
@@ -53,89 +59,49 @@ pub struct TlsError(String);
 // === impl LoadedTls ===
 
 impl LoadedTls {
-    /// Reads the files in `settings`. Blocks.
+    /// Reads the files in `settings`, using blocking I/O.
     ///
     /// # Errors
-    /// Names the file and what is wrong with it.
+    /// Fails if a file is unreadable or invalid, or if `tlsServerName` is not a valid name.
     pub fn read(settings: &TlsSettings) -> Result<Self, TlsError> {
         let mut digest = Sha256::new().chain_update(format!("{:?}", settings.server_name));
         let mut read = |path: &Path| {
             read_file(path).inspect(|bytes| digest.update(Sha256::digest(bytes.as_slice())))
         };
-        let listed = match &settings.ca_file {
-            Some(path) => certificates(path, &read(path)?)?,
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
+
+        let ca_certificates = match &settings.ca_file {
+            Some(path) => parse_certificates(path, &read(path)?)?,
             None => Vec::new(),
         };
-        let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS;
-        let mut roots = RootCertStore::empty();
-        let trusted = if listed.is_empty() { public } else { &listed };
-        roots.add_parsable_certificates(trusted.iter().cloned());
-        let provider = rustls::crypto::aws_lc_rs::default_provider();
-        let verifies = Arc::new(provider.clone());
-        let signed = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), verifies)
-            .build()
-            .map_err(|error| TlsError(format!("no certificate in vaultCACert works: {error}")))?;
-        let verifier = Arc::new(Verifier { signed, listed });
+        let verifier = Arc::new(build_verifier(ca_certificates, &provider)?);
+
         let client = match &settings.client {
-            Some(ClientIdentity { cert_file, key_file }) => {
-                let (chain, key) = (certificates(cert_file, &read(cert_file)?)?, read(key_file)?);
-                let unusable = |why: &dyn fmt::Display| {
-                    let (cert_file, key_file) = (cert_file.display(), key_file.display());
-                    TlsError(format!("cannot use the key in {key_file} for {cert_file}: {why}"))
-                };
-                let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| {
-                    unusable(&format_args!("{error}; write it in PEM format, without a passphrase"))
-                })?;
-                let certified = CertifiedKey::from_der(chain, key, &provider);
-                Some(Arc::new(certified.map_err(|error| match error {
-                    Error::InconsistentKeys(_) => {
-                        unusable(&"it belongs to another certificate; replace both files together")
-                    }
-                    error => unusable(&error),
-                })?))
+            Some(identity) => {
+                let chain = parse_certificates(&identity.cert_file, &read(&identity.cert_file)?)?;
+                let key_pem = read(&identity.key_file)?;
+                Some(Arc::new(load_client_key(identity, chain, &key_pem, &provider)?))
             }
             None => None,
         };
-        let config = |provider| {
-            let builder = ClientConfig::builder_with_provider(Arc::new(provider))
-                .with_safe_default_protocol_versions()
-                .expect("the provider supports TLS 1.2 and 1.3")
-                .dangerous()
-                .with_custom_certificate_verifier(verifier.clone());
-            let mut config = match &client {
-                Some(client) => builder
-                    .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client.clone()))),
-                None => builder.with_no_client_auth(),
-            };
-            // Resumption skips certificate verification, so an expired certificate would be accepted.
-            config.resumption = Resumption::disabled();
-            Arc::new(config)
-        };
-        let mut classic = provider.clone();
-        classic.kx_groups.retain(|group| group.name() != NamedGroup::X25519MLKEM768);
-        let (config, classic) = (config(provider), config(classic));
-        let server_name: Arc<dyn ResolveServerName + Send + Sync> = match &settings.server_name {
-            None => Arc::new(DefaultServerNameResolver::default()),
-            Some(name) => {
-                let valid = ServerName::try_from(name.clone()).map_err(|_| {
-                    TlsError(format!(
-                        "tlsServerName `{name}` is neither a DNS name nor an IP address"
-                    ))
-                })?;
-                Arc::new(FixedServerNameResolver::new(valid))
-            }
-        };
+
+        let mut classic_provider = provider.clone();
+        classic_provider.kx_groups.retain(|group| group.name() != NamedGroup::X25519MLKEM768);
+        let config = build_config(provider, &verifier, client.as_ref());
+        let classic = build_config(classic_provider, &verifier, client.as_ref());
+
+        let server_name = server_name_resolver(settings.server_name.as_deref())?;
         let digest = digest.finalize().into();
         let snapshot = TlsSnapshot { config, classic, server_name, verifier, client, digest };
         Ok(Self(Arc::new(ArcSwap::from_pointee(snapshot))))
     }
 
-    /// The current configuration.
+    /// Returns the current configuration.
     pub fn snapshot(&self) -> Arc<TlsSnapshot> {
         self.0.load_full()
     }
 
-    /// Uses the configuration of `next` from now on.
+    /// Switches this value and all its clones to the configuration in `next`.
     pub(crate) fn replace(&self, next: &Self) {
         self.0.store(next.snapshot());
     }
@@ -149,32 +115,113 @@ impl PartialEq for LoadedTls {
 
 impl fmt::Debug for LoadedTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LoadedTls") // without the client's key
+        f.write_str("LoadedTls") // omits the client's private key
     }
+}
+
+/// Builds a verifier that trusts the certificates in the CA file, or the public CAs if there is no
+/// CA file.
+fn build_verifier(
+    ca_file_certificates: Vec<CertificateDer<'static>>,
+    provider: &CryptoProvider,
+) -> Result<Verifier, TlsError> {
+    let trusted = if ca_file_certificates.is_empty() {
+        webpki_root_certs::TLS_SERVER_ROOT_CERTS
+    } else {
+        &ca_file_certificates
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted.iter().cloned());
+
+    let provider = Arc::new(provider.clone());
+    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .map_err(|error| TlsError(format!("no certificate in vaultCACert is usable: {error}")))?;
+    Ok(Verifier { webpki, ca_file_certificates })
+}
+
+/// Parses the client's private key, and checks that it matches the certificate.
+fn load_client_key(
+    identity: &ClientIdentity,
+    chain: Vec<CertificateDer<'static>>,
+    key_pem: &[u8],
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let unusable = |reason: &dyn fmt::Display| {
+        let cert_file = identity.cert_file.display();
+        let key_file = identity.key_file.display();
+        TlsError(format!("cannot use the key in {key_file} for {cert_file}: {reason}"))
+    };
+    let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|error| {
+        unusable(&format_args!("{error}; write it in PEM format, without a passphrase"))
+    })?;
+    CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
+        Error::InconsistentKeys(_) => {
+            unusable(&"it belongs to another certificate; replace both files together")
+        }
+        error => unusable(&error),
+    })
+}
+
+fn build_config(
+    provider: CryptoProvider,
+    verifier: &Arc<Verifier>,
+    client: Option<&Arc<CertifiedKey>>,
+) -> Arc<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports TLS 1.2 and 1.3")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier.clone());
+    let mut config = match client {
+        Some(client) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(client))))
+        }
+        None => builder.with_no_client_auth(),
+    };
+    // Disable session resumption. A resumed session skips certificate verification, so it would
+    // accept a certificate that has since expired.
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+/// Returns a resolver that yields `tlsServerName` if it is set, and the host of the URL otherwise.
+fn server_name_resolver(
+    name: Option<&str>,
+) -> Result<Arc<dyn ResolveServerName + Send + Sync>, TlsError> {
+    let Some(name) = name else { return Ok(Arc::new(DefaultServerNameResolver::default())) };
+    let server_name = ServerName::try_from(name.to_owned()).map_err(|_| {
+        TlsError(format!("tlsServerName `{name}` is neither a DNS name nor an IP address"))
+    })?;
+    Ok(Arc::new(FixedServerNameResolver::new(server_name)))
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     let unreadable =
         |cause: &dyn fmt::Display| TlsError(format!("cannot read {}: {cause}", path.display()));
-    match file::read(path, MAX_FILE + 1) {
-        Ok((bytes, _)) if bytes.len() as u64 > MAX_FILE => Err(unreadable(&"it is over 4 MiB")),
+    match file::read(path, MAX_FILE_SIZE + 1) {
+        Ok((bytes, _)) if bytes.len() as u64 > MAX_FILE_SIZE => {
+            Err(unreadable(&"it is larger than 4 MiB"))
+        }
         Ok((bytes, _)) => Ok(bytes),
         Err(cause) => Err(unreadable(&cause)),
     }
 }
 
-/// The certificates of a PEM file. Damaged ones are skipped, as in Go.
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    // `cat` joins files without a line break if the first one does not end with one.
+/// Parses the certificates in a PEM file. Malformed certificates are skipped, as in Go's standard
+/// library.
+fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    // Start each PEM block on a new line. If files without a final newline were concatenated, one
+    // block begins on the line where the previous block ends.
     let pem = String::from_utf8_lossy(pem).replace("-----BEGIN", "\n-----BEGIN");
-    let found: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
-    if found.is_empty() {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+    if certificates.is_empty() {
         let path = path.display();
         return Err(TlsError(format!(
-            "{path} holds no certificate in PEM format (`-----BEGIN CERTIFICATE-----`)"
+            "{path} contains no certificate in PEM format (`-----BEGIN CERTIFICATE-----`)"
         )));
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Vault's Transit engine: encrypt, decrypt, read a key.
+//! A client for Vault's Transit secrets engine.
 //!
-//! The keyring uses the trait [`TransitKey`]. [`HttpTransitKey`] implements it; the
-//! keyring's unit tests use a scripted implementation. `batch` sends the requests, and `wire` writes
-//! and reads their JSON.
+//! The [keyring](crate::keyring) depends only on the [`TransitKey`] trait. [`HttpTransitKey`]
+//! implements it for a real Vault cluster, and the keyring's unit tests use a scripted
+//! implementation. `batch` sends the requests, and `wire` builds and parses their JSON.
 
 mod batch;
 mod http_key;
@@ -21,77 +21,82 @@ use crate::vault::{AttemptError, CallError, CallErrorKind, Fault};
 pub use crate::vault::{Node, Refusal};
 pub use http_key::HttpTransitKey;
 
-/// What a [`TransitKey`] answers.
-pub type Reply<'a, T> = BoxFuture<'a, Result<T, TransitError>>;
+/// The future returned by the methods of [`TransitKey`].
+pub type TransitFuture<'a, T> = BoxFuture<'a, Result<T, TransitError>>;
 
+/// The operations on one Transit key.
 pub trait TransitKey: Send + Sync + 'static {
-    /// Encrypts `plaintext` with this version of the key; `None` means the newest version. It is an
-    /// error if Vault returns a ciphertext of another version.
+    /// Encrypts `plaintext` with the given `version` of the key, or with the latest version if it
+    /// is `None`. Fails if Vault returns a ciphertext with a version other than the requested one.
     fn encrypt<'a>(
         &'a self,
         plaintext: &'a Plaintext,
         version: Option<u32>,
         deadline: Deadline,
-    ) -> Reply<'a, VaultCiphertext>;
+    ) -> TransitFuture<'a, VaultCiphertext>;
 
-    /// Decrypts `ciphertext`. An empty plaintext is an error.
+    /// Decrypts `ciphertext`. `node` selects which Vault nodes may serve the request. Fails if
+    /// Vault returns an empty plaintext.
     fn decrypt<'a>(
         &'a self,
         ciphertext: &'a VaultCiphertext,
         node: Node,
         deadline: Deadline,
-    ) -> Reply<'a, Plaintext>;
+    ) -> TransitFuture<'a, Plaintext>;
 
-    /// Computes the HMAC (SHA-256) of `input` with this version of the key.
-    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> Reply<'_, Plaintext>;
+    /// Computes the HMAC (SHA-256) of `input` with the given `version` of the key.
+    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> TransitFuture<'_, Plaintext>;
 
-    /// Reads the key's metadata.
-    fn read(&self, node: Node, deadline: Deadline) -> Reply<'_, KeyMetadata>;
+    /// Fetches the key's metadata from Vault.
+    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata>;
 
-    /// The token's capabilities on this key's encrypt path, from `sys/capabilities-self`.
-    fn encrypt_capabilities(&self, deadline: Deadline) -> Reply<'_, Vec<String>>;
+    /// Returns the token's capabilities on this key's encrypt path, from `sys/capabilities-self`.
+    fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>>;
 
-    /// The current time by Vault's clock; `None` before its first answer.
+    /// Returns the current time on Vault's clock, or `None` before Vault's first response.
     fn vault_now(&self) -> Option<UnixSeconds>;
 
-    /// Identifies the Vault cluster that has the key; `None` if it is not known.
+    /// Returns the ID of the Vault cluster that holds the key, if it is known.
     fn cluster_id(&self) -> Option<String> {
         None
     }
 
-    /// Whether a copy of the Vault may answer, too.
-    fn has_copy(&self) -> bool {
+    /// Whether requests may also reach a clone of the Vault cluster, such as a second cluster that
+    /// was restored from the first one's snapshot.
+    fn has_cloned_cluster(&self) -> bool {
         false
     }
 
-    /// A known reason why every request would fail now, such as a missing token.
-    fn trouble(&self) -> Option<String> {
+    /// Returns a known reason why every request would currently fail, such as a missing token.
+    fn known_problem(&self) -> Option<String> {
         None
     }
 }
 
-/// A ciphertext of Transit: `vault:vN:<base64>`.
+/// A Transit ciphertext: `vault:vN:<base64>`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct VaultCiphertext {
     version: u32,
     payload: String,
 }
 
-/// The metadata of a key, as Vault returns it.
+/// The metadata of a Transit key, as Vault returns it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct KeyMetadata {
-    /// Creation time of each version that may still decrypt. For a key in an HSM, a negative number
-    /// that identifies the version.
+    /// The creation time of each version that can decrypt. A key in an HSM has no creation times,
+    /// so each value is instead a hash of the version's name, made negative so that it cannot
+    /// collide with a real time.
     #[serde(default, rename = "keys", deserialize_with = "wire::versions")]
     pub versions: BTreeMap<u32, UnixSeconds>,
     pub latest_version: u32,
-    /// Older versions do not decrypt.
+    /// Versions below this number cannot decrypt.
     #[serde(default)]
     pub min_decryption_version: u32,
-    /// Older versions were trimmed, so `min_decryption_version` cannot bring them back.
+    /// Versions below this number were trimmed. Lowering `min_decryption_version` cannot restore
+    /// them.
     #[serde(default)]
     pub min_available_version: u32,
-    /// Older versions do not encrypt. 0 means no limit.
+    /// Versions below this number cannot encrypt. 0 means no limit.
     #[serde(default)]
     pub min_encryption_version: u32,
     /// The key's type, such as `aes256-gcm96`.
@@ -100,13 +105,14 @@ pub struct KeyMetadata {
     /// Whether each call needs a `context`, from which Vault derives the actual key.
     #[serde(default)]
     pub derived: bool,
-    /// Whether the key was soft-deleted, so that it can be restored.
+    /// Whether the key is soft-deleted. Such a key can be restored.
     #[serde(default)]
     pub soft_deleted: bool,
 }
 
+/// A failed request for a Transit key.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("key `{mount}/{key}`: {}", with_path(cause, mount, key))]
+#[error("key `{mount}/{key}`: {}", fill_in_key_path(cause, mount, key))]
 pub struct TransitError {
     /// The Transit engine's mount path.
     pub mount: String,
@@ -119,52 +125,58 @@ pub struct TransitError {
 /// Why a Transit request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TransitCause {
+    /// Vault rejected the request, and retrying it on another endpoint would not help.
     #[error("{refusal} ({address})")]
     Refused {
         refusal: Refusal,
-        /// The endpoint that refused it.
+        /// The Vault endpoint that rejected the request.
         address: String,
     },
+    /// The call failed for any reason other than [`Self::Refused`], for example because of an
+    /// outage or a missing token.
     #[error("{0}")]
     Unavailable(#[source] Arc<CallError>),
     #[error(
-        "{0} calls wait for it already, so this one was not sent; calls arrive faster than \
-         Vault answers, see vault_kms_proxy_vault_request_duration_seconds"
+        "{0} calls are already queued, so this call was not sent. Calls arrive faster than Vault \
+         responds; see vault_kms_proxy_vault_request_duration_seconds"
     )]
-    Crowded(usize),
-    /// Vault reported success, but the answer is not valid.
-    #[error("{address} answered {what}; the answer was thrown away")]
-    Unacceptable {
-        /// What is wrong, without quoting the answer.
-        what: String,
-        /// The endpoint that answered.
+    QueueFull(usize),
+    /// Vault reported success, but the response is invalid.
+    #[error("{address} returned {defect}; the response was discarded")]
+    InvalidResponse {
+        /// A noun phrase that describes the defect, without quoting the response.
+        defect: String,
+        /// The Vault endpoint that responded.
         address: String,
     },
 }
 
-/// Inserts the key's path into the commands in the text of `cause`, so that they can be copied.
-fn with_path(cause: &TransitCause, mount: &str, key: &str) -> String {
+/// Replaces the placeholder for the key's path in the commands that `cause` suggests, so that the
+/// commands can be run as shown.
+fn fill_in_key_path(cause: &TransitCause, mount: &str, key: &str) -> String {
     cause.to_string().replace("<mount>/keys/<key>", &format!("{mount}/keys/{key}"))
 }
 
 // === impl VaultCiphertext ===
 
 impl VaultCiphertext {
-    /// `None` when the version is 0, or when the payload is empty or not base64.
+    /// Returns `None` if the version is 0, or if the payload is empty or not base64.
     pub fn try_new(version: u32, payload: &str) -> Option<Self> {
         use base64::Engine as _;
         let decoded = base64::engine::general_purpose::STANDARD.decode(payload).ok()?;
         (version > 0 && !decoded.is_empty()).then(|| Self { version, payload: payload.to_owned() })
     }
 
-    /// Reads `vault:vN:<base64>`; `None` when the text has another form.
+    /// Parses `vault:vN:<base64>`. Returns `None` if the text has any other form.
     pub fn parse(text: &str) -> Option<Self> {
         let (version, payload) = text.strip_prefix("vault:v")?.split_once(':')?;
-        let canonical = !version.starts_with('0') && version.bytes().all(|b| b.is_ascii_digit());
-        canonical.then(|| Self::try_new(version.parse().ok()?, payload))?
+        if version.starts_with('0') || !version.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+        Self::try_new(version.parse().ok()?, payload)
     }
 
-    /// The key version that encrypted it.
+    /// The version of the key that produced this ciphertext.
     pub const fn version(&self) -> u32 {
         self.version
     }
@@ -174,13 +186,13 @@ impl VaultCiphertext {
         &self.payload
     }
 
-    /// The same ciphertext with another first character.
-    pub(crate) fn damaged(&self) -> Self {
+    /// Returns a copy with a corrupted payload, which Vault must fail to decrypt.
+    pub(crate) fn tampered(&self) -> Self {
         let first = if self.payload.starts_with('A') { "B" } else { "A" };
         Self { version: self.version, payload: first.to_owned() + &self.payload[1..] }
     }
 
-    /// The text form that Transit uses.
+    /// Formats the ciphertext as Transit does: `vault:vN:<base64>`.
     pub fn to_vault(&self) -> String {
         format!("vault:v{}:{}", self.version, self.payload)
     }
@@ -189,18 +201,21 @@ impl VaultCiphertext {
 // === impl TransitError ===
 
 impl TransitError {
-    /// Whether no endpoint could answer in time, there was no token, or too many requests were waiting.
+    /// Whether the request failed because Vault was unavailable: no endpoint could respond in time,
+    /// the daemon had no token, or the queue was full.
     pub const fn is_outage(&self) -> bool {
-        matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::Crowded(_))
+        matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::QueueFull(_))
     }
 
-    /// Whether a node rejected the request, but the active node could not confirm this.
-    pub fn was_rejected(&self) -> bool {
+    /// Whether a Vault node rejected the request, but the active node could not confirm the
+    /// rejection. A standby can reject a valid request because it lags behind the active node.
+    pub fn is_unconfirmed_rejection(&self) -> bool {
         let is_rejection = |attempt: &AttemptError| matches!(attempt.fault, Fault::Stale(_));
-        matches!(&self.cause, TransitCause::Unavailable(e) if e.attempts.iter().any(is_rejection))
+        let TransitCause::Unavailable(error) = &self.cause else { return false };
+        error.attempts.iter().any(is_rejection)
     }
 
-    /// Why Vault refused the request. `None` if it failed for another reason.
+    /// Returns why Vault rejected the request, or `None` if it failed for another reason.
     pub const fn refusal(&self) -> Option<&Refusal> {
         if let TransitCause::Refused { refusal, .. } = &self.cause { Some(refusal) } else { None }
     }
@@ -222,7 +237,8 @@ impl From<CallError> for TransitCause {
 // === impl KeyMetadata ===
 
 impl KeyMetadata {
-    /// Whether the key is in an HSM or another KMS. Then its versions have no creation time.
+    /// Whether the key is in an HSM or another KMS, in which case its versions have no creation
+    /// time.
     pub fn is_external(&self) -> bool {
         self.key_type == "external-key"
     }
@@ -241,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_well_formed_ciphertexts_are_ciphertexts() {
+    fn parses_only_well_formed_ciphertexts() {
         let parsed = VaultCiphertext::parse("vault:v12:AAEC").unwrap();
         assert_eq!((parsed.version(), parsed.payload()), (12, "AAEC"));
         assert_eq!(parsed.to_vault(), "vault:v12:AAEC");

@@ -1,49 +1,75 @@
 //! Compares the daemon with direct access to OpenBao, and optionally with another plugin, under the
 //! same load.
 //!
-//! `cargo bench --bench load` starts three OpenBao nodes with TLS and one daemon, prints its
-//! measurements, and compares them with the project's goals. Only ratios are meaningful, because
-//! OpenBao, the daemon and all clients share one machine. The targets take turns in short slices,
-//! so that noise affects all of them equally. OpenBao runs without an audit log, which favours the
-//! direct side.
+//! `cargo bench --bench load` starts three OpenBao nodes with TLS and one daemon, prints the
+//! measurements, and compares them with the project's performance goals. Only ratios are
+//! meaningful, because OpenBao, the daemon and all clients share one machine. OpenBao runs without
+//! an audit log, which favors direct access, because direct access sends the most requests.
 //!
-//! | part | measures |
+//! # Terms
+//!
+//! - A *target* is a server under test, together with the protocol that is used to call it. The
+//!   `direct` target sends one request per call to the active OpenBao node, over persistent
+//!   HTTP/1.1 connections with TLS. The `proxy v1` and `proxy v2` targets call the daemon with KMS
+//!   v1 and KMS v2. Targets take turns in short time slices, so that noise affects them equally.
+//! - An *object* is a 32-byte plaintext and its ciphertext. It represents the data encryption key
+//!   (DEK) of one Kubernetes object.
+//! - A *caller* is a task in the load generator (this program) that makes one call at a time. Each
+//!   caller uses different objects, so that the daemon cannot merge identical calls.
+//! - A *lister* is a caller that simulates kube-apiserver's initial LIST of one resource. It
+//!   decrypts each of its objects once.
+//! - The *stub server* is a minimal tonic server that responds from memory. It shows the lowest
+//!   latency that a plugin could achieve.
+//! - With *outage protection*, the daemon encrypts and decrypts in memory instead of sending each
+//!   call to OpenBao.
+//!
+//! # Parts
+//!
+//! | Part | What it measures |
 //! |---|---|
-//! | `load` | Encrypt and Decrypt with 1 to 1024 concurrent callers: calls per second, p50, p99 |
-//! | `storm` | a kube-apiserver restart with KMS v1: 8 listers decrypt every object once |
-//! | `restart` | the same with one caller, without and with outage protection, and from a fixed table |
-//! | `status` | v2 Status, compared with a bare tonic server that returns the same message |
-//! | `traces` | Decrypt without traces, and with traces of 1 % and of all calls |
-//! | `cold` | the first calls of new daemons and new clients, and the start-up time |
-//! | `memory` | `VmRSS` of the daemon: idle, 256 callers, 100,000 cached keys; size of the binary |
+//! | `load` | Throughput, p50 and p99 of Encrypt and Decrypt, with 1 to 1024 concurrent callers |
+//! | `storm` | A kube-apiserver restart with KMS v1, in which 8 listers decrypt every object once |
+//! | `restart` | `storm` with one lister: the stub, and daemons with and without outage protection |
+//! | `status` | KMS v2 Status latency, compared with the stub server |
+//! | `traces` | Decrypt calls with tracing disabled, and with 1% and 100% of calls sampled |
+//! | `cold` | The first calls to new daemons and from new clients, and the startup time |
+//! | `memory` | The daemon's `VmRSS` when idle and with 256 callers, and the size of the binary |
 //!
-//! *direct* means one request per call to the active node, over HTTP/1.1 connections with TLS that
-//! stay open. Callers never share an object. Every answer is verified, and a wrong one ends the
-//! bench. Calls that fail or exceed kube-apiserver's 3 s are counted.
+//! The benchmark builds the daemon with `cargo build --release`, because the binary that
+//! `cargo bench` builds includes the features of the test dependencies.
 //!
-//! The measured daemon is built with `cargo build --release` when the bench starts, because the
-//! one that `cargo bench` builds has the features of the test dependencies.
+//! # Output
 //!
-//! The last columns show the processor time per call, in microseconds, of this process, of the
-//! daemon and of all OpenBao nodes; the total load of the cores; and the number of calls per
-//! request from the daemon to OpenBao.
+//! Responses are verified, and an incorrect response aborts the benchmark. The `failed` column
+//! counts calls that return an error or exceed kube-apiserver's 3-second deadline. The columns
+//! after it show resource usage:
 //!
-//! Options, after `--`:
-//!
-//! | option | meaning |
+//! | Column | Meaning |
 //! |---|---|
-//! | `--quick` | short run of about a minute; other options override its settings |
-//! | `--seconds N` | time per target and row (default 4; 0.5 to 600) |
-//! | `--callers 1,4,16` | numbers of callers (default 1,4,16,64,256,1024; each 1 to 1024) |
-//! | `--verbs decrypt` | the measured methods (default decrypt,encrypt) |
-//! | `--storm N` | number of objects in `storm` and `restart` (default 10000; 1 to 100000) |
-//! | `--listers N` | number of listers in `storm` (default 8; 1 to 256) |
-//! | `--only load,storm` | run only these parts |
-//! | `--daemon FILE` | measure this binary instead of building one |
-//! | `--baseline SOCKET` | also measure another plugin, or another version of the daemon |
+//! | `callers` | The load generator's CPU time per call, in microseconds |
+//! | `daemon` | The daemon's CPU time per call, in microseconds |
+//! | `OpenBao` | The CPU time of all OpenBao nodes per call, in microseconds |
+//! | `CPU` | The average utilization of all cores |
+//! | `batch` | The average number of calls that the daemon batches into one request |
 //!
-//! With `--baseline`, the bench prints the address and credentials of the cluster, and waits five
-//! minutes for the socket to answer.
+//! # Options
+//!
+//! Pass options after `--`:
+//!
+//! | Option | Meaning |
+//! |---|---|
+//! | `--quick` | Run for about a minute. Other options override this preset. |
+//! | `--seconds N` | Seconds per target, method and caller count (default 4; 0.5 to 600) |
+//! | `--callers 1,4,16` | Concurrent callers (default 1,4,16,64,256,1024; each 1 to 1024) |
+//! | `--verbs decrypt` | Methods to measure (default decrypt,encrypt) |
+//! | `--storm N` | Number of objects in `storm` and `restart` (default 10000; 1 to 100000) |
+//! | `--listers N` | Number of listers in `storm` (default 8; 1 to 256) |
+//! | `--only load,storm` | Run only these parts |
+//! | `--daemon FILE` | Measure this binary instead of building one |
+//! | `--baseline SOCKET` | Also measure another plugin, or another version of the daemon |
+//!
+//! With `--baseline`, the benchmark prints the address and credentials of the OpenBao cluster,
+//! and then waits up to five minutes for you to start the other plugin.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -52,86 +78,108 @@ use lab::otlp::Receiver;
 use lab::{Cluster, Config, Daemon, Kms, Result, eventually};
 use serde_json::json;
 
-mod echo;
-mod fresh;
+mod cold_start;
 mod measure;
 mod options;
 mod report;
-mod side;
-mod spent;
-mod storm;
+mod resource_usage;
+mod restart_storm;
+mod stub_server;
+mod target;
 
 use options::{Options, Part};
 use report::Goals;
-use side::{KEY, Side, Sides, Verb};
-use spent::Meter;
+use resource_usage::UsageMeter;
+use stub_server::StubServer;
+use target::{KEY_NAME, Method, Target, TargetFactory};
 
-/// The daemon's allocator, but without clearing freed memory, which would slow down the clients.
+/// The benchmark uses mimalloc, as the daemon does. Unlike the daemon, it does not zero freed
+/// memory, because that would slow down the callers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Objects per target; more than there are callers.
-const OBJECTS: usize = 2_048;
+/// The minimum number of objects per target. It exceeds the maximum number of callers, so that
+/// every caller gets its own objects.
+const MIN_OBJECTS: usize = 2_048;
 
 /// The number of callers for the memory measurement.
 const MEMORY_CALLERS: usize = 256;
 
-/// How often `restart` decrypts all objects. The best time counts.
-const RESTARTS: usize = 3;
+/// The number of runs of the `restart` part. The fastest run is reported.
+const RESTART_RUNS: usize = 3;
 
-const MIB: f64 = 1_048_576.0;
+/// How long to wait for a new daemon to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// One thread: with two, the callers use 50 % more processor time, which OpenBao and the daemon
-/// need.
+/// How long to wait for the user to start the plugin for `--baseline`.
+const BASELINE_TIMEOUT: Duration = Duration::from_secs(300);
+
+const BYTES_PER_MIB: f64 = 1_048_576.0;
+const KIB_PER_MIB: f64 = 1_024.0;
+
+/// The runtime has a single thread. With two threads, the load generator uses 50% more CPU time,
+/// which leaves less for OpenBao and the daemon.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|word| word == echo::SERVE) {
-        return echo::serve(arguments.next().unwrap_or_default().into()).await;
+    if arguments.next().is_some_and(|argument| argument == stub_server::SERVE_FLAG) {
+        return stub_server::serve(arguments.next().unwrap_or_default().into()).await;
     }
+
     let options = Options::from_arguments()?;
-    allow_many_files();
+    raise_open_file_limit();
     let bench = Bench::start(options).await?;
+
     let mut goals = Goals::default();
-    if bench.options.wants(Part::Load) {
-        bench.load(&mut goals).await?;
+    if bench.options.includes(Part::Load) {
+        bench.run_load(&mut goals).await?;
     }
-    if bench.options.wants(Part::Storm) {
-        bench.storm(&mut goals).await?;
+    if bench.options.includes(Part::Storm) {
+        bench.run_storm(&mut goals).await?;
     }
-    if bench.options.wants(Part::Restart) {
-        bench.restart(&mut goals).await?;
+    if bench.options.includes(Part::Restart) {
+        bench.run_restart(&mut goals).await?;
     }
-    if bench.options.wants(Part::Status) {
-        bench.status(&mut goals).await?;
+    if bench.options.includes(Part::Status) {
+        bench.run_status(&mut goals).await?;
     }
-    if bench.options.wants(Part::Traces) {
-        bench.traces(&mut goals).await?;
+    if bench.options.includes(Part::Traces) {
+        bench.run_traces(&mut goals).await?;
     }
-    if bench.options.wants(Part::Cold) {
-        bench.cold(&mut goals).await?;
+    if bench.options.includes(Part::Cold) {
+        bench.run_cold(&mut goals).await?;
     }
-    if bench.options.wants(Part::Memory) {
-        bench.memory(&mut goals).await?;
+    if bench.options.includes(Part::Memory) {
+        bench.run_memory(&mut goals).await?;
     }
+
     goals.print();
     println!("\nLoad average: {}", load_average());
     bench.daemon.stop().await?;
     Ok(())
 }
 
-/// The state shared by all parts.
+/// The servers and targets that all parts of the benchmark share.
 struct Bench {
     options: Options,
     binary: PathBuf,
-    /// Declared before the cluster, so that it is stopped first.
+    /// Fields are dropped in order, so declaring this before the OpenBao `cluster` stops the daemon
+    /// first.
     daemon: Daemon,
     config: Config,
-    sides: Sides,
-    direct: Side,
-    proxies: [Side; 2],
-    baseline: Option<(Kms, Vec<Side>)>,
+    factory: TargetFactory,
+    direct: Target,
+    proxy_v1: Target,
+    proxy_v2: Target,
+    baseline: Option<Baseline>,
     cluster: Cluster,
+}
+
+/// Another KMS plugin to compare with. The user starts it and passes its socket to `--baseline`.
+struct Baseline {
+    kms: Kms,
+    /// One target for each KMS version that the plugin supports.
+    targets: Vec<Target>,
 }
 
 // === impl Bench ===
@@ -140,218 +188,289 @@ impl Bench {
     async fn start(options: Options) -> Result<Self> {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         println!("{cores} cores, load average {}", load_average());
-        let (binary, built) = fresh::shipped(options.daemon.clone()).await?;
-        println!("Daemon: {} ({built})", binary.display());
+        let (binary, origin) = cold_start::find_or_build_binary(options.daemon.clone()).await?;
+        println!("Daemon: {} ({origin})", binary.display());
+
         let cluster = Cluster::builder().audit(false).start().await?;
-        cluster.create_keys(&[KEY]).await?;
-        // Use the default rotation settings; those of the lab are for tests.
-        let config = cluster.config(&[KEY]).await?.without("rotation");
+        cluster.create_keys(&[KEY_NAME]).await?;
+        // Use the default rotation settings instead of the short intervals that tests use.
+        let config = cluster.config(&[KEY_NAME]).await?.without("rotation");
         let daemon = Daemon::start(&binary, &config).await?;
-        daemon.wait_ready(Duration::from_secs(15)).await?;
-        let sides = Sides::prepare(&cluster, OBJECTS.max(options.storm)).await?;
-        let direct = sides.direct()?;
-        let proxies = [
-            sides.v1(daemon.kms().with_apiserver_deadline()),
-            sides.v2(daemon.kms().with_apiserver_deadline().fresh()).await?,
-        ];
+        daemon.wait_ready(READY_TIMEOUT).await?;
+
+        let factory =
+            TargetFactory::prepare(&cluster, MIN_OBJECTS.max(options.storm_objects)).await?;
+        let direct = factory.direct_target()?;
+        let proxy_v1 = factory.v1_target(daemon.kms().with_apiserver_deadline());
+        let proxy_v2 =
+            factory.v2_target(daemon.kms().with_apiserver_deadline().with_new_connection()).await?;
         let baseline = match &options.baseline {
-            Some(socket) => Some(baseline(&cluster, socket, direct.len()).await?),
+            Some(socket) => Some(Baseline::connect(&cluster, socket, direct.object_count()).await?),
             None => None,
         };
-        Ok(Self { options, binary, daemon, config, sides, direct, proxies, baseline, cluster })
+        Ok(Self {
+            options,
+            binary,
+            daemon,
+            config,
+            factory,
+            direct,
+            proxy_v1,
+            proxy_v2,
+            baseline,
+            cluster,
+        })
     }
 
-    /// All targets, starting with the direct one.
-    fn all(&self) -> Vec<Side> {
-        let others = self.baseline.iter().flat_map(|(_, sides)| sides);
-        std::iter::once(&self.direct).chain(&self.proxies).chain(others).cloned().collect()
+    /// Returns all targets, starting with the direct one.
+    fn targets(&self) -> Vec<Target> {
+        let baselines = self.baseline.iter().flat_map(|baseline| &baseline.targets);
+        [&self.direct, &self.proxy_v1, &self.proxy_v2]
+            .into_iter()
+            .chain(baselines)
+            .cloned()
+            .collect()
     }
 
-    async fn load(&self, goals: &mut Goals) -> Result {
-        let sides = self.all();
-        let meter = Meter { daemons: &[&self.daemon], cluster: &self.cluster };
-        report::heading();
-        for &verb in &self.options.verbs {
+    /// Measures throughput and latency for each method and number of callers.
+    async fn run_load(&self, goals: &mut Goals) -> Result {
+        let targets = self.targets();
+        let meter = UsageMeter { daemons: &[&self.daemon], cluster: &self.cluster };
+        let seconds = self.options.seconds;
+
+        report::print_heading();
+        for &method in &self.options.methods {
             for &callers in &self.options.callers {
-                let seconds = self.options.seconds;
-                let all = measure::take_turns(&sides, verb, callers, seconds, &meter).await?;
-                report::rows(verb, callers, &sides, &all);
-                if verb == Verb::Decrypt {
-                    goals.of_row(callers, &sides, &all);
+                let results =
+                    measure::measure_interleaved(&targets, method, callers, seconds, &meter)
+                        .await?;
+                report::print_rows(method, callers, &targets, &results);
+                if method == Method::Decrypt {
+                    goals.add_decrypt_goals(callers, &targets, &results);
                 }
             }
         }
         Ok(())
     }
 
-    async fn storm(&self, goals: &mut Goals) -> Result {
-        let (objects, listers) = (self.options.storm, self.options.listers);
-        let mut sides = self.all();
-        sides.retain(|side| side.is_direct() || side.is_v1());
-        let all = storm::decrypt_all(&sides, objects, listers).await?;
-        println!(
-            "\nRestart storm: {objects} objects of KMS v1, {listers} listers, one call at a time \
-             each"
-        );
-        report::storm(objects, &sides, &all);
-        let ratio = all[1].wall.as_secs_f64() / all[0].wall.as_secs_f64();
-        let what = format!("storm of {objects} objects, proxy v1 / direct");
-        goals.at_most(&what, ratio, 0.6, "");
+    /// Measures how long several listers take to decrypt every KMS v1 object.
+    async fn run_storm(&self, goals: &mut Goals) -> Result {
+        let objects = self.options.storm_objects;
+        let listers = self.options.listers;
+        let mut targets = self.targets();
+        targets.retain(|target| target.is_direct() || target.is_v1());
+
+        let results = restart_storm::decrypt_all(&targets, objects, listers).await?;
+        println!("\nRestart storm: {objects} KMS v1 objects, {listers} sequential listers");
+        report::print_storm(objects, &targets, &results);
+
+        let ratio = results[1].elapsed.as_secs_f64() / results[0].elapsed.as_secs_f64();
+        let goal = format!("storm of {objects} objects, proxy v1 / direct");
+        goals.add_maximum(&goal, ratio, 0.6, "");
         Ok(())
     }
 
-    async fn restart(&self, goals: &mut Goals) -> Result {
-        let objects = self.options.storm;
-        let echo = echo::Echo::start().await?;
-        let mut floor = self.sides.v1(echo.kms.clone()).store(objects).await?;
-        let (_daemon, mut protected) = self.protected(objects).await?;
-        (floor.name, protected.name) = ("fixed table", "proxy v1, protected");
-        // The only side that asks OpenBao is in the middle, so that it disturbs both others.
-        let sides = [floor, self.proxies[0].clone(), protected];
-        let mut best = storm::decrypt_all(&sides, objects, 1).await?;
-        for _ in 1..RESTARTS {
-            let all = storm::decrypt_all(&sides, objects, 1).await?;
-            for (best, one) in best.iter_mut().zip(all) {
-                if one.wall < best.wall {
-                    *best = one;
+    /// Measures how long one lister takes to decrypt every KMS v1 object, with and without outage
+    /// protection.
+    async fn run_restart(&self, goals: &mut Goals) -> Result {
+        let objects = self.options.storm_objects;
+        let stub = StubServer::start().await?;
+        let mut stub_target =
+            self.factory.v1_target(stub.kms.clone()).with_new_objects(objects).await?;
+        stub_target.name = "stub";
+        let (_daemon, mut protected) = self.start_with_outage_protection(objects).await?;
+        protected.name = "proxy v1, protected";
+
+        // Only `proxy_v1` sends requests to OpenBao, which may still be busy when the next target
+        // starts. `proxy_v1` runs in the middle, so that the leftover work affects the other two
+        // targets equally.
+        let targets = [stub_target, self.proxy_v1.clone(), protected];
+        let mut best = restart_storm::decrypt_all(&targets, objects, 1).await?;
+        for _ in 1..RESTART_RUNS {
+            let results = restart_storm::decrypt_all(&targets, objects, 1).await?;
+            for (fastest, result) in best.iter_mut().zip(results) {
+                if result.elapsed < fastest.elapsed {
+                    *fastest = result;
                 }
             }
         }
-        println!("\nRestart: {objects} objects of KMS v1, one caller, best of {RESTARTS} runs");
-        report::storm(objects, &sides, &best);
-        let ratio = best[2].wall.as_secs_f64() / best[0].wall.as_secs_f64();
-        goals.at_most("restart with KMS v1, outage protection / fixed table", ratio, 1.1, "");
+
+        println!("\nRestart: {objects} KMS v1 objects, one lister, best of {RESTART_RUNS} runs");
+        report::print_storm(objects, &targets, &best);
+        let ratio = best[2].elapsed.as_secs_f64() / best[0].elapsed.as_secs_f64();
+        goals.add_maximum("restart with KMS v1, outage protection / stub", ratio, 1.1, "");
         Ok(())
     }
 
-    /// Starts a daemon with outage protection, which encrypts `count` keys.
-    async fn protected(&self, count: usize) -> Result<(Daemon, Side)> {
-        let config = self.config.clone().token(&self.sides.token);
-        let config = config.with("outage", json!({ "enabled": true }));
+    /// Starts a daemon with outage protection, and encrypts `objects` objects with it.
+    async fn start_with_outage_protection(&self, objects: usize) -> Result<(Daemon, Target)> {
+        let config = self
+            .config
+            .clone()
+            .token(&self.factory.token)
+            .with("outage", json!({ "enabled": true }));
         let daemon = Daemon::start(&self.binary, config).await?;
-        daemon.wait_ready(Duration::from_secs(15)).await?;
-        let side = self.sides.v1(daemon.kms().with_apiserver_deadline()).store(count).await?;
-        Ok((daemon, side))
+        daemon.wait_ready(READY_TIMEOUT).await?;
+
+        let kms = daemon.kms().with_apiserver_deadline();
+        let target = self.factory.v1_target(kms).with_new_objects(objects).await?;
+        Ok((daemon, target))
     }
 
-    async fn status(&self, goals: &mut Goals) -> Result {
-        let echo = echo::Echo::start().await?;
-        let mut sides = vec![
-            ("echo", echo.kms.clone()),
+    /// Compares the Status latency on the daemon and on the stub server.
+    async fn run_status(&self, goals: &mut Goals) -> Result {
+        let stub = StubServer::start().await?;
+        let mut servers = vec![
+            ("stub", stub.kms.clone()),
             ("proxy", self.daemon.kms().with_apiserver_deadline()),
         ];
-        if let Some((kms, both)) = &self.baseline {
-            sides.extend(both.iter().find(|side| !side.is_v1()).map(|_| ("base", kms.clone())));
+        if let Some(baseline) = self.baseline.as_ref().filter(|baseline| baseline.supports_v2()) {
+            servers.push(("base", baseline.kms.clone()));
         }
-        let callers: Vec<_> = sides.iter().map(|(_, kms)| kms.clone()).collect();
-        let all = echo::take_turns(&callers, self.options.seconds).await?;
-        println!("\nStatus with one caller, compared with a bare tonic server");
-        for ((name, _), one) in sides.iter().zip(&all) {
-            let (p50, p99) = (one.millis(0.5), one.millis(0.99));
+
+        let clients: Vec<_> = servers.iter().map(|(_, kms)| kms.clone()).collect();
+        let results = stub_server::measure_status(&clients, self.options.seconds).await?;
+
+        println!("\nStatus with one caller, compared with a stub server");
+        for ((name, _), result) in servers.iter().zip(&results) {
+            let p50 = result.latency_ms(0.5);
+            let p99 = result.latency_ms(0.99);
             println!("{name:24} | p50 {p50:>7.3} ms | p99 {p99:>7.3} ms");
         }
-        let ratio = all[1].millis(0.5) / all[0].millis(0.5);
-        goals.at_most("Status p50, proxy / bare tonic server", ratio, 1.5, "");
+        let ratio = results[1].latency_ms(0.5) / results[0].latency_ms(0.5);
+        goals.add_maximum("Status p50, proxy / stub", ratio, 1.5, "");
         Ok(())
     }
 
-    async fn traces(&self, goals: &mut Goals) -> Result {
+    /// Measures the overhead of tracing at two sample ratios.
+    async fn run_traces(&self, goals: &mut Goals) -> Result {
         let receiver = Receiver::start().await?;
-        let mut sides = vec![self.direct.clone(), self.proxies[0].clone()];
-        let mut traced = Vec::new();
-        for (name, ratio) in [("1 %", 0.01), ("100 %", 1.0)] {
+        let mut targets = vec![self.direct.clone(), self.proxy_v1.clone()];
+        let mut traced_daemons = Vec::new();
+        for (name, ratio) in [("1%", 0.01), ("100%", 1.0)] {
             let traces = json!({ "endpoint": receiver.endpoint(), "sampleRatio": ratio });
             let config = self.config.clone().with("traces", traces);
             let daemon = Daemon::start(&self.binary, config).await?;
-            daemon.wait_ready(Duration::from_secs(15)).await?;
-            let mut side = self.sides.v1(daemon.kms().with_apiserver_deadline());
-            side.name = name;
-            sides.push(side);
-            traced.push(daemon);
+            daemon.wait_ready(READY_TIMEOUT).await?;
+
+            let mut target = self.factory.v1_target(daemon.kms().with_apiserver_deadline());
+            target.name = name;
+            targets.push(target);
+            traced_daemons.push(daemon);
         }
-        let daemons: Vec<_> = std::iter::once(&self.daemon).chain(&traced).collect();
-        let meter = Meter { daemons: &daemons, cluster: &self.cluster };
-        println!("\nWithout traces (proxy v1), and with traces of 1 % and 100 % of the calls");
-        report::heading();
+
+        let daemons: Vec<_> = std::iter::once(&self.daemon).chain(&traced_daemons).collect();
+        let meter = UsageMeter { daemons: &daemons, cluster: &self.cluster };
+        let method = Method::Decrypt;
+        let seconds = self.options.seconds;
+
+        println!("\nTracing overhead: disabled (proxy v1), and with 1% and 100% of calls sampled");
+        report::print_heading();
         for callers in [1, 64] {
-            let (verb, seconds) = (Verb::Decrypt, self.options.seconds);
-            let all = measure::take_turns(&sides, verb, callers, seconds, &meter).await?;
-            report::rows(verb, callers, &sides, &all);
-            for (side, one) in sides.iter().zip(&all).skip(2) {
-                let name = side.name;
-                let what = format!("decrypts a second, {callers} callers, traces {name} / off");
-                goals.at_least(&what, one.rate() / all[1].rate(), 0.9, "");
+            let results =
+                measure::measure_interleaved(&targets, method, callers, seconds, &meter).await?;
+            report::print_rows(method, callers, &targets, &results);
+
+            let untraced = &results[1];
+            for (target, result) in targets.iter().zip(&results).skip(2) {
+                let name = target.name;
+                let goal = format!("decrypts per second, {callers} callers, traces {name} / off");
+                goals.add_minimum(&goal, result.throughput() / untraced.throughput(), 0.9, "");
             }
         }
         Ok(())
     }
 
-    async fn cold(&self, goals: &mut Goals) -> Result {
-        let times = self.options.starts;
-        println!("\nThe first calls of {times} new daemons, and of new clients");
+    /// Measures the first calls to new daemons, and their startup time.
+    async fn run_cold(&self, goals: &mut Goals) -> Result {
+        let Self { binary, config, factory, .. } = self;
+        let starts = self.options.cold_starts;
+
+        println!("\nFirst calls after a cold start ({starts} runs)");
         for callers in [1, 64] {
-            let (binary, config) = (&self.binary, &self.config);
-            report::cold(&fresh::cold(binary, config, &self.sides, callers, times).await?);
+            let results =
+                cold_start::measure_first_calls(binary, config, factory, callers, starts).await?;
+            report::print_cold_calls(&results);
         }
-        let starts = fresh::starts(&self.binary, &self.config, times).await?;
-        let median = report::millis(starts[starts.len() / 2]);
-        let (least, most) = (report::millis(starts[0]), report::millis(starts[starts.len() - 1]));
-        println!("Start-up time: {least:.0} to {most:.0} ms, median {median:.0}");
-        goals.at_most("start-up time", median, 50.0, " ms");
+
+        let times = cold_start::measure_startup_times(binary, config, starts).await?;
+        let fastest = report::to_millis(times[0]);
+        let median = report::to_millis(times[times.len() / 2]);
+        let slowest = report::to_millis(times[times.len() - 1]);
+        println!("Startup time: {fastest:.0} to {slowest:.0} ms, median {median:.0}");
+        goals.add_maximum("startup time", median, 50.0, " ms");
         Ok(())
     }
 
-    async fn memory(&self, goals: &mut Goals) -> Result {
-        let (binary, config, sides) = (&self.binary, &self.config, &self.sides);
+    /// Measures the daemon's resident memory, and the size of its binary.
+    async fn run_memory(&self, goals: &mut Goals) -> Result {
+        let Self { binary, config, factory, .. } = self;
         let seconds = self.options.seconds;
-        let held = fresh::memory(binary, config, sides, MEMORY_CALLERS, seconds).await?;
-        let [idle, loaded] = [held.idle_kib, held.loaded_kib].map(|kib| kib as f64 / 1_024.0);
-        let (size, is_stripped) = fresh::size(binary)?;
-        let size = size as f64 / MIB;
+
+        let memory =
+            cold_start::measure_memory(binary, config, factory, MEMORY_CALLERS, seconds).await?;
+        let idle = memory.idle_kib as f64 / KIB_PER_MIB;
+        let loaded = memory.loaded_kib as f64 / KIB_PER_MIB;
+
+        let (bytes, is_stripped) = cold_start::inspect_binary(binary)?;
+        let size = bytes as f64 / BYTES_PER_MIB;
         let symbols = if is_stripped { "stripped" } else { "not stripped" };
+
         println!(
-            "\nMemory: {idle:.1} MiB idle, {loaded:.1} MiB with {MEMORY_CALLERS} callers; the binary \
-             has {size:.1} MiB ({symbols})"
+            "\nMemory: {idle:.1} MiB idle, {loaded:.1} MiB with {MEMORY_CALLERS} callers. Binary \
+             size: {size:.1} MiB ({symbols})"
         );
-        goals.at_most("resident memory, idle", idle, 20.0, " MiB");
-        goals.at_most("resident memory, 256 callers", loaded, 48.0, " MiB");
-        goals.at_most(&format!("the binary, {symbols}"), size, 16.0, " MiB");
+        goals.add_maximum("resident memory, idle", idle, 20.0, " MiB");
+        goals.add_maximum("resident memory, 256 callers", loaded, 48.0, " MiB");
+        goals.add_maximum(&format!("binary size, {symbols}"), size, 16.0, " MiB");
         Ok(())
     }
 }
 
-/// Prints how the other plugin can connect to the cluster, and waits for its socket.
-async fn baseline(cluster: &Cluster, socket: &Path, objects: usize) -> Result<(Kms, Vec<Side>)> {
-    let admin = cluster.admin();
-    let token = admin.create_token(json!({ "policies": ["direct"] })).await?;
-    println!(
-        "\nCredentials for the baseline at {}, with the key {KEY} in transit:",
-        socket.display()
-    );
-    println!("  export VAULT_ADDR={}", cluster.leader().await?.address());
-    println!("  export VAULT_CACERT={}", cluster.ca_file().display());
-    println!("  export VAULT_TOKEN={token}");
-    println!("Waiting for it to answer ...");
-    let kms = Kms::new(socket).with_apiserver_deadline();
-    let sides = eventually("the baseline answers", Duration::from_secs(300), || async {
-        let asked = kms.fresh();
-        Side::others(&asked, [1, 1]).await?;
-        Ok(Some(asked))
-    });
-    let kms = sides.await?;
-    let sides = Side::others(&kms, [objects, OBJECTS]).await?;
-    Ok((kms, sides))
+// === impl Baseline ===
+
+impl Baseline {
+    /// Prints the settings that the other plugin needs to connect to OpenBao, and waits until the
+    /// plugin serves calls on `socket`.
+    async fn connect(cluster: &Cluster, socket: &Path, objects: usize) -> Result<Self> {
+        let token = cluster.admin().create_token(json!({ "policies": ["direct"] })).await?;
+        println!(
+            "\nCredentials for the baseline at {} (Transit mount: transit, key: {KEY_NAME}):",
+            socket.display()
+        );
+        println!("  export VAULT_ADDR={}", cluster.leader().await?.address());
+        println!("  export VAULT_CACERT={}", cluster.ca_file().display());
+        println!("  export VAULT_TOKEN={token}");
+        println!("Waiting for the baseline to respond ...");
+
+        let client = Kms::new(socket).with_apiserver_deadline();
+        let kms = eventually("the baseline responds", BASELINE_TIMEOUT, || async {
+            let kms = client.with_new_connection();
+            Target::for_baseline(&kms, 1, 1).await?;
+            Ok(Some(kms))
+        })
+        .await?;
+
+        let targets = Target::for_baseline(&kms, objects, MIN_OBJECTS).await?;
+        Ok(Self { kms, targets })
+    }
+
+    fn supports_v2(&self) -> bool {
+        self.targets.iter().any(|target| !target.is_v1())
+    }
 }
 
-/// 1024 callers need 1024 connections.
-fn allow_many_files() {
+/// Raises the limit on open files, because 1024 callers of the direct target need 1024 connections.
+fn raise_open_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
+
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // If this fails, rows with many callers report errors.
+    // If this fails, the rows with many callers report failed calls.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
+/// The machine's one-minute load average.
 fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().unwrap_or("unknown").to_owned()

@@ -1,4 +1,6 @@
-//! Concurrent callers and their measurements.
+//! Runs concurrent callers against a [`Target`], and records their latencies and failures.
+//!
+//! Terms such as *caller* and *object* are defined in `main.rs`.
 
 use std::time::Duration;
 
@@ -7,194 +9,225 @@ use lab::{Error, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::side::{Failure, Side, Verb};
-use crate::spent::{Meter, Spent};
+use crate::resource_usage::{ResourceUsage, UsageMeter};
+use crate::target::{CallError, Ciphertext, Method, Target};
 
-/// How many slices each target gets per row.
+/// The number of time slices into which the measurement of each target is divided.
 pub(crate) const SLICES: u32 = 4;
 
-/// The total number of warm-up calls; each caller makes at least two.
-const WARM_UP: usize = 500;
+/// The number of warm-up calls, divided among the callers. Each caller makes at least two.
+const WARM_UP_CALLS: usize = 500;
 
-/// The pause after a failed call, so that fast failures do not add load.
-const AFTER_A_FAILURE: Duration = Duration::from_millis(10);
+/// The delay after a failed call. Without it, calls that fail quickly would add load.
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// The measurements of one target.
-pub(crate) struct Measured {
+pub(crate) struct Measurements {
+    /// The latencies of successful calls, in microseconds.
     pub(crate) latencies: Histogram<u64>,
-    pub(crate) busy: Duration,
+    /// The total time for which the target was under load.
+    pub(crate) elapsed: Duration,
+    /// The number of failed calls.
     pub(crate) failed: u64,
+    /// The error message of the first failed call.
     pub(crate) first_failure: Option<String>,
-    /// The resource usage, if it was measured.
-    pub(crate) spent: Spent,
+    /// The resource usage, or all zeros if it was not measured.
+    pub(crate) usage: ResourceUsage,
 }
 
-/// The work of one caller.
+/// The workload of one caller, which cycles through its own range of objects.
 #[derive(Clone, Copy)]
-struct Task {
-    verb: Verb,
-    /// The caller uses the objects `first..first + count` in turn.
-    first: usize,
-    count: usize,
+struct Caller {
+    method: Method,
+    first_object: usize,
+    object_count: usize,
 }
 
-/// Runs `callers` callers on each target for `seconds`, in alternating slices.
-pub(crate) async fn take_turns(
-    sides: &[Side],
-    verb: Verb,
+/// What one caller recorded during one time slice.
+#[derive(Default)]
+struct CallerResult {
+    latencies: Vec<Duration>,
+    failures: Vec<String>,
+    /// The most recent ciphertext from Encrypt, with the index of the object that was encrypted.
+    last_ciphertext: Option<(Ciphertext, usize)>,
+}
+
+/// Runs `callers` concurrent callers against each target for `seconds`. The targets alternate in
+/// short time slices, so that background noise affects them equally.
+pub(crate) async fn measure_interleaved(
+    targets: &[Target],
+    method: Method,
     callers: usize,
     seconds: f64,
-    meter: &Meter<'_>,
-) -> Result<Vec<Measured>> {
-    for side in sides {
-        warm_up(side, verb, callers).await?;
+    meter: &UsageMeter<'_>,
+) -> Result<Vec<Measurements>> {
+    for target in targets {
+        warm_up(target, method, callers).await?;
     }
-    let mut all: Vec<_> = sides.iter().map(|_| Measured::new()).collect();
+
+    let mut results: Vec<_> = targets.iter().map(|_| Measurements::new()).collect();
     let slice = Duration::from_secs_f64(seconds) / SLICES;
     for turn in 0..SLICES {
-        let mut order: Vec<usize> = (0..sides.len()).collect();
-        // Alternate the order, because the first target suffers from queued work of the previous
-        // row.
+        let mut order: Vec<usize> = (0..targets.len()).collect();
+        // Alternate the order, because work left over from the previous measurement slows down
+        // whichever target runs first.
         if !turn.is_multiple_of(2) {
             order.reverse();
         }
-        for place in order {
-            let begin = meter.read().await?;
-            all[place].slice(&sides[place], verb, callers, slice).await?;
-            all[place].spent.add(begin, meter.read().await?);
+        for index in order {
+            let before = meter.read().await?;
+            results[index].run_slice(&targets[index], method, callers, slice).await?;
+            let after = meter.read().await?;
+            results[index].usage.add_difference(before, after);
         }
     }
-    Ok(all)
+    Ok(results)
 }
 
-/// Opens connections and fills caches. Only wrong answers are errors here.
-pub(crate) async fn warm_up(side: &Side, verb: Verb, callers: usize) -> Result {
+/// Opens connections and fills caches. Failed calls are ignored, but an invalid response is an
+/// error.
+pub(crate) async fn warm_up(target: &Target, method: Method, callers: usize) -> Result {
     let mut tasks = JoinSet::new();
-    let rounds = (WARM_UP / callers).max(2);
-    for caller in 0..callers {
-        let (side, task) = (side.clone(), Task::of(side, verb, caller, callers));
+    let rounds = (WARM_UP_CALLS / callers).max(2);
+    for index in 0..callers {
+        let target = target.clone();
+        let caller = Caller::new(&target, method, index, callers);
         tasks.spawn(async move {
             for round in 0..rounds {
-                match task.call(&side, round).await {
-                    Err(failure @ Failure::Wrong(_)) => return Err(failure),
-                    Err(Failure::Call(_)) => sleep(AFTER_A_FAILURE).await,
+                match caller.call(&target, round).await {
+                    Err(error @ CallError::InvalidResponse(_)) => return Err(error),
+                    Err(CallError::Failed(_)) => sleep(FAILURE_BACKOFF).await,
                     Ok(_) => {}
                 }
             }
             Ok(())
         });
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended?.map_err(Error::from)?;
+
+    while let Some(joined) = tasks.join_next().await {
+        joined?.map_err(Error::from)?;
     }
     Ok(())
 }
 
-// === impl Task ===
+// === impl Caller ===
 
-impl Task {
-    /// Callers never share an object, because the daemon may merge identical requests.
-    fn of(side: &Side, verb: Verb, caller: usize, callers: usize) -> Self {
-        let count = (side.len() / callers).max(1);
-        Self { verb, first: caller * count % side.len(), count }
+impl Caller {
+    /// Assigns a range of objects to caller number `index`. The ranges do not overlap, because the
+    /// daemon may merge identical calls, and that would inflate its throughput.
+    fn new(target: &Target, method: Method, index: usize, callers: usize) -> Self {
+        let object_count = (target.object_count() / callers).max(1);
+        Self { method, first_object: index * object_count % target.object_count(), object_count }
     }
 
-    /// Returns a new ciphertext and the number of its object, to be checked later with
-    /// [`Side::open`].
+    /// Makes one call. For Encrypt, returns the new ciphertext and the index of its object, so that
+    /// [`Target::verify_decrypt`] can check the ciphertext later.
     async fn call(
         self,
-        side: &Side,
+        target: &Target,
         round: usize,
-    ) -> Result<Option<(crate::side::Stored, usize)>, Failure> {
-        let number = self.first + round % self.count;
-        match self.verb {
-            Verb::Encrypt => Ok(Some((side.encrypt(number).await?, number))),
-            Verb::Decrypt => side.decrypt(number).await.map(|()| None),
+    ) -> Result<Option<(Ciphertext, usize)>, CallError> {
+        let number = self.first_object + round % self.object_count;
+        match self.method {
+            Method::Encrypt => Ok(Some((target.encrypt(number).await?, number))),
+            Method::Decrypt => target.decrypt(number).await.map(|()| None),
         }
+    }
+
+    /// Makes calls one at a time until `deadline`. Stops early only on an invalid response.
+    async fn run_until(self, target: Target, deadline: Instant) -> Result<CallerResult, CallError> {
+        let mut result = CallerResult::default();
+        let mut round = 0;
+        while Instant::now() < deadline {
+            let started_at = Instant::now();
+            match self.call(&target, round).await {
+                Ok(ciphertext) => {
+                    result.latencies.push(started_at.elapsed());
+                    result.last_ciphertext = ciphertext;
+                }
+                Err(CallError::Failed(reason)) => {
+                    result.failures.push(reason);
+                    sleep(FAILURE_BACKOFF).await;
+                }
+                Err(error) => return Err(error),
+            }
+            round += 1;
+        }
+        Ok(result)
     }
 }
 
-// === impl Measured ===
+// === impl Measurements ===
 
-impl Measured {
+impl Measurements {
     pub(crate) fn new() -> Self {
-        let latencies = Histogram::new(3).expect("three digits are a valid precision");
-        let (busy, spent) = (Duration::ZERO, Spent::default());
-        Self { latencies, busy, failed: 0, first_failure: None, spent }
+        Self {
+            latencies: Histogram::new(3).expect("three digits are a valid precision"),
+            elapsed: Duration::ZERO,
+            failed: 0,
+            first_failure: None,
+            usage: ResourceUsage::default(),
+        }
     }
 
-    /// Runs `callers` callers for the time `slice`.
-    pub(crate) async fn slice(
+    /// Runs `callers` concurrent callers for `duration`, and records their results.
+    pub(crate) async fn run_slice(
         &mut self,
-        side: &Side,
-        verb: Verb,
+        target: &Target,
+        method: Method,
         callers: usize,
-        slice: Duration,
+        duration: Duration,
     ) -> Result {
-        let begin = Instant::now();
-        let end = begin + slice;
+        let started_at = Instant::now();
+        let deadline = started_at + duration;
         let mut tasks = JoinSet::new();
-        for caller in 0..callers {
-            let (side, task) = (side.clone(), Task::of(side, verb, caller, callers));
-            tasks.spawn(async move {
-                let (mut taken, mut failed, mut last) = (Vec::new(), Vec::new(), None);
-                let mut round = 0;
-                while Instant::now() < end {
-                    let start = Instant::now();
-                    match task.call(&side, round).await {
-                        Ok(made) => {
-                            taken.push(start.elapsed());
-                            last = made;
-                        }
-                        Err(Failure::Call(why)) => {
-                            failed.push(why);
-                            sleep(AFTER_A_FAILURE).await;
-                        }
-                        Err(wrong) => return Err(wrong),
-                    }
-                    round += 1;
-                }
-                Ok((taken, failed, last))
-            });
+        for index in 0..callers {
+            let caller = Caller::new(target, method, index, callers);
+            tasks.spawn(caller.run_until(target.clone(), deadline));
         }
-        let mut made = Vec::new();
-        while let Some(ended) = tasks.join_next().await {
-            let (taken, failed, last) = ended?.map_err(Error::from)?;
-            taken.into_iter().try_for_each(|took| self.record(took))?;
-            made.extend(last);
-            for why in failed {
-                self.failed(why);
+
+        let mut ciphertexts = Vec::new();
+        while let Some(joined) = tasks.join_next().await {
+            let result = joined?.map_err(Error::from)?;
+            for latency in result.latencies {
+                self.record(latency)?;
+            }
+            ciphertexts.extend(result.last_ciphertext);
+            for reason in result.failures {
+                self.record_failure(reason);
             }
         }
-        self.busy += begin.elapsed();
-        // After the measurement, verify the last ciphertext of each caller.
-        for (stored, number) in made {
-            if let Err(wrong @ Failure::Wrong(_)) = side.open(&stored, number).await {
-                return Err(wrong.into());
+        self.elapsed += started_at.elapsed();
+
+        // Verify each caller's last ciphertext, outside the measured time.
+        for (ciphertext, number) in ciphertexts {
+            let result = target.verify_decrypt(&ciphertext, number).await;
+            if let Err(error @ CallError::InvalidResponse(_)) = result {
+                return Err(error.into());
             }
         }
         Ok(())
     }
 
     /// Records the latency of a successful call.
-    pub(crate) fn record(&mut self, took: Duration) -> Result {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn record(&mut self, latency: Duration) -> Result {
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         Ok(self.latencies.record(micros.max(1))?)
     }
 
     /// Records a failed call.
-    pub(crate) fn failed(&mut self, why: String) {
+    fn record_failure(&mut self, reason: String) {
         self.failed += 1;
-        self.first_failure.get_or_insert(why);
+        self.first_failure.get_or_insert(reason);
     }
 
-    /// Successful calls per second.
-    pub(crate) fn rate(&self) -> f64 {
-        self.latencies.len() as f64 / self.busy.as_secs_f64()
+    /// The throughput, in successful calls per second.
+    pub(crate) fn throughput(&self) -> f64 {
+        self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// A latency quantile in ms.
-    pub(crate) fn millis(&self, quantile: f64) -> f64 {
+    /// The latency at `quantile` (0 to 1), in milliseconds.
+    pub(crate) fn latency_ms(&self, quantile: f64) -> f64 {
         self.latencies.value_at_quantile(quantile) as f64 / 1_000.0
     }
 }

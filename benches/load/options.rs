@@ -1,34 +1,35 @@
-//! The command line.
+//! The command-line options of the benchmark. `main.rs` describes its parts, such as `storm`, and
+//! defines terms such as *caller* and *lister*.
 
 use std::path::PathBuf;
 
 use lab::{Result, fail};
 
-use crate::side::Verb;
+use crate::target::Method;
 
-/// The options of the bench.
+/// The parsed and validated options.
 pub(crate) struct Options {
-    /// Seconds per target and row.
+    /// How long to measure each target, for each method and number of callers.
     pub(crate) seconds: f64,
-    /// The numbers of callers, one row each.
+    /// The concurrency levels to measure, each given as a number of callers.
     pub(crate) callers: Vec<usize>,
-    /// The measured methods.
-    pub(crate) verbs: Vec<Verb>,
+    /// The methods to measure.
+    pub(crate) methods: Vec<Method>,
     /// The number of objects in `storm` and `restart`.
-    pub(crate) storm: usize,
+    pub(crate) storm_objects: usize,
     /// The number of listers in `storm`.
     pub(crate) listers: usize,
-    /// How many daemons `cold` starts.
-    pub(crate) starts: usize,
-    /// The socket of another plugin.
+    /// The number of daemons that the `cold` part starts.
+    pub(crate) cold_starts: usize,
+    /// The socket of another plugin to compare with.
     pub(crate) baseline: Option<PathBuf>,
-    /// The daemon's binary, instead of building one.
+    /// The daemon binary to measure. If it is not set, the benchmark builds one.
     pub(crate) daemon: Option<PathBuf>,
     /// The parts to run.
     pub(crate) parts: Vec<Part>,
 }
 
-/// A part of the bench, for `--only`.
+/// A part of the benchmark, for `--only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Load,
@@ -50,7 +51,7 @@ const PARTS: [(&str, Part); 7] = [
     ("memory", Part::Memory),
 ];
 
-const KNOWN: &str = "--quick, --seconds N, --callers 1,16, --verbs decrypt,encrypt, \
+const USAGE: &str = "--quick, --seconds N, --callers 1,16, --verbs decrypt,encrypt, \
                      --storm N, --listers N, \
                      --baseline SOCKET, --daemon FILE, \
                      --only load,storm,restart,status,traces,cold,memory";
@@ -58,72 +59,74 @@ const KNOWN: &str = "--quick, --seconds N, --callers 1,16, --verbs decrypt,encry
 // === impl Options ===
 
 impl Options {
-    /// Reads the arguments of this process.
+    /// Parses the arguments of this process.
     pub(crate) fn from_arguments() -> Result<Self> {
         Self::parse(std::env::args().skip(1).collect())
     }
 
-    fn parse(words: Vec<String>) -> Result<Self> {
-        let quick = words.iter().any(|word| word == "--quick");
-        let mut options = if quick { Self::quick() } else { Self::whole() };
-        let mut words = words.into_iter();
-        while let Some(word) = words.next() {
-            let mut value = || match words.next() {
+    fn parse(arguments: Vec<String>) -> Result<Self> {
+        let is_quick = arguments.iter().any(|argument| argument == "--quick");
+        let mut options = if is_quick { Self::quick() } else { Self::full() };
+        let mut remaining = arguments.into_iter();
+        while let Some(argument) = remaining.next() {
+            let mut value = || match remaining.next() {
                 Some(value) => Ok(value),
-                None => Err(lab::Error::new(format!("{word} needs a value"))),
+                None => Err(lab::Error::new(format!("{argument} requires a value"))),
             };
-            match word.as_str() {
-                // cargo passes `--bench` to every bench
+            match argument.as_str() {
+                // Cargo passes `--bench` to every benchmark.
                 "--bench" | "--quick" => {}
                 "--seconds" => options.seconds = value()?.parse()?,
-                "--callers" => options.callers = listed(&value()?, |word| Ok(word.parse()?))?,
-                "--verbs" => options.verbs = listed(&value()?, Verb::named)?,
-                "--storm" => options.storm = value()?.parse()?,
+                "--callers" => options.callers = parse_list(&value()?, |item| Ok(item.parse()?))?,
+                "--verbs" => options.methods = parse_list(&value()?, Method::parse)?,
+                "--storm" => options.storm_objects = value()?.parse()?,
                 "--listers" => options.listers = value()?.parse()?,
                 "--baseline" => options.baseline = Some(value()?.into()),
                 "--daemon" => options.daemon = Some(value()?.into()),
-                "--only" => options.parts = listed(&value()?, Part::named)?,
-                _ => fail!("unknown option {word}; use {KNOWN}"),
+                "--only" => options.parts = parse_list(&value()?, Part::parse)?,
+                _ => fail!("unknown option {argument}; the options are {USAGE}"),
             }
         }
-        options.check()?;
+        options.validate()?;
         Ok(options)
     }
 
-    fn whole() -> Self {
+    /// The defaults without `--quick`.
+    fn full() -> Self {
         Self {
             seconds: 4.0,
             callers: vec![1, 4, 16, 64, 256, 1024],
-            verbs: vec![Verb::Decrypt, Verb::Encrypt],
-            storm: 10_000,
+            methods: vec![Method::Decrypt, Method::Encrypt],
+            storm_objects: 10_000,
             listers: 8,
-            starts: 10,
+            cold_starts: 10,
             baseline: None,
             daemon: None,
             parts: PARTS.iter().map(|(_, part)| *part).collect(),
         }
     }
 
+    /// The defaults with `--quick`.
     fn quick() -> Self {
         let callers = vec![1, 16, 64, 256];
-        Self { seconds: 0.6, callers, storm: 2_000, starts: 3, ..Self::whole() }
+        Self { seconds: 0.6, callers, storm_objects: 2_000, cold_starts: 3, ..Self::full() }
     }
 
-    fn check(&self) -> Result {
+    fn validate(&self) -> Result {
         if !(0.5..=600.0).contains(&self.seconds) {
-            fail!("--seconds takes 0.5 to 600");
+            fail!("--seconds must be between 0.5 and 600");
         }
-        if self.callers.is_empty() || !self.callers.iter().all(|n| (1..=1024).contains(n)) {
-            fail!("--callers takes comma-separated numbers from 1 to 1024");
+        if self.callers.is_empty() || !self.callers.iter().all(|count| (1..=1024).contains(count)) {
+            fail!("--callers must be a comma-separated list of numbers between 1 and 1024");
         }
-        if !(1..=100_000).contains(&self.storm) || !(1..=256).contains(&self.listers) {
-            fail!("--storm takes 1 to 100000, --listers 1 to 256");
+        if !(1..=100_000).contains(&self.storm_objects) || !(1..=256).contains(&self.listers) {
+            fail!("--storm must be between 1 and 100000, and --listers between 1 and 256");
         }
         Ok(())
     }
 
-    /// Whether to run a part.
-    pub(crate) fn wants(&self, part: Part) -> bool {
+    /// Whether `part` is selected.
+    pub(crate) fn includes(&self, part: Part) -> bool {
         self.parts.contains(&part)
     }
 }
@@ -131,14 +134,15 @@ impl Options {
 // === impl Part ===
 
 impl Part {
-    fn named(word: &str) -> Result<Self> {
-        match PARTS.iter().find(|(name, _)| *name == word) {
+    fn parse(argument: &str) -> Result<Self> {
+        match PARTS.iter().find(|(name, _)| *name == argument) {
             Some((_, part)) => Ok(*part),
-            None => fail!("--only {word}: unknown part; use {KNOWN}"),
+            None => fail!("--only {argument}: unknown part; the options are {USAGE}"),
         }
     }
 }
 
-fn listed<T>(words: &str, of: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
-    words.split(',').map(of).collect()
+/// Parses a comma-separated list.
+fn parse_list<T>(list: &str, parse_item: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
+    list.split(',').map(parse_item).collect()
 }

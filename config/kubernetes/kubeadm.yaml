@@ -1,8 +1,9 @@
-# The flags and volumes that kube-apiserver needs, in kubeadm's configuration. docs/get-started/kubeadm-cloud-init.md
-# explains what must be on a node before kubeadm runs. In a running cluster, `vault-kms-proxy enable` adds these lines.
+# The flags and volumes that kube-apiserver needs, in kubeadm's configuration.
+# docs/get-started/kubeadm-cloud-init.md explains what must be on a node before kubeadm runs. In a
+# running cluster, `vault-kms-proxy enable` adds these flags and volumes.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
-controlPlaneEndpoint: kubernetes.example:6443 # of the load balancer
+controlPlaneEndpoint: kubernetes.example:6443 # the load balancer
 apiServer:
   extraArgs:
     - name: encryption-provider-config

@@ -1,5 +1,5 @@
-# Runs the daemon as a sidecar of the kube-apiserver of a hosted control plane, here in the namespace `prod-1`.
-# docs/sidecar.md has the steps.
+# Runs the daemon as a kube-apiserver sidecar in a hosted control plane. This example uses the
+# namespace `prod-1` in a host cluster named `seed-1`. See docs/sidecar.md for the procedure.
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: vault-kms-proxy, namespace: prod-1 }
@@ -8,10 +8,10 @@ data:
     keyNames: [prod-1] # each hosted cluster needs its own Transit key
     transitPath: kms
     addr: [https://vault.example:8200]
-    #vaultCACert: /etc/vault-kms-proxy/ca.pem # if a private CA signed Vault's certificate: add the file below
+    #vaultCACert: /etc/vault-kms-proxy/ca.pem # for a private CA; also add ca.pem to this ConfigMap
     auth:
       jwt: { mount: seed-1, role: prod-1, tokenFile: /var/run/secrets/vault/token }
-    socket: { sharedDirectory: true } # an emptyDir has mode 0777
+    socket: { sharedDirectory: true } # required, because an emptyDir has mode 0777
     watchConfig: true # reload when this ConfigMap changes
   encryption.yaml: |
     apiVersion: apiserver.config.k8s.io/v1
@@ -22,7 +22,9 @@ data:
           - identity: {} # move this line to the end when every kube-apiserver uses this file
           - kms:
               apiVersion: v2
-              name: vault-v2 # stored with every object: never change it
+              # Do not change this name. It is stored in every encrypted object, and is needed to
+              # decrypt the object.
+              name: vault-v2
               endpoint: unix:///run/vault-kms-proxy/kms.sock
 ---
 apiVersion: v1
@@ -35,19 +37,22 @@ metadata: { name: kube-apiserver, namespace: prod-1 }
 spec:
   replicas: 2
   strategy:
-    rollingUpdate: { maxUnavailable: 0 } # if a new pod does not start, the old ones stay
+    rollingUpdate: { maxUnavailable: 0 } # if a new pod does not start, the old pods keep running
   selector: { matchLabels: { app: kube-apiserver } }
   template:
     metadata: { labels: { app: kube-apiserver } }
     spec:
       serviceAccountName: kube-apiserver
       automountServiceAccountToken: false
-      # The daemon accepts calls from its own user and root. fsGroup hides the token from other users.
+      # Both containers run as the same user, because the daemon accepts calls only from its own
+      # user and root. fsGroup makes the service account token unreadable to other users.
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       initContainers:
         - name: vault-kms-proxy
           image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
-          restartPolicy: Always # makes it a sidecar, which starts before kube-apiserver and stops after it
+          # This makes the container a sidecar, which starts before kube-apiserver and stops after
+          # it.
+          restartPolicy: Always
           args: [serve]
           # kube-apiserver starts when this probe succeeds. Neither probe needs Vault.
           startupProbe:
@@ -57,7 +62,7 @@ spec:
                 - probe
                 - --socket=/run/vault-kms-proxy/kms.sock
             periodSeconds: 1
-            timeoutSeconds: 10 # the command gives up after 6 s
+            timeoutSeconds: 10 # the command gives up after 6 seconds
             failureThreshold: 60
           livenessProbe:
             exec:
@@ -68,7 +73,8 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 6
           resources:
-            requests: { cpu: 50m, memory: 64Mi } # no CPU limit: it would slow down the control plane
+            # There is no CPU limit, because throttling would slow down the control plane.
+            requests: { cpu: 50m, memory: 64Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -78,15 +84,15 @@ spec:
             - { name: kms-socket, mountPath: /run/vault-kms-proxy }
             - { name: kms-config, mountPath: /etc/vault-kms-proxy, readOnly: true }
             - { name: kms-token, mountPath: /var/run/secrets/vault, readOnly: true }
-            - { name: kms-state, mountPath: /var/lib } # the daemon creates a private folder in it
+            - { name: kms-state, mountPath: /var/lib } # the daemon creates a private subdirectory
       containers:
         - name: kube-apiserver
           image: registry.k8s.io/kube-apiserver:v1.36.0
           command:
-            - kube-apiserver # add its other flags
+            - kube-apiserver # add your other kube-apiserver flags
             - --encryption-provider-config=/etc/vault-kms-proxy/encryption.yaml
             - --encryption-provider-config-automatic-reload=true
-          # With /readyz alone, an outage of Vault would remove every pod from the Service.
+          # Exclude the KMS check, or a Vault outage would remove every pod from the Service.
           readinessProbe:
             httpGet: { path: "/readyz?exclude=kms-providers", port: 6443, scheme: HTTPS }
           volumeMounts:
@@ -99,7 +105,7 @@ spec:
           emptyDir: {}
         - name: kms-config
           configMap: { name: vault-kms-proxy }
-        - name: kms-token # from the cluster in which this pod runs; kubelet renews it
+        - name: kms-token # issued by the cluster that hosts this pod, and renewed by kubelet
           projected:
             sources:
               - serviceAccountToken: { audience: vault, expirationSeconds: 3600, path: token }

@@ -1,6 +1,7 @@
-# An OpenTelemetry Collector on each control-plane node, as a service or as a pod with `hostNetwork: true`. It
-# forwards the traces and metrics of vault-kms-proxy. It needs the Prometheus receiver, which is part of the
-# `contrib` and `k8s` distributions. For traces, add this to the configuration of vault-kms-proxy:
+# An OpenTelemetry Collector configuration that forwards vault-kms-proxy's traces and metrics. Run
+# the Collector on each control plane node, as a service or as a pod with `hostNetwork: true`. It
+# needs the Prometheus receiver, which is included in the `contrib` and `k8s` distributions. To
+# enable traces, add this to vault-kms-proxy's configuration:
 #   traces: { endpoint: http://127.0.0.1:4317 }
 receivers:
   otlp:
@@ -13,7 +14,7 @@ receivers:
           scrape_interval: 30s
           static_configs:
             - targets: [127.0.0.1:9480]
-              labels: { instance: "${env:NODE_NAME}" } # set this variable to the name of the node
+              labels: { instance: "${env:NODE_NAME}" } # set this variable to the node's name
 
 exporters:
   otlp:

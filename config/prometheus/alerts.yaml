@@ -1,8 +1,12 @@
-# Alerts for vault-kms-proxy. An election or a rolling restart of Vault triggers none of them.
+# Alerting rules for vault-kms-proxy. None of them fires during a Vault leader election or rolling
+# restart.
 #
-# Load this file with `rule_files` in prometheus.yml. docs/metrics.md shows how to scrape the daemons. The name
-# of their job must contain `vault-kms-proxy`. In each runbook_url, replace `docs/` by the address where your
-# team can read docs/runbook.md.
+# Load this file with `rule_files` in prometheus.yml. docs/metrics.md explains how to scrape the
+# daemons; the job name must contain `vault-kms-proxy`. In each runbook_url, replace `docs/` with
+# the URL at which your team can read docs/runbook.md.
+#
+# "The daemon" is the vault-kms-proxy service on a control plane node. The `cluster` label names a
+# Vault cluster, and the `kek` label names a Transit key (the key encryption key).
 groups:
   - name: vault-kms-proxy
     rules:
@@ -14,8 +18,8 @@ groups:
         annotations:
           summary: vault-kms-proxy is down.
           description: >-
-            Prometheus cannot scrape the daemon on {{ or $labels.instance "any node" }}. Without it,
-            kube-apiserver cannot start there, and cannot read Secrets that are not in its cache.
+            Prometheus cannot scrape the daemon on {{ or $labels.instance "any node" }}. Without the daemon,
+            kube-apiserver on that node cannot start, and cannot read Secrets that are not in its cache.
           runbook_url: docs/runbook.md#vaultkmsproxydown
 
       - alert: VaultKmsProxyNotReady
@@ -26,7 +30,8 @@ groups:
         annotations:
           summary: vault-kms-proxy cannot encrypt.
           description: >-
-            On {{ $labels.instance }}, KMS v2 Status is not ok. /readyz on the node says why.
+            The daemon on {{ $labels.instance }} reports itself as unhealthy to kube-apiserver (the
+            KMS v2 Status call). To see why, check /readyz on that node.
           runbook_url: docs/runbook.md#vaultkmsproxynotready
 
       - alert: VaultKmsProxyCallsFail
@@ -40,13 +45,13 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Calls from kube-apiserver fail.
+          summary: Calls from kube-apiserver are failing.
           description: >-
-            On {{ $labels.instance }}, {{ $value | humanizePercentage }} of the calls from kube-apiserver
-            fail.
+            {{ $value | humanizePercentage }} of calls from kube-apiserver are failing on
+            {{ $labels.instance }}.
           runbook_url: docs/runbook.md#vaultkmsproxycallsfail
 
-      # All endpoints are down now, or some have been down for 15 minutes.
+      # Fires if all Vault endpoints are down, or if some have been down for 15 minutes.
       - alert: VaultKmsProxyEndpointDown
         expr: |
           avg by (job, instance, cluster) (vault_kms_proxy_endpoint_circuit_open) == 1
@@ -59,13 +64,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Endpoints of Vault are down.
+          summary: Vault endpoints are down.
           description: >-
-            {{ $labels.instance }} cannot use {{ $value | humanizePercentage }} of the endpoints of the Vault
+            {{ $labels.instance }} cannot use {{ $value | humanizePercentage }} of the endpoints in Vault
             cluster {{ $labels.cluster }}.
           runbook_url: docs/runbook.md#vaultkmsproxyendpointdown
 
-      # The daemon renews or replaces a token after two thirds of its TTL.
+      # The daemon renews or replaces a token after two thirds of its TTL. If less than a fifth of
+      # the TTL remains, renewal must have failed.
       - alert: VaultKmsProxyTokenExpires
         expr: |
           vault_kms_proxy_token_expiry_timestamp_seconds - time()
@@ -74,13 +80,15 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The Vault token expires soon and was not renewed.
+          summary: The Vault token has not been renewed and expires soon.
           description: >-
-            The token of {{ $labels.instance }} for the Vault cluster {{ $labels.cluster }} expires in
-            {{ $value | humanizeDuration }}. Then all calls that need this cluster fail.
+            The token that {{ $labels.instance }} uses for Vault cluster {{ $labels.cluster }} expires in
+            {{ $value | humanizeDuration }}. After that, all calls that need this cluster will fail.
           runbook_url: docs/runbook.md#vaultkmsproxytokenexpires
 
-      # While Vault answers, the end is always `outage.maxAge` in the future. In an outage, it does not move.
+      # Outage protection keeps the daemon working without Vault for up to `outage.maxAge`. While
+      # Vault is available, the protection's expiry time keeps advancing. During an outage it stops
+      # advancing, and this alert fires when half of the protection period remains.
       - alert: VaultKmsProxyOutageProtectionEnds
         expr: |
           (vault_kms_proxy_outage_protected_until_timestamp_seconds - time() > 0)
@@ -91,10 +99,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Vault must answer before the outage protection ends.
+          summary: Outage protection will expire unless Vault becomes available.
           description: >-
-            For the key {{ $labels.kek }}, {{ $labels.instance }} works without Vault for another
-            {{ $value | humanizeDuration }}. After that, a kube-apiserver cannot start there.
+            {{ $labels.instance }} can use key {{ $labels.kek }} without Vault for another
+            {{ $value | humanizeDuration }}. After that, kube-apiserver cannot start on that node.
           runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionends
 
       - alert: VaultKmsProxyOutageProtectionNotReady
@@ -103,12 +111,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The outage protection does not work.
+          summary: Outage protection is not working.
           description: >-
-            For the key {{ $labels.kek }}, {{ $labels.instance }} cannot encrypt without Vault, although
-            outage.enabled is true. /readyz on the node says why.
+            Outage protection is enabled on {{ $labels.instance }}, but the daemon has no usable
+            local key for {{ $labels.kek }}, so it cannot encrypt while Vault is down. To see
+            why, check /readyz on that node.
           runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionnotready
 
+      # The seal key encrypts the keys that outage protection stores on disk. It is unrelated to
+      # Vault's seal.
       - alert: VaultKmsProxySealKeyLost
         expr: max by (job, instance) (vault_kms_proxy_outage_seal_key_lost) == 1
         for: 5m
@@ -127,10 +138,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A Transit key was lost or replaced. Restart no kube-apiserver.
+          summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
           description: >-
-            {{ $labels.instance }} has used versions of the key {{ $labels.kek }} that Vault no longer has.
-            Objects that were encrypted with them cannot be decrypted.
+            Vault no longer has versions of key {{ $labels.kek }} that {{ $labels.instance }} has used. Objects
+            that were encrypted with those versions cannot be decrypted, so kube-apiserver's cache may hold the
+            only readable copy.
           runbook_url: docs/runbook.md#vaultkmsproxykeylost
 
       - alert: VaultKmsProxyUndecryptable
@@ -141,8 +153,9 @@ groups:
         annotations:
           summary: Objects in etcd cannot be decrypted.
           description: >-
-            On {{ $labels.instance }}, {{ $value | printf "%.0f" }} Decrypt calls in 15 minutes needed another
-            key ({{ $labels.reason }}).
+            In the last 15 minutes, {{ $value | printf "%.0f" }} Decrypt calls on
+            {{ $labels.instance }} failed because none of the configured keys could decrypt the data
+            ({{ $labels.reason }}).
           runbook_url: docs/runbook.md#vaultkmsproxyundecryptable
 
       - alert: VaultKmsProxyKeysDiffer
@@ -151,13 +164,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The control-plane nodes encrypt with different keys.
+          summary: Control plane nodes are encrypting with different keys.
           description: >-
-            The nodes of the job {{ $labels.job }} encrypt with {{ $value }} different keys or key versions.
+            The nodes in job {{ $labels.job }} are encrypting with {{ $value }} different keys or key versions.
             After a rotation, all nodes normally switch at the same time.
           runbook_url: docs/runbook.md#vaultkmsproxykeysdiffer
 
-      # The timer on each node checks for drift every hour.
+      # Drift is a change to the control plane that conflicts with the encryption that you enabled,
+      # such as a kube-apiserver that has lost --encryption-provider-config. A systemd timer on each
+      # node checks for it hourly.
       - alert: VaultKmsProxyDrift
         expr: vault_kms_proxy_drift{kind!="never_scanned"} == 1
         for: 5m
@@ -166,11 +181,14 @@ groups:
         annotations:
           summary: The control plane no longer matches its encryption configuration.
           description: >-
-            The timer on {{ $labels.instance }} found drift: {{ $labels.kind }}. `vault-kms-proxy status` on that node
-            has the details. Run `{{ $labels.command }}`, which repairs it or says what to change.
+            The hourly check on {{ $labels.instance }} found drift: {{ $labels.kind }}. For details, run
+            `vault-kms-proxy status` on that node. Then run `{{ $labels.command }}`, which repairs the drift or
+            explains what to change.
           runbook_url: docs/runbook.md#vaultkmsproxydrift
 
-      # These series are absent or 0 where encryption is not enabled, or a scan cannot work. One failed run does not fire.
+      # The hourly timer also scans etcd for objects that need re-encryption. A single failed scan
+      # does not trigger this alert. If encryption is not enabled or a node is not set up for
+      # scanning, these series are absent or 0, so the alert does not fire.
       - alert: VaultKmsProxyScanMissing
         expr: |
           max by (job, instance) (vault_kms_proxy_drift{kind="never_scanned"}) == 1
@@ -179,13 +197,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Unencrypted objects and drift would go unnoticed.
+          summary: The hourly etcd scan is not completing.
           description: >-
-            No scan of etcd has completed on {{ $labels.instance }} in the last day. To see why, run
-            `vault-kms-proxy reencrypt` on that node.
+            No scan of etcd has completed on {{ $labels.instance }} in the last day, so unencrypted
+            objects and drift may go unnoticed. To see why, run `vault-kms-proxy reencrypt` on that
+            node.
           runbook_url: docs/runbook.md#vaultkmsproxyscanmissing
 
-      # The most recent scan of all nodes decides.
+      # All nodes scan the same etcd, so only the most recent scan counts.
       - alert: VaultKmsProxyStaleObjects
         expr: |
           vault_kms_proxy_scan_stale_objects > 0
@@ -197,26 +216,31 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Objects in etcd are unencrypted, or need an old key.
+          summary: Objects in etcd are unencrypted or need an old key.
           description: >-
-            Objects that {{ $labels.instance }} could not re-encrypt: {{ $value }}. To see why, run
-            `vault-kms-proxy reencrypt` on that node.
+            {{ $labels.instance }} could not re-encrypt {{ $value }} object(s). To see why, run `vault-kms-proxy
+            reencrypt` on that node.
           runbook_url: docs/runbook.md#vaultkmsproxystaleobjects
 
-      # A reload that removes a key is rejected for up to ten minutes after the last use of the key.
+      # A reload cannot remove a key that was used for decryption in the last ten minutes. The alert
+      # waits 15 minutes, so that the operator has time to retry a reload that was rejected for that
+      # reason.
       - alert: VaultKmsProxyReloadRejected
         expr: vault_kms_proxy_config_last_reload_successful == 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: The changed configuration was rejected.
+          summary: A configuration change was rejected.
           description: >-
-            {{ $labels.instance }} keeps its previous configuration. A restart would load the rejected file.
+            {{ $labels.instance }} is still using its previous configuration. Fix the configuration
+            file before you restart the daemon, because it would read the rejected file and might
+            fail to start.
           runbook_url: docs/runbook.md#vaultkmsproxyreloadrejected
 
-      # The daemon tests what its next start needs: the secret ID, the certificates and stateDir. It reports a
-      # certificate a week before it expires, or after nine tenths of a lifetime of less than 70 days.
+      # The daemon checks what it will need after a restart: the AppRole secret ID, the certificates
+      # and `stateDir`. The certificate check starts to fail when 7 days or 10% of the certificate's
+      # lifetime remains, whichever is shorter.
       - alert: VaultKmsProxyNextStartFails
         expr: |
           vault_kms_proxy_check_ok{check=~"cluster .+|TLS .+|stateDir"} == 0
@@ -225,10 +249,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: vault-kms-proxy works, but may not after its next start.
+          summary: vault-kms-proxy is working, but may fail after a restart.
           description: >-
-            Repair this before you restart anything on {{ $labels.instance }}: {{ $labels.check }}. /readyz on
-            the node says why.
+            The check "{{ $labels.check }}" is failing on {{ $labels.instance }}. Fix it before you restart
+            anything on that node. To see the cause, check /readyz there.
           runbook_url: docs/runbook.md#vaultkmsproxynextstartfails
 
       - alert: VaultKmsProxyCertificateRejected
@@ -244,8 +268,8 @@ groups:
         annotations:
           summary: A certificate was rejected.
           description: >-
-            On {{ $labels.instance }}, TLS with the Vault cluster {{ $labels.cluster }} fails, or the changed
-            certificate files cannot be used.
+            On {{ $labels.instance }}, TLS connections to Vault cluster {{ $labels.cluster }} are failing, or
+            the certificate files have changed and cannot be used.
           runbook_url: docs/runbook.md#vaultkmsproxycertificaterejected
 
       - alert: VaultKmsProxyPanic
@@ -254,13 +278,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: vault-kms-proxy has a bug.
+          summary: vault-kms-proxy panicked, which indicates a bug.
           description: >-
-            Panics on {{ $labels.instance }} within an hour: {{ $value | printf "%.0f" }}. The daemon still
-            serves.
+            The daemon on {{ $labels.instance }} panicked {{ $value | printf "%.0f" }} time(s) in the last hour.
+            It is still serving calls.
           runbook_url: docs/runbook.md#vaultkmsproxypanic
 
-      # kube-apiserver calls Status every minute with KMS v2, and tests Encrypt with KMS v1.
+      # kube-apiserver's health checks regularly call Status (KMS v2, every minute) or Encrypt (KMS
+      # v1). A daemon that receives no calls is therefore not in use.
       - alert: VaultKmsProxyUnused
         expr: |
           up{job=~".*vault-kms-proxy.*"} == 1
@@ -272,7 +297,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: kube-apiserver does not use vault-kms-proxy.
+          summary: kube-apiserver is not using vault-kms-proxy.
           description: >-
             On {{ $labels.instance }}, kube-apiserver has not called the daemon for 10 minutes.
           runbook_url: docs/runbook.md#vaultkmsproxyunused

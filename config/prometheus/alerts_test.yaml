@@ -1,10 +1,11 @@
-# `promtool test rules alerts_test.yaml` runs these tests. So does `.ci/run`.
+# Run these tests with `promtool test rules alerts_test.yaml`. `.ci/run` also runs them.
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 
 tests:
-  # Two nodes for two hours. Vault elects a leader after 30 minutes: one endpoint is down for two minutes, and
-  # some calls fail for 30 seconds. After an hour, the key is rotated and Vault restarts.
+  # Two control plane nodes run for two hours. Vault elects a leader after 30 minutes: one endpoint
+  # is down for two minutes, and some calls fail for 30 seconds. After an hour, the key is rotated
+  # and Vault restarts.
   - name: a healthy cluster triggers no alert
     interval: 15s
     input_series:
@@ -22,7 +23,7 @@ tests:
         values: 0x120 1x7 0x110 1x7 0x231
       - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="https://vault-2:8200"}'
         values: 0x246 1x7 0x225
-      # An endpoint that a reload adds by mistake, and the next one removes.
+      # One reload adds this endpoint by mistake, and the next reload removes it.
       - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="https://typo:8200"}'
         values: _x300 1x8 stale
       # A token with a TTL of one hour, which is renewed every 40 minutes.
@@ -54,7 +55,7 @@ tests:
       - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="cluster default"}'
         values: 1x120 0x7 1x351
       - { series: 'vault_kms_proxy_panics_total{job="vault-kms-proxy", instance="a"}', values: 0x480 }
-      # Vault is tested every minute. For ten minutes, it does not answer.
+      # The daemon checks Vault every minute. Vault is unreachable for ten minutes.
       - series: 'vault_kms_proxy_outage_protected_until_timestamp_seconds{job="vault-kms-proxy", instance="a", kek="kube"}'
         values: 0x8 43335+15x190 46185x40 46800+15x238
     promql_expr_test:
@@ -62,7 +63,7 @@ tests:
         eval_time: 2h
         exp_samples: []
 
-  - name: the daemon does not answer
+  - name: the daemon is unreachable
     interval: 15s
     input_series:
       - { series: 'up{job="vault-kms-proxy", instance="a"}', values: 0x40 }
@@ -74,8 +75,8 @@ tests:
             exp_annotations:
               summary: vault-kms-proxy is down.
               description: >-
-                Prometheus cannot scrape the daemon on a. Without it, kube-apiserver cannot start there, and
-                cannot read Secrets that are not in its cache.
+                Prometheus cannot scrape the daemon on a. Without the daemon, kube-apiserver on that node cannot
+                start, and cannot read Secrets that are not in its cache.
               runbook_url: docs/runbook.md#vaultkmsproxydown
 
   - name: no daemon is scraped
@@ -89,8 +90,8 @@ tests:
             exp_annotations:
               summary: vault-kms-proxy is down.
               description: >-
-                Prometheus cannot scrape the daemon on any node. Without it, kube-apiserver cannot start
-                there, and cannot read Secrets that are not in its cache.
+                Prometheus cannot scrape the daemon on any node. Without the daemon, kube-apiserver on that node
+                cannot start, and cannot read Secrets that are not in its cache.
               runbook_url: docs/runbook.md#vaultkmsproxydown
 
   - name: Status is not ok
@@ -105,7 +106,8 @@ tests:
             exp_annotations:
               summary: vault-kms-proxy cannot encrypt.
               description: >-
-                On a, KMS v2 Status is not ok. /readyz on the node says why.
+                The daemon on a reports itself as unhealthy to kube-apiserver (the KMS v2 Status
+                call). To see why, check /readyz on that node.
               runbook_url: docs/runbook.md#vaultkmsproxynotready
 
   - name: every tenth call fails
@@ -121,12 +123,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, severity: critical }
             exp_annotations:
-              summary: Calls from kube-apiserver fail.
+              summary: Calls from kube-apiserver are failing.
               description: >-
-                On a, 10% of the calls from kube-apiserver fail.
+                10% of calls from kube-apiserver are failing on a.
               runbook_url: docs/runbook.md#vaultkmsproxycallsfail
 
-  - name: all endpoints are down for some minutes
+  - name: all endpoints are down for a few minutes
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="1"}'
@@ -139,12 +141,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: warning }
             exp_annotations:
-              summary: Endpoints of Vault are down.
+              summary: Vault endpoints are down.
               description: >-
-                a cannot use 100% of the endpoints of the Vault cluster default.
+                a cannot use 100% of the endpoints in Vault cluster default.
               runbook_url: docs/runbook.md#vaultkmsproxyendpointdown
 
-  - name: one endpoint is down for long
+  - name: one endpoint is down for a long time
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="1"}'
@@ -157,9 +159,9 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: warning }
             exp_annotations:
-              summary: Endpoints of Vault are down.
+              summary: Vault endpoints are down.
               description: >-
-                a cannot use 50% of the endpoints of the Vault cluster default.
+                a cannot use 50% of the endpoints in Vault cluster default.
               runbook_url: docs/runbook.md#vaultkmsproxyendpointdown
 
   - name: the token is not renewed
@@ -175,14 +177,14 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: critical }
             exp_annotations:
-              summary: The Vault token expires soon and was not renewed.
+              summary: The Vault token has not been renewed and expires soon.
               description: >-
-                The token of a for the Vault cluster default expires in 10m 0s. Then all calls that need
-                this cluster fail.
+                The token that a uses for Vault cluster default expires in 10m 0s. After that, all calls that
+                need this cluster will fail.
               runbook_url: docs/runbook.md#vaultkmsproxytokenexpires
 
   # Here, outage.maxAge is 2h.
-  - name: Vault does not answer for more than an hour
+  - name: Vault is unavailable for more than an hour
     interval: 1m
     input_series:
       - series: 'vault_kms_proxy_outage_protected_until_timestamp_seconds{job="vault-kms-proxy", instance="a", kek="kube"}'
@@ -196,13 +198,13 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, kek: kube, severity: critical }
             exp_annotations:
-              summary: Vault must answer before the outage protection ends.
+              summary: Outage protection will expire unless Vault becomes available.
               description: >-
-                For the key kube, a works without Vault for another 50m 0s. After that, a kube-apiserver
-                cannot start there.
+                a can use key kube without Vault for another 50m 0s. After that, kube-apiserver cannot start on
+                that node.
               runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionends
 
-  - name: the policy allows no local key
+  - name: the Vault policy does not allow outage protection
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_outage_protected_until_timestamp_seconds{job="vault-kms-proxy", instance="a", kek="kube"}'
@@ -213,13 +215,14 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, kek: kube, severity: warning }
             exp_annotations:
-              summary: The outage protection does not work.
+              summary: Outage protection is not working.
               description: >-
-                For the key kube, a cannot encrypt without Vault, although outage.enabled is true. /readyz on
-                the node says why.
+                Outage protection is enabled on a, but the daemon has no usable local key for
+                kube, so it cannot encrypt while Vault is down. To see why, check /readyz on that
+                node.
               runbook_url: docs/runbook.md#vaultkmsproxyoutageprotectionnotready
 
-  - name: the TPM of one node no longer decrypts its seal key
+  - name: one node's TPM can no longer decrypt the seal key
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_outage_seal_key_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
@@ -249,13 +252,13 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, kek: kube, severity: critical }
             exp_annotations:
-              summary: A Transit key was lost or replaced. Restart no kube-apiserver.
+              summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
               description: >-
-                a has used versions of the key kube that Vault no longer has. Objects that were encrypted
-                with them cannot be decrypted.
+                Vault no longer has versions of key kube that a has used. Objects that were encrypted with those
+                versions cannot be decrypted, so kube-apiserver's cache may hold the only readable copy.
               runbook_url: docs/runbook.md#vaultkmsproxykeylost
 
-  - name: one object needs another key
+  - name: one object needs a key that is not configured
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_undecryptable_total{job="vault-kms-proxy", instance="a", reason="unknown_key"}'
@@ -268,7 +271,8 @@ tests:
             exp_annotations:
               summary: Objects in etcd cannot be decrypted.
               description: >-
-                On a, 3 Decrypt calls in 15 minutes needed another key (unknown_key).
+                In the last 15 minutes, 3 Decrypt calls on a failed because none of the configured
+                keys could decrypt the data (unknown_key).
               runbook_url: docs/runbook.md#vaultkmsproxyundecryptable
 
   - name: a node keeps the old key version
@@ -284,21 +288,22 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, severity: warning }
             exp_annotations:
-              summary: The control-plane nodes encrypt with different keys.
+              summary: Control plane nodes are encrypting with different keys.
               description: >-
-                The nodes of the job vault-kms-proxy encrypt with 2 different keys or key versions. After a
+                The nodes in job vault-kms-proxy are encrypting with 2 different keys or key versions. After a
                 rotation, all nodes normally switch at the same time.
               runbook_url: docs/runbook.md#vaultkmsproxykeysdiffer
 
-  # In one cluster, the timers are off. In another one, a Secret cannot be rewritten.
-  - name: clusters whose objects are not all encrypted are named
+  # Each job is a Kubernetes cluster. In the job "off", the hourly scan is disabled. In the job
+  # "plain", a Secret cannot be re-encrypted.
+  - name: missing scans and stale objects are reported per cluster
     interval: 1m
     input_series:
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="off", instance="a"}', values: 0x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="off", instance="a"}', values: 0x3700 }
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="b"}', values: 1x3700 }
-      # An earlier result.
+      # Node c has an older scan, which is ignored.
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="c"}', values: -60+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="c"}', values: 7x3700 }
     alert_rule_test:
@@ -310,22 +315,24 @@ tests:
         exp_alerts:
           - exp_labels: { job: "off", instance: a, severity: warning }
             exp_annotations: &scan_missing
-              summary: Unencrypted objects and drift would go unnoticed.
+              summary: The hourly etcd scan is not completing.
               description: >-
-                No scan of etcd has completed on a in the last day. To see why, run `vault-kms-proxy reencrypt` on that
-                node.
+                No scan of etcd has completed on a in the last day, so unencrypted objects and drift
+                may go unnoticed. To see why, run `vault-kms-proxy reencrypt` on that node.
               runbook_url: docs/runbook.md#vaultkmsproxyscanmissing
       - alertname: VaultKmsProxyStaleObjects
         eval_time: 2h
         exp_alerts:
           - exp_labels: { job: plain, instance: b, severity: warning }
             exp_annotations:
-              summary: Objects in etcd are unencrypted, or need an old key.
+              summary: Objects in etcd are unencrypted or need an old key.
               description: >-
-                Objects that b could not re-encrypt: 1. To see why, run `vault-kms-proxy reencrypt` on that node.
+                b could not re-encrypt 1 object(s). To see why, run `vault-kms-proxy reencrypt` on that node.
               runbook_url: docs/runbook.md#vaultkmsproxystaleobjects
 
-  # Node a has never completed a scan, b has lost its flags, the first scan on c failed once, and d cannot scan.
+  # Node a has never completed a scan. The kube-apiserver on node b has lost
+  # --encryption-provider-config. The first scan on node c failed, and the next one succeeded. Node
+  # d is not set up for scanning.
   - name: drift is reported with the command that repairs it
     interval: 1m
     input_series:
@@ -344,8 +351,9 @@ tests:
             exp_annotations:
               summary: The control plane no longer matches its encryption configuration.
               description: >-
-                The timer on b found drift: manifest_lost_flags. `vault-kms-proxy status` on that node has the details. Run
-                `vault-kms-proxy enable --apply`, which repairs it or says what to change.
+                The hourly check on b found drift: manifest_lost_flags. For details, run `vault-kms-proxy status` on
+                that node. Then run `vault-kms-proxy enable --apply`, which repairs the drift or explains what
+                to change.
               runbook_url: docs/runbook.md#vaultkmsproxydrift
       - alertname: VaultKmsProxyScanMissing
         eval_time: 3h
@@ -359,7 +367,7 @@ tests:
       - series: 'vault_kms_proxy_config_last_reload_successful{job="vault-kms-proxy", instance="a"}'
         values: 0x80
     alert_rule_test:
-      # A removed key may have to be unused for ten minutes.
+      # A reload cannot remove a key that was used in the last ten minutes, so the alert waits.
       - alertname: VaultKmsProxyReloadRejected
         eval_time: 12m
         exp_alerts: []
@@ -368,12 +376,13 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
             exp_annotations:
-              summary: The changed configuration was rejected.
+              summary: A configuration change was rejected.
               description: >-
-                a keeps its previous configuration. A restart would load the rejected file.
+                a is still using its previous configuration. Fix the configuration file before you
+                restart the daemon, because it would read the rejected file and might fail to start.
               runbook_url: docs/runbook.md#vaultkmsproxyreloadrejected
 
-  - name: the secret ID was destroyed, and calls still work
+  - name: the secret ID was destroyed, but calls still work
     interval: 15s
     input_series:
       - { series: 'vault_kms_proxy_ready{job="vault-kms-proxy", instance="a"}', values: 1x80 }
@@ -387,12 +396,13 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, check: cluster default, severity: warning }
             exp_annotations:
-              summary: vault-kms-proxy works, but may not after its next start.
+              summary: vault-kms-proxy is working, but may fail after a restart.
               description: >-
-                Repair this before you restart anything on a: cluster default. /readyz on the node says why.
+                The check "cluster default" is failing on a. Fix it before you restart anything on that node. To
+                see the cause, check /readyz there.
               runbook_url: docs/runbook.md#vaultkmsproxynextstartfails
 
-  - name: the changed files cannot be used
+  - name: the changed certificate files cannot be used
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_tls_files_ok{job="vault-kms-proxy", instance="a", cluster="default"}'
@@ -405,11 +415,11 @@ tests:
             exp_annotations:
               summary: A certificate was rejected.
               description: >-
-                On a, TLS with the Vault cluster default fails, or the changed certificate files cannot be
-                used.
+                On a, TLS connections to Vault cluster default are failing, or the certificate files have
+                changed and cannot be used.
               runbook_url: docs/runbook.md#vaultkmsproxycertificaterejected
 
-  - name: the certificate of Vault has expired
+  - name: Vault's certificate has expired
     interval: 15s
     input_series:
       - series: 'vault_kms_proxy_vault_request_duration_seconds_count{job="vault-kms-proxy", instance="a", cluster="default", outcome="tls"}'
@@ -422,8 +432,8 @@ tests:
             exp_annotations:
               summary: A certificate was rejected.
               description: >-
-                On a, TLS with the Vault cluster default fails, or the changed certificate files cannot be
-                used.
+                On a, TLS connections to Vault cluster default are failing, or the certificate files have
+                changed and cannot be used.
               runbook_url: docs/runbook.md#vaultkmsproxycertificaterejected
 
   - name: one call panicked
@@ -436,12 +446,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
             exp_annotations:
-              summary: vault-kms-proxy has a bug.
+              summary: vault-kms-proxy panicked, which indicates a bug.
               description: >-
-                Panics on a within an hour: 1. The daemon still serves.
+                The daemon on a panicked 1 time(s) in the last hour. It is still serving calls.
               runbook_url: docs/runbook.md#vaultkmsproxypanic
 
-  - name: only the liveness probe calls
+  - name: only the liveness probe calls the daemon
     interval: 15s
     input_series:
       - { series: 'up{job="vault-kms-proxy", instance="a"}', values: 1x100 }
@@ -453,7 +463,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
             exp_annotations:
-              summary: kube-apiserver does not use vault-kms-proxy.
+              summary: kube-apiserver is not using vault-kms-proxy.
               description: >-
                 On a, kube-apiserver has not called the daemon for 10 minutes.
               runbook_url: docs/runbook.md#vaultkmsproxyunused

@@ -1,11 +1,13 @@
-# AppRole auth: one role per node. Secret IDs are issued outside of Terraform, so that its state never contains one.
+# AppRole auth: one role per control plane node. Secret IDs are issued outside of Terraform, so that
+# the Terraform state never contains one.
 
 locals {
   uses_approle  = length(var.approle_nodes) > 0
   approle_mount = "kms-${var.cluster}.approle"
 }
 
-# The additional rule lets the daemon test whether its own secret ID still works.
+# In addition to the Transit rules, this policy lets the daemon check whether its own secret ID is
+# still valid.
 resource "vault_policy" "approle" {
   count = local.uses_approle ? 1 : 0
   name  = "kms-${var.cluster}.approle"
@@ -15,7 +17,8 @@ resource "vault_policy" "approle" {
   ])
 }
 
-# A lock-out does not replace this mount, because that would destroy the role ID and the secret ID of every node.
+# Unlike the certificate auth mount, this mount is kept when a compromised node is locked out.
+# Replacing it would destroy every node's role ID and secret ID.
 resource "vault_auth_backend" "approle" {
   count       = local.uses_approle ? 1 : 0
   type        = "approle"
@@ -31,7 +34,7 @@ resource "vault_approle_auth_backend_role" "node" {
   token_bound_cidrs     = each.value
   token_policies        = [vault_policy.approle[0].name]
   token_period          = local.token_period
-  # Batch tokens cannot be revoked.
+  # Use service tokens, because batch tokens cannot be revoked.
   token_type = "service"
 }
 
@@ -40,8 +43,8 @@ resource "terraform_data" "approle_nodes" {
   triggers_replace = var.approle_nodes
 }
 
-# Deleting a role does not revoke its tokens. So after each change of the nodes, this revokes all tokens of the mount.
-# The remaining nodes log in again.
+# Deleting a role does not revoke its tokens, so revoke all tokens on the mount whenever
+# approle_nodes changes. The remaining nodes log in again.
 resource "vault_generic_endpoint" "revoke_tokens" {
   count          = local.uses_approle ? 1 : 0
   path           = "sys/leases/revoke-prefix/auth/${vault_auth_backend.approle[0].path}"

@@ -1,4 +1,8 @@
-# Certificate auth: the nodes log in with the client certificate that they use for etcd.
+# Certificate auth: the control plane nodes log in with the client certificate that they use for
+# etcd.
+#
+# Vault normally trusts the cluster's etcd CA. After a node is compromised, a lock-out makes Vault
+# trust only the client certificates of the remaining nodes. See docs/incidents/compromised-node.md.
 
 data "tls_certificate" "etcd_ca" {
   count   = var.etcd_ca == null ? 0 : 1
@@ -48,7 +52,9 @@ locals {
   )
 }
 
-# Remembers each locked-out CA, so that reverting the lock-out in version control cannot let the attacker back in.
+# Records each locked-out CA, so that reverting the lock-out in version control cannot let the
+# attacker back in. Because of prevent_destroy, Terraform rejects any plan that removes a CA from
+# locked_out_cas.
 resource "terraform_data" "locked_out_ca" {
   for_each = local.locked_out_fingerprints
 
@@ -57,7 +63,8 @@ resource "terraform_data" "locked_out_ca" {
   }
 }
 
-# Replaced whenever the trusted certificates change.
+# This resource is replaced whenever the trusted certificates change, which in turn replaces the
+# auth mount and revokes the mount's tokens.
 resource "terraform_data" "trust" {
   count            = var.etcd_ca == null ? 0 : 1
   triggers_replace = { certificates = local.cert_roles, common_name = var.common_name }
@@ -81,7 +88,7 @@ resource "vault_policy" "cert" {
   policy = local.key_rules
 }
 
-# Replacing the mount revokes this cluster's tokens, and no others.
+# Replacing the mount revokes this Kubernetes cluster's tokens without affecting other clusters.
 resource "vault_auth_backend" "cert" {
   count       = var.etcd_ca == null ? 0 : 1
   type        = "cert"
@@ -101,7 +108,7 @@ resource "vault_cert_auth_backend_role" "cert" {
   allowed_common_names = [var.common_name]
   token_policies       = [vault_policy.cert[0].name]
   token_period         = local.token_period
-  # Batch tokens cannot be revoked.
+  # Use service tokens, because batch tokens cannot be revoked.
   token_type = "service"
 
   lifecycle {

@@ -1,12 +1,18 @@
-# The Vault setup for one Kubernetes cluster, as vault.sh creates it. See docs/get-started/prepare-vault.md.
+# Sets up Vault for one Kubernetes cluster, in the same way as vault.sh. See
+# docs/get-started/prepare-vault.md.
 
 locals {
-  # A token must outlast an outage of Vault. The daemon renews it.
+  # The daemon cannot renew its token during a Vault outage, so the token period (in seconds) must
+  # be longer than the longest expected outage.
   token_period = 86400
   description  = "vault-kms-proxy on the cluster ${var.cluster}"
 
-  # There is no `create` on encrypt: Vault would silently replace a deleted key with a new one. `hmac` derives the
-  # local key, so it is as powerful as `decrypt`. The comment makes vault.sh refuse changes that an apply would undo.
+  # Do not grant `create` on encrypt, or Vault would silently replace a deleted key with a new one.
+  #
+  # Treat access to `hmac` like access to `decrypt`. The daemon uses `hmac` to derive the local key,
+  # which can encrypt and decrypt data while Vault is down.
+  #
+  # The managed-by comment makes vault.sh refuse changes that the next `terraform apply` would undo.
   key_rules = <<-END
     # managed-by: terraform
     path "${var.transit_mount}/encrypt/${var.cluster}" { capabilities = ["update"] }
@@ -19,12 +25,14 @@ locals {
 resource "vault_transit_secret_backend_key" "kek" {
   backend = var.transit_mount
   name    = var.cluster
-  # prevent_destroy has no effect once the module block is removed. Vault then still refuses to delete the key.
+  # prevent_destroy has no effect once the module block is removed. This setting makes Vault refuse
+  # to delete the key even then.
   deletion_allowed = false
 
   lifecycle {
     prevent_destroy = true
-    # Operators change these when they rotate, archive or back up the key.
+    # Operators change these settings when they rotate, archive or back up the key, so Terraform
+    # must not revert them.
     ignore_changes = [
       auto_rotate_period,
       min_decryption_version,

@@ -17,7 +17,7 @@ locals {
 }
 
 output "vault_plugin_yaml" {
-  description = "The cluster's vault-plugin.yaml. Add addr, and vaultCACert and namespace if you need them."
+  description = "The cluster's vault-plugin.yaml. You must add addr. If necessary, also add vaultCACert and namespace."
   value       = <<-END
     keyNames: ["${vault_transit_secret_backend_key.kek.name}"]
     transitPath: ${var.transit_mount}

@@ -42,7 +42,7 @@ variable "common_name" {
 
 variable "locked_out_cas" {
   description = <<-END
-    For certificate auth: every etcd CA whose key an attacker has, in PEM format. While etcd_ca is in this list, only
+    For certificate auth: every etcd CA with a compromised private key, in PEM format. While etcd_ca is in this list, only
     the certificates in allow_only can log in. An entry can never be removed.
   END
   type        = list(string)
@@ -55,7 +55,7 @@ variable "locked_out_cas" {
 }
 
 variable "allow_only" {
-  description = "For certificate auth, during a lock-out: the client certificate of each remaining node, in PEM format."
+  description = "For certificate auth, after a node is compromised: the client certificate of each remaining node, in PEM format."
   type        = map(string)
   default     = {}
 

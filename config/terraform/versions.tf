@@ -6,7 +6,7 @@ terraform {
       source  = "hashicorp/vault"
       version = "~> 5.9"
     }
-    # Only parses certificates.
+    # Used only to parse certificates.
     tls = {
       source  = "hashicorp/tls"
       version = "~> 4.3"

@@ -1,4 +1,5 @@
-//! Checks each endpoint of a Vault cluster on its own. The other checks use failover, which hides a faulty endpoint.
+//! Checks each [`Endpoint`] of a Vault cluster individually. The token and KEK checks in
+//! `online.rs` fail over between endpoints, so they would not notice a faulty one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,30 +11,32 @@ use tower::ServiceExt as _;
 use super::report::Report;
 use crate::clock::Deadline;
 use crate::tls::LoadedTls;
-use crate::vault::answer::NOT_VAULTS;
 use crate::vault::certificates::new_client;
 use crate::vault::endpoints::{Endpoint, Endpoints, OTHER_CLUSTER};
+use crate::vault::response::NOT_FROM_VAULT;
 use crate::vault::role::Role;
-use crate::vault::{Answer, Call, Cluster, Fault, sys_health};
+use crate::vault::{Call, Cluster, Fault, Response, health_check};
 
-/// The number of requests with the token to each endpoint. Each has its own connection, so that a load balancer
-/// spreads them over the nodes behind it.
-const PROBES: usize = 6;
+/// The number of authenticated requests to send to each endpoint. Each request uses a new
+/// connection, so that a load balancer spreads them across its backends.
+const PROBE_COUNT: usize = 6;
 
-/// How long a standby may reject a new token. One that has just restarted lags by up to 2.5 s.
+/// How long to keep retrying while an endpoint rejects a newly issued token. A standby that has
+/// just restarted can lag behind the active node by up to 2.5 s.
 const STANDBY_LAG: Duration = Duration::from_secs(3);
 
-/// The delay before a rejected token is sent again.
-const RETRY: Duration = Duration::from_millis(100);
+/// The delay before retrying a request whose token was rejected.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The result of a request for `sys/health`.
+/// The result of a `sys/health` request.
 struct HealthCheck {
     endpoint: Arc<Endpoint>,
-    result: Result<(Role, Answer), Fault>,
+    result: Result<(Role, Response), Fault>,
     latency: Duration,
 }
 
-/// Reports the health of each endpoint. Returns those that should accept the cluster's token.
+/// Reports the health of each endpoint, and returns the endpoints that are expected to accept the
+/// daemon's token.
 pub(super) async fn check_health(
     report: &mut Report,
     endpoints: &Endpoints,
@@ -41,20 +44,23 @@ pub(super) async fn check_health(
 ) -> Vec<Arc<Endpoint>> {
     let current = endpoints.current();
     let checks = join_all(current.iter().map(|endpoint| request_health(endpoint, timeout))).await;
-    let responds = |endpoint: &Endpoint| {
-        let mut own = checks.iter().filter(|check| check.endpoint.name == endpoint.name);
-        own.any(|check| check.result.as_ref().is_ok_and(|(role, _)| role.problem().is_none()))
+    let is_responsive = |endpoint: &Endpoint| {
+        let mut endpoint_checks =
+            checks.iter().filter(|check| check.endpoint.name == endpoint.name);
+        endpoint_checks
+            .any(|check| check.result.as_ref().is_ok_and(|(role, _)| role.problem().is_none()))
     };
+
     let mut first_cluster_id = None;
     let mut healthy = Vec::new();
     for HealthCheck { endpoint, result, latency } in &checks {
         let name = &endpoint.name;
-        let (role, answer) = match result {
-            Ok(response) => response,
+        let (role, response) = match result {
+            Ok(health) => health,
             Err(fault) => {
                 match endpoints
-                    .ip_version_mismatch(endpoint, responds)
-                    .filter(|_| fault.is_silence())
+                    .ip_version_mismatch(endpoint, is_responsive)
+                    .filter(|_| fault.is_no_response())
                 {
                     Some(mismatch) => report.warn(format_args!("{name}: {fault}. {mismatch}")),
                     None => report.fail(format_args!("{name}: {fault}")),
@@ -67,19 +73,21 @@ pub(super) async fn check_health(
             continue;
         }
         if *role == Role::Unknown {
-            // The daemon uses such an endpoint, so the requests with the token decide.
-            let why = answer.fault.as_ref().map_or_else(|| NOT_VAULTS.to_owned(), Fault::to_string);
+            // The daemon still uses this endpoint, so only warn here.
+            // `check_authenticated_requests` tests whether the endpoint works.
+            let reason =
+                response.fault.as_ref().map_or_else(|| NOT_FROM_VAULT.to_owned(), Fault::to_string);
             report.warn(format_args!(
-                "{name}: sys/health: {why}. Without sys/health, the daemon cannot identify the active \
-                 node, and may not notice a lost key"
+                "{name}: sys/health: {reason}. Without sys/health, the daemon cannot identify \
+                 the active node, and may not notice a lost key"
             ));
             healthy.push(Arc::clone(endpoint));
             continue;
         }
 
-        let version = answer.body["version"].as_str().unwrap_or("unknown version");
+        let version = response.body["version"].as_str().unwrap_or("unknown version");
         let summary = format!("{name}: {role}, {version}, {} ms", latency.as_millis());
-        let cluster_id = answer.body["cluster_id"].as_str();
+        let cluster_id = response.body["cluster_id"].as_str();
         if cluster_id.is_some_and(|id| *first_cluster_id.get_or_insert(id) != id) {
             report.fail(format_args!("{summary}, but it {OTHER_CLUSTER}"));
         } else {
@@ -90,15 +98,16 @@ pub(super) async fn check_health(
     healthy
 }
 
+/// Sends `sys/health` to `endpoint`, to find its Vault node's role, such as active or standby.
 async fn request_health(endpoint: &Arc<Endpoint>, timeout: Duration) -> HealthCheck {
     let start = Instant::now();
-    let answer = endpoint.transport.clone().oneshot(sys_health::request(timeout)).await;
-    let result = answer.and_then(|answer| Ok((sys_health::read(&answer)?.role, answer)));
+    let sent = endpoint.transport.clone().oneshot(health_check::request(timeout)).await;
+    let result = sent.and_then(|response| Ok((health_check::parse(&response)?.role, response)));
     HealthCheck { endpoint: Arc::clone(endpoint), result, latency: start.elapsed() }
 }
 
-/// Reports the `endpoints` that pass health checks, but do not serve every request with the token.
-pub(super) async fn check_requests(
+/// Reports any of `endpoints` that pass health checks but fail authenticated requests.
+pub(super) async fn check_authenticated_requests(
     report: &mut Report,
     cluster: &Cluster,
     endpoints: &[Arc<Endpoint>],
@@ -108,19 +117,23 @@ pub(super) async fn check_requests(
     let Some(lookup) = cluster.token_lookup() else { return };
     let probes = endpoints.iter().map(|endpoint| probe(endpoint, tls, &lookup, timeout));
     let results = join_all(probes).await;
-    // Then the cause is not one endpoint, but a policy or proxy that forbids the lookup. Calls may still work.
+
+    // `Fault::Forbidden` is a 403 without a known Vault error message. If every endpoint returns
+    // one, the cause is a policy or a proxy in front of Vault, not a faulty endpoint. Transit
+    // requests may still work, so only warn.
     let is_forbidden_everywhere =
         results.iter().flatten().all(|result| matches!(result, Err(Fault::Forbidden(_))));
     for (endpoint, results) in endpoints.iter().zip(results) {
         let faults: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
         let Some(fault) = faults.last() else { continue };
         let text = format!(
-            "{}: {} of {} requests with the token were not served: {fault}",
+            "{}: {} of {} authenticated requests failed: {fault}",
             endpoint.name,
             faults.len(),
             results.len()
         );
-        // The daemon retries these. If that does not help, the checks of the keys fail.
+        // The daemon retries these faults. A warning is enough, because the KEK checks fail if
+        // retrying does not help.
         let is_transient = matches!(fault, Fault::Redirected { .. } | Fault::RateLimited { .. });
         if is_transient || is_forbidden_everywhere || faults.len() < results.len() {
             report.warn(text);
@@ -130,24 +143,27 @@ pub(super) async fn check_requests(
     }
 }
 
-/// Sends `lookup` up to [`PROBES`] times. Stops after a timeout, and before it would exhaust a rate limit further.
+/// Sends the token `lookup` (`lookup-self`) to `endpoint` repeatedly, until there are
+/// [`PROBE_COUNT`] results. Stops early after a timeout or a rate limit error.
 async fn probe(
     endpoint: &Endpoint,
     tls: &LoadedTls,
     lookup: &Call,
     timeout: Duration,
 ) -> Vec<Result<(), Fault>> {
-    let lag = Deadline::after(STANDBY_LAG);
+    let lag_deadline = Deadline::after(STANDBY_LAG);
     let mut results = Vec::new();
-    while results.len() < PROBES {
+    while results.len() < PROBE_COUNT {
         let call = Call { deadline: Deadline::after(timeout), ..lookup.clone() };
         let fault =
-            new_client(endpoint, tls).send(call).await.map_or_else(Some, |answer| answer.fault);
+            new_client(endpoint, tls).send(call).await.map_or_else(Some, |response| response.fault);
         match fault {
-            // A refusal by the policy shows that the endpoint accepts the token.
+            // A rejection such as a policy denial still proves that the endpoint accepts the token.
             None | Some(Fault::Refused(_)) => results.push(Ok(())),
-            Some(Fault::TokenRejected | Fault::Forbidden(_)) if !lag.remaining().is_zero() => {
-                sleep(RETRY).await;
+            Some(Fault::TokenRejected | Fault::Forbidden(_))
+                if !lag_deadline.remaining().is_zero() =>
+            {
+                sleep(RETRY_DELAY).await;
             }
             Some(fault @ (Fault::Deadline | Fault::RateLimited { .. })) => {
                 results.push(Err(fault));

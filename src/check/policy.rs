@@ -1,8 +1,10 @@
-//! The policy rules that a key needs, and the advice when the token lacks them.
+//! The Vault policy rules that a Transit key requires, and the advice to give when the token lacks
+//! them.
 //!
-//! A denial does not always mean that the policy is too narrow. The configuration may name another cluster's key, or
-//! Vault may have chosen another cluster's role. Adding the rules would then give one cluster access to the Secrets
-//! of another, so the advice mentions that last.
+//! A denial does not always mean that the policy is too narrow. The configuration may refer to the
+//! Transit key of another Kubernetes cluster, or Vault may have issued the token for that cluster's
+//! auth role. In either case, adding the rules would give one cluster access to another cluster's
+//! Secrets, so the advice mentions the rules last.
 
 use std::fmt;
 
@@ -15,18 +17,20 @@ pub(super) struct Rule {
     pub(super) capability: &'static str,
 }
 
-/// What a daemon does with a Transit key.
+/// An operation that the daemon performs on a Transit key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
     Encrypt,
     Decrypt,
+    /// Fetches the key's metadata.
     Read,
-    /// Derives a local key for outage protection.
+    /// Derives a local key, which outage protection uses to keep working while Vault is
+    /// unavailable.
     Hmac,
 }
 
 impl Operation {
-    /// The rule that allows this operation on `kek`.
+    /// Returns the rule that allows this operation on `kek`.
     pub(super) fn rule(self, kek: &KekSettings) -> Rule {
         let (segment, capability) = match self {
             Self::Encrypt => ("encrypt", "update"),
@@ -44,15 +48,15 @@ impl fmt::Display for Rule {
     }
 }
 
-/// The rules for `operations` on `kek`, on one line.
-pub(super) fn rules(operations: &[Operation], kek: &KekSettings) -> String {
+/// Formats the rules for `operations` on `kek` as a single line.
+pub(super) fn format_rules(operations: &[Operation], kek: &KekSettings) -> String {
     let rules: Vec<_> =
         operations.iter().map(|operation| operation.rule(kek).to_string()).collect();
     rules.join("; ")
 }
 
-/// The advice for a token that may not use `kek`, with the likeliest mistake first. `role` is the role that Vault
-/// has chosen, if it is known.
+/// Returns the advice for a token that is denied access to `kek`, starting with the most likely
+/// mistake. `role` is the auth role that the token was issued for, if known.
 pub(super) fn explain_denial(
     auth: &AuthSettings,
     role: Option<&str>,
@@ -60,24 +64,26 @@ pub(super) fn explain_denial(
     missing: &[Operation],
 ) -> String {
     let key = format!("{}/{}", kek.mount, kek.transit_key);
-    let holder = role.map_or_else(|| "the token".to_owned(), |role| format!("role {role}"));
-    let check_key = "that keyNames, transitPath and namespace name this cluster's key";
-    let mistakes = match setting_for_role(auth) {
+    let subject = role.map_or_else(|| "the token".to_owned(), |role| format!("role {role}"));
+    let key_settings_hint = "that keyNames, transitPath and namespace refer to this cluster's key";
+    let likely_causes = match unset_role_setting(auth) {
         Some(setting) => format!(
-            "Vault chose {holder} because {setting} is not set. If that is not this cluster's role, set \
-             {setting}. Otherwise, check {check_key}"
+            "Vault chose {subject} because {setting} is not set. If that is not this cluster's \
+             role, set {setting}. Otherwise, check {key_settings_hint}"
         ),
-        None => format!("Check {check_key}, and that {holder} belongs to this cluster"),
+        None => format!("Check {key_settings_hint}, and that {subject} belongs to this cluster"),
     };
     format!(
-        "{holder} may not use {key}. {mistakes}. Only if both are right, add to the policy: {}",
-        rules(missing, kek)
+        "{subject} is not allowed to use {key}. {likely_causes}. Only if both are correct, add \
+         these rules to the policy: {}",
+        format_rules(missing, kek)
     )
 }
 
-/// The setting that would select the role, if the configuration leaves the choice to Vault. With a certificate, Vault
-/// takes any role of the mount that matches it. With a JWT, it takes the mount's default role.
-fn setting_for_role(auth: &AuthSettings) -> Option<&'static str> {
+/// Returns the name of the role setting, such as `auth.cert.role`, if it is not set. Vault then
+/// chooses the role itself. For certificate auth, Vault picks any role on the mount that matches
+/// the certificate. For JWT auth, it uses the mount's default role.
+fn unset_role_setting(auth: &AuthSettings) -> Option<&'static str> {
     let AuthSettings::Login(login) = auth else { return None };
     let (field, setting) = match login.method {
         "cert" => ("name", "auth.cert.role"),

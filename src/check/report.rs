@@ -1,29 +1,31 @@
-//! The results of `check`.
+//! Collects and prints the results of `check`.
 
 use std::fmt;
 
 use crate::config::diagnostics::Problem;
 
-/// Passes each result to the command line as soon as it is known, and counts the results.
+/// Streams each result to a sink as soon as it is available, and counts warnings and failures.
 #[derive(Debug)]
 pub(crate) struct Report {
     sink: fn(&str),
     warnings: usize,
+    /// The number of failed checks and configuration errors.
     pub(crate) failures: usize,
-    /// Whether a login was refused, or its secret could not be read.
-    pub(crate) is_login_refused: bool,
+    /// Whether Vault rejected a login, or the credentials could not be read.
+    pub(crate) is_login_rejected: bool,
+    /// Whether [`Self::heading`] has been called.
     has_sections: bool,
 }
 
 // === impl Report ===
 
 impl Report {
-    /// `sink` receives text that includes its line breaks.
+    /// Creates an empty report. The text passed to `sink` already includes its line breaks.
     pub(crate) fn new(sink: fn(&str)) -> Self {
-        Self { sink, warnings: 0, failures: 0, is_login_refused: false, has_sections: false }
+        Self { sink, warnings: 0, failures: 0, is_login_rejected: false, has_sections: false }
     }
 
-    /// Adds text that is not a result.
+    /// Writes text that does not count as a result.
     pub(crate) fn write(&self, text: impl fmt::Display) {
         (self.sink)(&text.to_string());
     }
@@ -34,16 +36,18 @@ impl Report {
         self.write(format_args!("\n{text}\n"));
     }
 
+    /// Reports a check that passed.
     pub(crate) fn ok(&self, text: impl fmt::Display) {
         self.write(format_args!("  ok   {text}\n"));
     }
 
-    /// It works, but should be changed.
+    /// Reports something that works but should be changed.
     pub(crate) fn warn(&mut self, text: impl fmt::Display) {
         self.warnings += 1;
         self.write(format_args!("  warn {text}\n"));
     }
 
+    /// Reports a check that failed.
     pub(crate) fn fail(&mut self, text: impl fmt::Display) {
         self.failures += 1;
         self.write(format_args!("  FAIL {text}\n"));
@@ -56,7 +60,7 @@ impl Report {
         self.write(format_args!("{problem}\n"));
     }
 
-    /// Writes the summary.
+    /// Writes the summary line, if the report has any sections.
     pub(crate) fn finish(&self) {
         if self.has_sections {
             self.write(format_args!("\n{}\n", self.summary()));

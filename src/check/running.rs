@@ -1,24 +1,28 @@
-//! Compares the configuration with that of the running daemon: what a reload would change, and
-//! whether the daemon would reject the reload.
+//! Compares a configuration with the running daemon's, to show what a reload would change and
+//! whether the daemon would reject that reload.
 
 use std::time::Duration;
 
 use super::report::Report;
-use crate::config::change::{differences, forbidden};
+use crate::config::change::{differences, rejected_changes};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
 use crate::control_plane::daemon;
-use crate::daemon::statusz::{DaemonStatus, Running};
+use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::text::one_line;
 
-/// How long the daemon may take to answer. For its status, it reads all keys.
+/// How long to wait for the daemon to respond. It fetches the metadata of every Transit key from
+/// Vault before it responds to `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports what a reload would change. It is a failure if the daemon would reject the reload, if it
-/// lacks a variable of this shell, or if the daemon at `url` does not answer.
+/// Reports what a reload would change. Each of the following is reported as a failure:
 ///
-/// Without `url`, asks the daemon at its loopback address in `settings`. If none answers,
-/// or if that daemon uses another configuration file, reports nothing.
+/// - The daemon would reject the reload.
+/// - An environment variable in this shell sets a different value than the daemon uses.
+/// - The daemon at `url` is unreachable.
+///
+/// If `url` is `None`, queries the loopback admin address in `settings`. In that case, reports
+/// nothing if the daemon is unreachable or uses a different configuration file.
 pub(crate) async fn compare(
     report: &mut Report,
     url: Option<&str>,
@@ -28,9 +32,8 @@ pub(crate) async fn compare(
     if let Some(url) = url {
         return match daemon::fetch(url, "/configz", TIMEOUT).await {
             Ok(running) => compare_with(report, &running, sources),
-            Err(why) => {
-                report.fail(format_args!("cannot read the running configuration from {url}: {why}"))
-            }
+            Err(error) => report
+                .fail(format_args!("cannot read the running configuration from {url}: {error}")),
         };
     }
     if let Some(running) = daemon::running_config(settings, sources.file.as_deref()).await {
@@ -38,13 +41,15 @@ pub(crate) async fn compare(
     }
 }
 
-/// Reports what is wrong with the running daemon. It also knows what was lost since it began. Problems whose
-/// subject is in `ignored` are left out.
+/// Reports the running daemon's problems and warnings. These include key versions that are missing
+/// from Vault, which only the daemon can detect because it records the versions that it has seen.
+/// Each problem starts with its *subject*, as in `socket: …`. Problems whose subject is in
+/// `ignored_subjects` are skipped.
 pub(crate) async fn check_status(
     report: &mut Report,
     sources: &Sources,
     settings: &Settings,
-    ignored: &[&str],
+    ignored_subjects: &[&str],
 ) {
     if daemon::running_config(settings, sources.file.as_deref()).await.is_some()
         && let Some(url) = daemon::admin_url(settings)
@@ -52,11 +57,11 @@ pub(crate) async fn check_status(
     {
         report.heading(format_args!("running daemon (pid {})", status.pid));
         let is_ignored = |problem: &str| {
-            ignored.iter().any(|subject| problem.starts_with(&format!("{subject}: ")))
+            ignored_subjects.iter().any(|subject| problem.starts_with(&format!("{subject}: ")))
         };
         status.problems.retain(|problem| !is_ignored(problem));
         match &status.problems[..] {
-            [] => report.ok("it reports no problem"),
+            [] => report.ok("no problems reported"),
             problems => problems.iter().for_each(|problem| report.fail(one_line(problem))),
         }
         for warning in &status.warnings {
@@ -65,30 +70,34 @@ pub(crate) async fn check_status(
     }
 }
 
-/// Reports what a reload of `running` would change, and why the daemon would reject it.
-fn compare_with(report: &mut Report, running: &Running, sources: &Sources) {
-    // A reload keeps the command-line flags of the daemon.
+/// Reports what a reload would change in the `running` configuration, and any reasons why the
+/// daemon would reject that reload.
+fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources) {
+    // A reload keeps the daemon's command-line flags, so load the file with those flags.
     let sources = Sources { flags: running.flags.clone(), ..sources.clone() };
     let mut loaded = match load::load(&sources) {
         Ok(loaded) => loaded,
         Err(problems) => return problems.iter().for_each(|problem| report.problem(problem)),
     };
-    let Running { started_with, configuration, in_use, .. } = running;
+
+    let RunningConfig { started_with, configuration, in_use, .. } = running;
     let current = configuration.as_ref().unwrap_or(started_with);
-    if !loaded.places.has("stateDir") {
-        // systemd passes the state folder to the daemon, but not to this command.
-        loaded.outline.adopt("stateDir", started_with);
+    if !loaded.locations.is_explicitly_set("stateDir") {
+        // systemd passes the state directory to the daemon, but not to this command. Use the
+        // daemon's value, so that it is not reported as a change.
+        loaded.redacted.copy_setting("stateDir", started_with);
     }
-    for (key, variable) in loaded.places.from_environment() {
-        // A reload does not give the variables of this shell to the daemon.
-        if loaded.outline.adopt(key, current) {
+    for (setting, variable) in loaded.locations.keys_set_by_environment() {
+        // A reload does not pass this shell's variables to the daemon, so use the daemon's value,
+        // and report a failure if it differs.
+        if loaded.redacted.copy_setting(setting, current) {
             report.fail(format_args!(
-                "{key}: the running daemon does not have this value of {variable}"
+                "{setting}: the running daemon's value differs from {variable} in this shell"
             ));
         }
     }
-    let problems = forbidden(&loaded, started_with, configuration.as_ref(), in_use);
-    let new = &loaded.outline;
+    let problems = rejected_changes(&loaded, started_with, configuration.as_ref(), in_use);
+    let new = &loaded.redacted;
 
     let generation = match running.generation {
         Some(generation) => format!("generation {generation}"),
@@ -96,16 +105,18 @@ fn compare_with(report: &mut Report, running: &Running, sources: &Sources) {
     };
     let daemon = format!("the running daemon (pid {}, {generation})", running.pid);
     let mut changes = differences(current, new);
-    let end = if changes.is_empty() { " nothing." } else { ":" };
-    if new.has_unseen() || current.has_unseen() {
+    let suffix = if changes.is_empty() { " nothing." } else { ":" };
+    if new.has_secrets() || current.has_secrets() {
         changes.push(
-            "(role IDs and secrets that are written in the configuration are not compared)".into(),
+            "(role IDs and secrets that are set inline in the configuration are not compared)"
+                .into(),
         );
     }
     let lines: String = changes.iter().map(|line| format!("\n  {}", one_line(line))).collect();
-    report.write(format_args!("A reload of {daemon} would change{end}{lines}\n"));
-    if let Some(why) = running.last_reload.as_ref().and_then(|last| last.refused.as_ref()) {
-        report.write(format_args!("The last reload was rejected: {}\n", one_line(why)));
+    report.write(format_args!("A reload of {daemon} would change{suffix}{lines}\n"));
+
+    if let Some(reason) = running.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
+        report.write(format_args!("The last reload was rejected: {}\n", one_line(reason)));
     }
     if !problems.is_empty() {
         report.write("The daemon would reject the reload:\n");

@@ -1,4 +1,4 @@
-//! `check`: finds problems in a configuration before the daemon uses it.
+//! The `check` subcommand, which finds problems in a configuration before the daemon uses it.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -6,23 +6,27 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_USAGE, block_on, invalid, print, sources};
+use super::{EXIT_USAGE, block_on, config_sources, print, usage_error};
 use crate::check::{self, Report, running};
-use crate::config::diagnostics::{Place, Problem, REMOVED_SETTING};
-use crate::config::load::{self, Loaded};
+use crate::config::diagnostics::{Location, Problem, REMOVED_SETTING};
+use crate::config::load::{self, FileFormat, LoadedConfig};
 use crate::control_plane::paths::DAEMON_USER;
 use crate::file::User;
 
 /// Check a configuration before the daemon uses it.
 ///
-/// Shows every problem in the file at once, with its place and what to write instead. With
-/// --online, also connects to each Vault address, logs in, and encrypts and decrypts a test value
-/// with each key. It never creates or changes a key. Run it as the daemon's user. As root, it also
-/// reports files that the daemon's user, vault-kms-proxy, cannot read. Settings from environment
-/// variables cause a warning, because systemd does not pass the variables of a shell to the daemon.
-/// If the running daemon has other values, they are an error.
+/// Reports every problem in the file, with its location and a suggested fix. With --online, also
+/// connects to each Vault address, logs in, and encrypts and decrypts a test value with each key.
+/// Keys are never created or modified.
 ///
-/// If a daemon runs with the same file, the command also shows what a reload would change, and
+/// Run this command as the daemon's user, vault-kms-proxy, or as root. As root, it also reports
+/// files that the daemon's user cannot read.
+///
+/// Settings that come from environment variables cause a warning, because systemd does not pass
+/// your shell's variables to the daemon. If the running daemon has a different value for such a
+/// setting, the check fails.
+///
+/// If a running daemon uses the same file, this command also shows what a reload would change, and
 /// whether the daemon would reject it.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -31,78 +35,92 @@ use crate::file::User;
     vault-kms-proxy check --config next.yaml --running http://127.0.0.1:9480\n  \
     vault-kms-proxy check --config next.yaml --file-only\n  \
     vault-kms-proxy check --oracle --config /etc/oracle/vault-plugin.yaml --online\n\n\
-    Results of --online begin with ok, warn (works, but should be changed) or FAIL.\n\
-    Exit codes: 0 no errors (warnings are possible), 1 a result is FAIL or a reload would be\n\
-    rejected, 2 the login was refused, or its secret cannot be read, 64 invalid command line or\n\
-    configuration.")]
+    Each --online result starts with ok, warn (works, but should be changed) or FAIL.\n\
+    Exit codes: 0 no errors (possibly with warnings); 1 a check failed, or a reload would be\n\
+    rejected; 2 Vault rejected the login, or the credentials cannot be read; 64 invalid command\n\
+    line or configuration.")]
 pub struct Check {
-    /// The configuration file (YAML) [default:
-    /// /etc/vault-kms-proxy/vault-plugin.yaml, if it exists; else only the environment].
+    /// Path to the YAML configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
+    /// exists]. Without a file, only the environment is checked.
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     config: Option<PathBuf>,
-    /// The file is a configuration of the Oracle plugin.
+    /// Parse the file in the format of Oracle's Vault KMS plugin.
     #[arg(long)]
     oracle: bool,
-    /// Check only the content of the file, for example in CI: not its mode, the files that it names,
-    /// environment variables or the running daemon.
+    /// Check only the file's contents, for example in CI. Skips its permissions, the files it
+    /// refers to, environment variables and the running daemon.
     #[arg(long, conflicts_with_all = ["online", "running"])]
     file_only: bool,
     /// Also check the connection to Vault, the login, the policy and the keys.
     #[arg(long)]
     online: bool,
-    /// Compare with the daemon that has this admin address, whatever file it uses.
+    /// Compare against the daemon at this admin address, even if it was started with a different
+    /// configuration file.
     #[arg(long, value_name = "URL")]
     running: Option<String>,
-    /// The timeout for each step of --online.
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    /// Timeout for each step of --online.
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = humantime::parse_duration
+    )]
     timeout: Duration,
 }
 
-/// The exit code after which a new secret ID, password or token may help.
-const EXIT_LOGIN_REFUSED: u8 = 2;
+/// The exit code for a rejected login. It is distinct so that scripts can tell when a new secret
+/// ID, password or token may help.
+const EXIT_LOGIN_REJECTED: u8 = 2;
+
+/// The permission bit that allows members of a socket's group to connect to it.
+const GROUP_WRITE: u32 = 0o020;
 
 /// Runs the checks and prints the results.
 pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
     let mut report = Report::new(|text| print(text));
-    let ran = block_on(check.run(&mut report))?;
+    let result = block_on(check.run(&mut report))?;
     report.finish();
-    ran.map(|()| match report.failures {
+    result.map(|()| match report.failures {
         0 => ExitCode::SUCCESS,
-        _ if report.is_login_refused => ExitCode::from(EXIT_LOGIN_REFUSED),
+        _ if report.is_login_rejected => ExitCode::from(EXIT_LOGIN_REJECTED),
         _ => ExitCode::FAILURE,
     })
 }
 
-/// Warnings about settings that come from the environment variables of this command.
-fn from_environment(loaded: &Loaded) -> Vec<Problem> {
+/// Returns a warning for each setting that comes from this command's environment.
+fn environment_warnings(loaded: &LoadedConfig) -> Vec<Problem> {
     let uses_proxy = loaded.settings.clusters.iter().any(|cluster| !cluster.proxies.0.is_empty());
-    let variables = loaded.places.from_environment();
+    let variables = loaded.locations.keys_set_by_environment();
+    // Proxy variables matter only if some Vault cluster is reached through an HTTP proxy.
     let used = variables.filter(|(key, _)| uses_proxy || !key.starts_with("proxy."));
     let warning = |(key, variable): (&str, &str)| {
-        let advice = match key.starts_with("proxy.") {
-            // The file has no keys for HTTP proxies.
-            true => "add the variable with `systemctl edit vault-kms-proxy`, or unset it",
-            false => "write the setting into the file, or unset the variable",
+        let advice = if key.starts_with("proxy.") {
+            // HTTP proxies cannot be configured in the file.
+            "add the variable with `systemctl edit vault-kms-proxy`, or unset it"
+        } else {
+            "move the setting to the configuration file, or unset the variable"
         };
         Problem::warning(
             key,
-            Some(Place::Environment(variable.into())),
-            "the daemon does not get this variable from your shell when systemd starts it",
+            Some(Location::Environment(variable.into())),
+            "systemd does not pass this variable from your shell to the daemon",
             advice,
         )
     };
     used.map(warning).collect()
 }
 
-fn summary(file: Option<&Path>, loaded: &Loaded) -> String {
-    let keks: Vec<&str> = loaded.settings.keyring.keks.iter().map(|k| k.name.as_str()).collect();
+/// Returns the one-line summary of a valid configuration.
+fn format_summary(file: Option<&Path>, loaded: &LoadedConfig) -> String {
+    let keks: Vec<&str> =
+        loaded.settings.keyring.keks.iter().map(|kek| kek.name.as_str()).collect();
     let warnings = match loaded.warnings.len() {
-        0 => "no warning".to_owned(),
+        0 => "no warnings".to_owned(),
         1 => "1 warning".to_owned(),
-        n => format!("{n} warnings"),
+        count => format!("{count} warnings"),
     };
     format!(
-        "{}: no error, {warnings}. Encrypts with {}; decrypts with {}.",
+        "{}: no errors, {warnings}. Encrypts with {}; decrypts with {}.",
         file.map_or("the environment".into(), |path| path.display().to_string()),
         keks[0],
         keks.join(", ")
@@ -114,38 +132,47 @@ fn summary(file: Option<&Path>, loaded: &Loaded) -> String {
 impl Check {
     /// Runs the checks. An invalid configuration is an error with exit code 64.
     async fn run(&self, report: &mut Report) -> Result<(), ExitCode> {
-        let mut sources = sources(self.config.clone(), self.oracle);
-        let loaded = if self.file_only {
+        let mut sources = config_sources(self.config.clone());
+        if self.oracle {
+            sources.format = FileFormat::Oracle;
+        }
+
+        let result = if self.file_only {
             sources.environment.clear();
-            load::load_without_files(&sources)
+            load::load_without_file_checks(&sources)
         } else {
-            // Root can read every file, so check whether the daemon's user can read them.
+            // Root can read any file, so when running as root, check file access as the daemon's
+            // user.
             let is_root = rustix::process::geteuid().is_root();
-            load::load_for(User::find(DAEMON_USER).filter(|_| is_root).as_ref(), &sources)
+            load::load_for_user(User::find(DAEMON_USER).filter(|_| is_root).as_ref(), &sources)
         };
-        let mut loaded = loaded.map_err(invalid)?;
+        let mut loaded = result.map_err(usage_error)?;
         if sources.file.is_some() {
-            let warnings = from_environment(&loaded);
+            let warnings = environment_warnings(&loaded);
             loaded.warnings.extend(warnings);
         }
+
         loaded.warnings.iter().for_each(|warning| report.problem(warning));
-        print(format_args!("{}\n", summary(sources.file.as_deref(), &loaded)));
+        print(format_args!("{}\n", format_summary(sources.file.as_deref(), &loaded)));
+
         let socket = &loaded.settings.socket;
-        if let Some(group) = socket.group.as_ref().filter(|_| socket.mode & 0o020 != 0) {
+        if let Some(group) = socket.group.as_ref().filter(|_| socket.mode & GROUP_WRITE != 0) {
             print(format_args!(
-                "The members of group {group} may use the socket, so they can decrypt every \
-                 Secret.\n"
+                "Members of group {group} can use the socket, so they can decrypt every Secret.\n"
             ));
         }
-        if loaded.warnings.iter().any(|warning| warning.what == REMOVED_SETTING) {
+
+        // The daemon only warns about a setting that is no longer supported, but `check` fails.
+        if loaded.warnings.iter().any(|warning| warning.message == REMOVED_SETTING) {
             return Err(ExitCode::from(EXIT_USAGE));
         }
         if self.file_only {
             return Ok(());
         }
+
         running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
         if self.online {
-            check::vault(report, &loaded.settings, self.timeout).await;
+            check::check_vault(report, &loaded.settings, self.timeout).await;
             running::check_status(report, &sources, &loaded.settings, &[]).await;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! The options that the commands for the control plane share.
+//! Flags shared by the commands that operate on the control plane: `enable`, `disable`, `reencrypt`
+//! and `scan`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,29 +7,30 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::invalid;
+use super::usage_error;
 use crate::config::settings::ClientIdentity;
 use crate::control_plane::Location;
 use crate::control_plane::etcd_options::EtcdOptions;
 use crate::etcd::Endpoint;
 use crate::reencrypt::engine::Limits;
 
-/// Where to find kube-apiserver, etcd and the daemon. The etcd options are those of etcdctl.
+/// Where to find kube-apiserver, etcd and the daemon. The etcd flags match etcdctl's.
 #[derive(Args, Clone, Debug)]
 pub(super) struct LocationArgs {
-    /// The EncryptionConfiguration of this node [default: the one in kube-apiserver's flags, or
+    /// Path to this node's EncryptionConfiguration [default: from kube-apiserver's flags, or
     /// /etc/kubernetes/encryption/config.yaml].
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The kubeconfig of an administrator, with a client certificate [default: that of kubeadm, k3s
-    /// or RKE2].
+    /// Path to an admin kubeconfig that uses a client certificate [default: the admin kubeconfig
+    /// created by kubeadm, k3s or RKE2].
     #[arg(long, value_name = "FILE", env = "KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
-    /// The configuration of the daemon [default: /etc/vault-kms-proxy/vault-plugin.yaml].
+    /// Path to the daemon's configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml].
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     pub(super) config: Option<PathBuf>,
-    /// The etcd members, separated by commas. For a socket, use unix://PATH, or unixs://PATH with TLS
-    /// [default: kube-apiserver's --etcd-servers, the kine socket of k3s, or https://127.0.0.1:2379].
+    /// Comma-separated list of etcd endpoints. For a Unix socket, use unix://PATH, or unixs://PATH
+    /// for TLS [default: kube-apiserver's --etcd-servers, the k3s kine socket, or
+    /// https://127.0.0.1:2379].
     #[allow(rustdoc::bare_urls)] // this is help text
     #[arg(
         long,
@@ -38,10 +40,11 @@ pub(super) struct LocationArgs {
         help_heading = "etcd"
     )]
     endpoints: Vec<String>,
-    /// The CA certificate of etcd. Without --cacert and --cert, kube-apiserver's files are used.
+    /// Path to the etcd CA certificate. If neither --cacert nor --cert is set, kube-apiserver's
+    /// certificates are used.
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT", help_heading = "etcd")]
     cacert: Option<PathBuf>,
-    /// The client certificate.
+    /// Path to the etcd client certificate.
     #[arg(
         long,
         value_name = "FILE",
@@ -50,7 +53,7 @@ pub(super) struct LocationArgs {
         help_heading = "etcd"
     )]
     cert: Option<PathBuf>,
-    /// The key of the client certificate.
+    /// Path to the private key for --cert.
     #[arg(
         long,
         value_name = "FILE",
@@ -61,26 +64,35 @@ pub(super) struct LocationArgs {
     key: Option<PathBuf>,
 }
 
+/// The rate limit and timeouts for re-encryption.
 #[derive(Args, Clone, Debug)]
 pub(super) struct LimitArgs {
-    /// Re-encrypt at most this many objects per second; 0 means no limit.
+    /// Maximum number of objects to re-encrypt per second, or 0 for no limit.
     #[arg(long, value_name = "N", default_value_t = 200)]
     rate: u32,
-    /// How long to wait for the kube-apiservers and the other nodes.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    /// How long to wait for the kube-apiservers and the other control plane nodes.
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10m",
+        value_parser = humantime::parse_duration
+    )]
     wait: Duration,
-    /// kube-apiserver's --request-timeout: how long a write with an earlier key may still be in flight.
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    /// The value of kube-apiserver's --request-timeout. A write that uses an old encryption key can
+    /// remain in flight for this long.
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "60s",
+        value_parser = humantime::parse_duration
+    )]
     request_timeout: Duration,
 }
 
 impl LocationArgs {
+    /// Converts the flags into a [`Location`]. An invalid `--endpoints` is a usage error.
     pub(super) fn location(&self) -> Result<Location, ExitCode> {
-        // clap would repeat an invalid URL, which may contain a password.
-        let endpoints: Result<_, _> =
-            self.endpoints.iter().map(|url| url.parse::<Endpoint>()).collect();
-        let endpoints =
-            endpoints.map_err(|error| invalid(format_args!("error: --endpoints: {error}")))?;
+        let endpoints = self.parse_endpoints()?;
         let files = self.cert.clone().zip(self.key.clone());
         let client = files.map(|(cert_file, key_file)| ClientIdentity { cert_file, key_file });
         Ok(Location {
@@ -88,6 +100,16 @@ impl LocationArgs {
             kubeconfig: self.kubeconfig.clone(),
             etcd: EtcdOptions { endpoints, ca_file: self.cacert.clone(), client },
         })
+    }
+
+    /// Parses `--endpoints`. clap does not parse this flag, because its error message would echo
+    /// the invalid URL and any password in it.
+    fn parse_endpoints(&self) -> Result<Vec<Endpoint>, ExitCode> {
+        self.endpoints
+            .iter()
+            .map(|url| url.parse::<Endpoint>())
+            .collect::<Result<_, _>>()
+            .map_err(|error| usage_error(format_args!("error: --endpoints: {error}")))
     }
 }
 

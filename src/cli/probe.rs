@@ -1,27 +1,27 @@
-//! `probe`: whether the daemon answers on its socket, for the liveness probes of containers.
+//! The hidden `probe` subcommand, which container liveness probes run.
 
 use std::process::ExitCode;
 
 use clap::Args;
 
-use super::{block_on, fail, invalid, print};
+use super::{block_on, fail, print, usage_error};
 use crate::config::settings::socket_path;
 use crate::control_plane::daemon::Plugin;
 
-/// Test whether the daemon answers on its socket. This does not need Vault.
+/// Check that the daemon responds on its socket. Does not depend on Vault.
 #[derive(Args, Clone, Debug)]
 pub struct Probe {
-    /// The path of the socket, with or without unix:// before it.
+    /// Path of the daemon's socket, with an optional unix:// prefix.
     #[arg(long, value_name = "SOCKET")]
     socket: String,
 }
 
-/// Calls Version.
+/// Calls the KMS `Version` RPC and prints the daemon's name and version.
 pub fn run(probe: &Probe) -> Result<ExitCode, ExitCode> {
     let socket = socket_path(&probe.socket)
-        .map_err(|error| invalid(format_args!("error: --socket: {error}")))?;
-    let version = block_on(async { Plugin::connect(&socket).await?.version().await })?;
-    let version = version.map_err(|error| fail(&error))?;
-    print(format_args!("{} {} answers\n", version.runtime_name, version.runtime_version));
+        .map_err(|error| usage_error(format_args!("error: --socket: {error}")))?;
+    let response = block_on(async { Plugin::connect(&socket).await?.version().await })?;
+    let version = response.map_err(|error| fail(&error))?;
+    print(format_args!("{} {} is responding\n", version.runtime_name, version.runtime_version));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! The output that `reencrypt`, `enable` and `disable` share.
+//! Output and exit codes shared by `reencrypt`, `enable`, `disable` and `scan`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -8,31 +8,33 @@ use indicatif::HumanCount;
 
 use super::{print, print_line};
 use crate::config::settings::Settings;
-use crate::control_plane::data_keys::Verdict;
+use crate::control_plane::dek_verification::Verdict;
 use crate::control_plane::drift::Drift;
 use crate::control_plane::expected::Storage;
 use crate::control_plane::progress::Progress;
 use crate::control_plane::resource;
 use crate::reencrypt::engine::Outcome;
 
-/// The exit code when objects or drift need attention.
-pub(super) const EXIT_ATTENTION: u8 = 2;
+/// The exit code when some objects need attention, or when there is [`Drift`], meaning that the
+/// control plane no longer matches the encryption that was enabled.
+pub(super) const EXIT_NEEDS_ATTENTION: u8 = 2;
 
-/// The most objects whose failures are listed.
-const MAX_FAILURES: usize = 20;
+/// The maximum number of failed objects to list.
+const MAX_LISTED_FAILURES: usize = 20;
 
-/// Prints each message with the seconds since this call.
-pub(super) fn progress() -> Progress {
+/// Returns a progress reporter that prefixes each message with the elapsed time in seconds.
+pub(super) fn progress_reporter() -> Progress {
     Progress::new(|elapsed: Duration, message| {
         print_line(format_args!("{:>4} s  {message}", elapsed.as_secs()))
     })
 }
 
-pub(super) fn verdict_code(verdict: Verdict) -> ExitCode {
+/// Maps the result of verifying that Vault can decrypt the data encryption keys to an exit code.
+pub(super) fn verdict_exit_code(verdict: Verdict) -> ExitCode {
     match verdict {
         Verdict::Decryptable => ExitCode::SUCCESS,
         Verdict::NotTested => ExitCode::FAILURE,
-        Verdict::Undecryptable => ExitCode::from(EXIT_ATTENTION),
+        Verdict::Undecryptable => ExitCode::from(EXIT_NEEDS_ATTENTION),
     }
 }
 
@@ -42,18 +44,18 @@ pub(super) fn print_drift(drift: &[Drift]) {
 
 pub(super) fn print_defragmentation_advice() {
     print_line(
-        "etcd keeps old revisions in its database file, so a snapshot taken now may still contain \
-         unencrypted values. Wait ten minutes for kube-apiserver to compact etcd, then run `etcdctl \
-         defrag` on one member at a time, and only then take a new snapshot. Earlier snapshots \
-         keep their unencrypted values.",
+        "etcd keeps old revisions in its database file, so a snapshot taken now may still \
+         contain unencrypted values. Wait ten minutes for kube-apiserver to compact etcd, then \
+         run `etcdctl defrag` on one member at a time before you take a new snapshot. Existing \
+         snapshots still contain unencrypted values.",
     );
 }
 
-/// Prints why a re-encryption is not complete, and returns the exit code.
+/// Prints why re-encryption did not complete, and returns the exit code.
 pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
     let Some(verification) = &result.verification else {
         result.problems.iter().for_each(print_line);
-        for (key, failure) in result.failures.iter().take(MAX_FAILURES) {
+        for (key, failure) in result.failures.iter().take(MAX_LISTED_FAILURES) {
             print_line(format_args!("{key}: {failure}"));
         }
         print_line(format_args!(
@@ -62,83 +64,94 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
             HumanCount(result.stale_objects())
         ));
         return if result.problems.is_empty() {
-            ExitCode::from(EXIT_ATTENTION)
+            ExitCode::from(EXIT_NEEDS_ATTENTION)
         } else {
             ExitCode::FAILURE
         };
     };
+
     print(verification.details());
     if verification.verdict() == Verdict::Undecryptable {
         let kek = &settings.keyring.keks[0];
         print_line(format_args!(
-            "Not finished: Vault cannot decrypt some objects. Do not restart kube-apiserver. Its cache \
-             may hold the only readable copy. To save them, rotate the key with `vault write -f \
-             {}/keys/{}/rotate`, and run this command again.",
+            "Not finished: Vault cannot decrypt some objects. Do not restart kube-apiserver. Its \
+             cache may hold the only readable copy. To save them, rotate the key with `vault \
+             write -f {}/keys/{}/rotate`, and run this command again.",
             kek.mount, kek.transit_key
         ));
     } else {
         print_line(
-            "Not finished: Vault could not be asked to decrypt the objects. Run this command again.",
+            "Not finished: could not verify that Vault can decrypt the objects. Run this command \
+             again.",
         );
     }
-    verdict_code(verification.verdict())
+    verdict_exit_code(verification.verdict())
 }
 
-/// Prints what a complete re-encryption does not cover, and what the operator should do next.
+/// Prints what a successful re-encryption did not cover, and what the operator should do next.
 pub(super) fn print_notes(result: &Outcome) {
     let expected = &result.expected;
-    let left = result.objects.by_resource(|stored| expected.is_left_unencrypted(stored));
-    if !left.is_empty() {
+    let unencrypted = result.objects.by_resource(|stored| expected.is_left_unencrypted(stored));
+    if !unencrypted.is_empty() {
         print_line(format_args!(
-            "Still unencrypted, because the EncryptionConfiguration includes them at most through a \
-             wildcard: {}. To encrypt a resource, name it with `vault-kms-proxy reencrypt --resource`.",
-            list(&left)
+            "Still unencrypted, because the EncryptionConfiguration does not list them by name: \
+             {}. To encrypt a resource that a wildcard covers, run `vault-kms-proxy reencrypt \
+             --resource RESOURCE`.",
+            format_counts(&unencrypted)
         ));
     }
+
     for (name, _) in
         expected.covered.iter().filter(|(_, storage)| **storage == Storage::Unverifiable)
     {
-        print_line(format_args!("Not checked: {name}, which KMS v1 or another plugin encrypts."));
+        print_line(format_args!("Not checked: {name} (encrypted with KMS v1 or another plugin)."));
     }
+
     if !result.lost_keys.is_empty() {
         print_line(format_args!(
-            "These objects no longer need the key version that `status` reports. When `vault-kms-proxy \
-             scan --verify` succeeds, add `retired: [{}]` to the daemon's configuration on each node, \
-             and reload it.",
+            "These objects no longer need the key version that `status` reports. Once \
+             `vault-kms-proxy scan --verify` succeeds, add `retired: [{}]` to the daemon's \
+             configuration on each node, and reload the daemon.",
             result.lost_keys.join(", ")
         ));
     }
-    for node in &result.nodes_off {
+
+    for node in &result.stopped_nodes {
         print_line(format_args!(
-            "kube-apiserver on {node} is off. Before it starts again, give it the same \
-             EncryptionConfiguration as the other nodes, or they may be unable to read what it writes."
+            "kube-apiserver on {node} is down. Before it starts again, give it the same \
+             EncryptionConfiguration as the other nodes. Otherwise, they may be unable to read \
+             what it writes."
         ));
     }
 }
 
-/// How the last scan found each resource stored, such as `Encrypted with key prod-1:v1:…: secrets (12).`
-pub(super) fn coverage(result: &Outcome) -> String {
+/// Summarizes how each resource was stored at the last scan. For example: `Encrypted with key
+/// prod-1:v1:…: secrets (12).`
+pub(super) fn format_coverage(result: &Outcome) -> String {
     let expected = &result.expected;
     let mut groups = BTreeMap::<String, BTreeMap<String, u64>>::new();
     for (name, storage) in &expected.covered {
-        let how = match storage {
+        let label = match storage {
             Storage::Daemon(_) => format!("Encrypted with key {}", expected.key_id),
             Storage::StaticKey(_) => "Encrypted with a static key".to_owned(),
             Storage::Unencrypted => "Unencrypted".to_owned(),
             Storage::Unverifiable => continue,
         };
-        let stored_names = resource::names(name);
+        let stored_names = resource::stored_names(name);
         let count = result.objects.count(|stored| stored_names.contains(&stored.resource));
-        groups.entry(how).or_default().insert(name.clone(), count.objects);
+        groups.entry(label).or_default().insert(name.clone(), count.objects);
     }
+
     if groups.is_empty() {
-        return "The EncryptionConfiguration names no resource that could be checked.".to_owned();
+        return "The EncryptionConfiguration lists no resources that can be checked.".to_owned();
     }
-    let sentences = groups.iter().map(|(how, resources)| format!("{how}: {}.", list(resources)));
+    let sentences =
+        groups.iter().map(|(label, resources)| format!("{label}: {}.", format_counts(resources)));
     sentences.collect::<Vec<_>>().join(" ")
 }
 
-fn list(counts: &BTreeMap<String, u64>) -> String {
+/// Formats object counts by resource, such as `configmaps (3), secrets (12)`.
+fn format_counts(counts: &BTreeMap<String, u64>) -> String {
     let items = counts.iter().map(|(name, count)| format!("{name} ({})", HumanCount(*count)));
     items.collect::<Vec<_>>().join(", ")
 }

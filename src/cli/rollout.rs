@@ -1,4 +1,8 @@
-//! `enable` and `disable`.
+//! The `enable` and `disable` subcommands, which turn encryption at rest on and off.
+//!
+//! Both run a *rollout*, which changes the EncryptionConfiguration step by step on every control
+//! plane node. They also report *drift*: ways in which the control plane no longer matches the
+//! encryption that was enabled.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,8 +12,8 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::{LimitArgs, LocationArgs};
-use super::results::{self, EXIT_ATTENTION};
-use super::{block_on, fail, invalid, print, print_error, print_line, sources};
+use super::results::{self, EXIT_NEEDS_ATTENTION};
+use super::{block_on, config_sources, fail, print, print_error, print_line, usage_error};
 use crate::check::{self, Report};
 use crate::config::load::{self, Sources};
 use crate::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
@@ -17,51 +21,59 @@ use crate::file::User;
 use crate::rollout::driver::Rollout;
 use crate::rollout::files::{Direction, Removals};
 use crate::rollout::guards::Refusal;
-use crate::rollout::manifest::PATH_TYPE;
+use crate::rollout::manifest::HOST_PATH_TYPE;
 use crate::rollout::preview::Preview;
 use crate::rollout::rules::Blocker;
 use crate::rollout::{self, Options, Outcome, Request, host};
 use crate::telemetry::scan_report;
 
-/// The exit code when changes were only shown.
+/// The exit code when changes were previewed but not applied.
 const EXIT_PENDING: u8 = 3;
 
-/// The timeout for each step of the Vault check.
+/// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The subjects of the daemon's problems that `enable` exists to fix.
-const REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
+/// The *subjects* whose problems `enable` itself repairs. Each problem that the daemon reports
+/// starts with its subject, as in `socket: …`. These problems must not block `enable`, so
+/// [`check_daemon_access`] ignores them.
+const SUBJECTS_REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
 
-const NOTES: &str = "Run it as root. You can interrupt it at any time, and run it again. It needs Kubernetes 1.34 or later.\n\
-    Exit codes: 0 done; 1 an error, or action is required; 2 not finished, or drift remains;\n\
-    3 the changes were only shown; 64 invalid command line or configuration.";
+const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and run again.\n\
+     Requires Kubernetes 1.34 or later.\n\
+     Exit codes: 0 done; 1 error, or action is required; 2 not finished, or drift remains;\n\
+     3 changes were previewed but not applied; 64 invalid command line or configuration.";
 
-const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read unencrypted objects. Before you \
-    restore an etcd snapshot from before encryption was enabled, add `identity: {}` to the providers again.";
+const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read unencrypted \
+    objects. Before you restore an etcd snapshot that predates encryption, add `identity: {}` \
+    back to the list of providers.";
 
-/// Enable encryption at rest, or repair it, without a failed request.
+/// Enable or repair encryption at rest, without downtime.
 ///
-/// Without --apply, only shows what would change. With --apply, starts the daemon, adds the encryption flags to kubeadm's
-/// kube-apiserver, updates the EncryptionConfiguration, and re-encrypts all Secrets. Run it on every control plane node
-/// at the same time.
+/// Without --apply, this command only previews the changes. With --apply, it starts the daemon,
+/// adds the encryption flags to kube-apiserver on kubeadm clusters, updates the
+/// EncryptionConfiguration, and re-encrypts all Secrets. Run it on every control plane node at the
+/// same time.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = NOTES)]
+#[command(after_help = AFTER_HELP)]
 pub(super) struct Enable {
-    /// The name of the KMS provider, which is stored with every object [default: the one in the file, or vault-v2].
-    #[arg(long, value_name = "NAME", value_parser = provider_name)]
+    /// Name of the KMS provider, which is stored with every object [default: the name in the
+    /// EncryptionConfiguration, or vault-v2].
+    #[arg(long, value_name = "NAME", value_parser = parse_provider_name)]
     name: Option<String>,
-    /// Remove the identity provider once a scan finds nothing unencrypted. Snapshots from before encryption need it.
+    /// Remove the identity provider once a scan finds no unencrypted objects. You will need to add
+    /// the provider back to restore a snapshot that predates encryption.
     #[arg(long)]
     remove_identity: bool,
     #[command(flatten)]
     shared: SharedArgs,
 }
 
-/// Decrypt all Secrets and stop using the daemon, without a failed request.
+/// Decrypt all Secrets and stop using the daemon, without downtime.
 ///
-/// Without --apply, only shows what would change. Run it on every control plane node at the same time.
+/// Without --apply, this command only previews the changes. Run it on every control plane node at
+/// the same time.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = NOTES)]
+#[command(after_help = AFTER_HELP)]
 pub(super) struct Disable {
     #[command(flatten)]
     shared: SharedArgs,
@@ -72,13 +84,15 @@ struct SharedArgs {
     /// Apply the changes without prompting.
     #[arg(long)]
     apply: bool,
-    /// Print the next EncryptionConfiguration, which may contain keys, and kube-apiserver's flags. Contacts no server.
+    /// Print the next EncryptionConfiguration and the required kube-apiserver flags, without
+    /// contacting any server. The output may contain static encryption keys.
     #[arg(long, conflicts_with = "apply")]
     print: bool,
-    /// The resource to change, together with all others in its entry of the EncryptionConfiguration.
+    /// Resource to encrypt or decrypt. Other resources in the same EncryptionConfiguration entry
+    /// are included.
     #[arg(long, value_name = "RESOURCE", default_value = "secrets")]
     resource: String,
-    /// Remove other KMS providers once no object needs them, so that their plugins can be stopped.
+    /// Remove other KMS providers once no object needs them, so that you can stop their plugins.
     #[arg(long)]
     remove_old_plugins: bool,
     /// Do not edit kube-apiserver's manifest or kubeadm's ConfigMap.
@@ -90,8 +104,8 @@ struct SharedArgs {
     location: LocationArgs,
 }
 
-/// kube-apiserver rejects other names for KMS v2.
-fn provider_name(name: &str) -> Result<String, &'static str> {
+/// Validates a provider name against the rules that kube-apiserver applies to KMS v2.
+fn parse_provider_name(name: &str) -> Result<String, &'static str> {
     match name {
         "" => Err("the name is empty"),
         _ if name.contains(':') => Err("the name contains a colon"),
@@ -110,40 +124,39 @@ pub(super) fn disable(args: &Disable) -> Result<ExitCode, ExitCode> {
     run(&args.shared, args.shared.request(Direction::Disable))
 }
 
+/// Implements both `enable` and `disable`.
 fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
-    let sources = sources(args.location.config.clone(), false);
+    let sources = config_sources(args.location.config.clone());
     let location = args.location.location()?;
     if args.print {
-        return print_next_file(&request, location.file.as_deref(), &sources);
+        return print_next_configuration(&request, location.file.as_deref(), &sources);
     }
-    let settings = load::load_without_login(&sources).map_err(invalid)?.settings;
+    let settings = load::load_without_auth(&sources).map_err(usage_error)?.settings;
     let options = Options {
         request,
         settings: &settings,
         location,
         limits: args.limits.limits(),
         manages_flags: !args.no_flags,
-        manages_units: host::has_units()
+        manages_units: host::has_systemd_units()
             && sources.file.as_deref() == Some(Path::new(DAEMON_CONFIG)),
     };
+
     block_on(async {
-        let rollout =
-            Rollout::try_new(&options, results::progress()).map_err(|error| fail(&error))?;
+        let rollout = Rollout::try_new(&options, results::progress_reporter())
+            .map_err(|error| fail(&error))?;
         if options.manages_units && options.request.direction == Direction::Enable {
-            // A node that already encrypts may need a repair while one address of Vault is down.
-            let is_healthy = check_vault(&sources).await?;
-            if !is_healthy && !rollout.has_switched() {
+            // Failed checks do not block a control plane node that already encrypts, because the
+            // operator may need to repair that node while one Vault address is down.
+            let is_healthy = check_daemon_access(&sources).await?;
+            if !is_healthy && !rollout.has_switched_provider() {
                 return Err(fail(&"nothing was changed. Fix the failed checks above first"));
             }
         }
+
         if args.apply {
-            let outcome = Box::pin(rollout.apply()).await.map_err(|error| {
-                let code = fail(&error);
-                if !matches!(error, rollout::Error::Refused(Refusal::Managed(_))) {
-                    print_error("Not finished. Fix the error, and run this command on every control plane node again.");
-                }
-                code
-            })?;
+            let outcome =
+                Box::pin(rollout.apply()).await.map_err(|error| report_apply_error(&error))?;
             Ok(print_outcome(outcome, &options))
         } else {
             let preview = Box::pin(rollout.preview()).await.map_err(|error| fail(&error))?;
@@ -152,14 +165,34 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
     })?
 }
 
-/// Whether the daemon's user can log in to Vault and use its keys.
-async fn check_vault(sources: &Sources) -> Result<bool, ExitCode> {
-    let loaded = load::load_for(User::find(DAEMON_USER).as_ref(), sources).map_err(invalid)?;
+/// Prints an error from `--apply`, followed by advice to retry. The advice is omitted if another
+/// tool manages the Kubernetes cluster.
+fn report_apply_error(error: &rollout::Error) -> ExitCode {
+    let code = fail(error);
+    if !matches!(error, rollout::Error::Refused(Refusal::Managed(_))) {
+        print_error(
+            "Not finished. Fix the error, then run this command again on every control plane node.",
+        );
+    }
+    code
+}
+
+/// Checks that the daemon's user can log in to Vault and use the configured KEKs. Prints the
+/// results, and returns `true` if no check failed.
+async fn check_daemon_access(sources: &Sources) -> Result<bool, ExitCode> {
+    let loaded =
+        load::load_for_user(User::find(DAEMON_USER).as_ref(), sources).map_err(usage_error)?;
     let mut report = Report::new(|text| print(text));
     report.write("Checking the daemon's access to Vault.\n");
     loaded.warnings.iter().for_each(|warning| report.problem(warning));
-    check::vault(&mut report, &loaded.settings, CHECK_TIMEOUT).await;
-    check::running::check_status(&mut report, sources, &loaded.settings, &REPAIRED_BY_ENABLE).await;
+    check::check_vault(&mut report, &loaded.settings, CHECK_TIMEOUT).await;
+    check::running::check_status(
+        &mut report,
+        sources,
+        &loaded.settings,
+        &SUBJECTS_REPAIRED_BY_ENABLE,
+    )
+    .await;
     report.finish();
     print("\n");
     Ok(report.failures == 0)
@@ -178,7 +211,7 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
             print_line(format_args!(
                 "Not finished: {blocker}. To finish, run this command at the same time on: {nodes}"
             ));
-            blocker_code(&blocker)
+            blocker_exit_code(&blocker)
         }
         Outcome::Finished {
             result,
@@ -196,19 +229,20 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
             if leaves_unencrypted_revisions {
                 results::print_defragmentation_advice();
             }
-            let coverage = results::coverage(&result);
+            let coverage = results::format_coverage(&result);
             if !drift.is_empty() {
                 print_line(format_args!("{coverage} The drift above still needs to be repaired."));
-                return ExitCode::from(EXIT_ATTENTION);
+                return ExitCode::from(EXIT_NEEDS_ATTENTION);
             }
-            let closing = match options.request.direction {
+            let advice = match options.request.direction {
                 Direction::Enable => "",
                 Direction::Disable if has_kms_provider => {
-                    " Keep the KMS plugins running that the file still names."
+                    " Do not stop the KMS plugins that are still listed in the \
+                     EncryptionConfiguration."
                 }
                 Direction::Disable => " This kube-apiserver no longer needs the daemon.",
             };
-            print_line(format_args!("Done. {coverage}{closing}"));
+            print_line(format_args!("Done. {coverage}{advice}"));
             ExitCode::SUCCESS
         }
     }
@@ -221,21 +255,23 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         return if preview.drift.is_empty() {
             ExitCode::SUCCESS
         } else {
-            ExitCode::from(EXIT_ATTENTION)
+            ExitCode::from(EXIT_NEEDS_ATTENTION)
         };
     }
+
     print(format_args!(
         "This is a preview, and nothing was changed. With --apply:\n\n{}",
         preview.diff
     ));
     let is_enabling = options.request.direction == Direction::Enable;
     if options.manages_units && is_enabling {
-        print_line("The daemon and its hourly timer are enabled.");
+        print_line("The daemon and its hourly timer will be enabled.");
     }
     if !preview.restarts.is_empty() {
         let nodes = preview.restarts.join(", ");
         print_line(format_args!(
-            "kube-apiserver restarts on {nodes}: one at a time, each for about a minute."
+            "kube-apiserver restarts on {nodes}, one node at a time. Each restart takes about a \
+             minute."
         ));
     }
     print_line(format_args!(
@@ -249,51 +285,63 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
     if let Some(warning) = preview.warning {
         print_line(format_args!("Warning: {warning}"));
     }
+
     let opposite = if is_enabling { Direction::Disable } else { Direction::Enable };
     print_line(format_args!(
         "To roll back, run `vault-kms-proxy {opposite} --apply` on every control plane node."
     ));
+
     print("\n");
     preview.state.iter().filter(|line| !line.is_empty()).for_each(print_line);
-    preview.blocker.as_ref().map_or(ExitCode::from(EXIT_PENDING), blocker_code)
+    preview.blocker.as_ref().map_or(ExitCode::from(EXIT_PENDING), blocker_exit_code)
 }
 
-fn blocker_code(blocker: &Blocker) -> ExitCode {
-    if blocker.needs_operator() { ExitCode::FAILURE } else { ExitCode::from(EXIT_ATTENTION) }
+/// Returns the exit code for a blocked rollout: 1 if the operator must act, otherwise 2.
+fn blocker_exit_code(blocker: &Blocker) -> ExitCode {
+    if blocker.needs_operator() { ExitCode::FAILURE } else { ExitCode::from(EXIT_NEEDS_ATTENTION) }
 }
 
-/// Writes the file to standard output, and everything else to standard error.
-fn print_next_file(
+/// Implements `--print`. Writes the next EncryptionConfiguration to standard output, and the
+/// instructions to standard error.
+fn print_next_configuration(
     request: &Request,
     file: Option<&Path>,
     sources: &Sources,
 ) -> Result<ExitCode, ExitCode> {
-    let socket = match sources.are_empty() {
-        true => PathBuf::from(DAEMON_SOCKET),
-        false => load::load_without_login(sources).map_err(invalid)?.settings.socket.path,
+    let socket = if sources.is_empty() {
+        PathBuf::from(DAEMON_SOCKET)
+    } else {
+        load::load_without_auth(sources).map_err(usage_error)?.settings.socket.path
     };
     let next = rollout::next_file(request, file, &socket).map_err(|error| fail(&error))?;
     print_error(format_args!(
         "kube-apiserver needs these flags:\n  {}\n\
-         Its pod needs these read-only `hostPath` volumes, with `type: {PATH_TYPE}`:\n  {}\n  {}",
+         Its pod needs these read-only `hostPath` volumes, with \
+         `type: {HOST_PATH_TYPE}`:\n  \
+         {}\n  {}",
         next.flags.join("\n  "),
         next.directories[0].display(),
         next.directories[1].display()
     ));
     let Some(text) = next.text else {
         print_error(
-            "The file needs no further change. When every kube-apiserver has loaded it, run \
-             `vault-kms-proxy reencrypt` on one node.",
+            "The EncryptionConfiguration needs no further changes. Once every kube-apiserver has \
+             loaded it, run `vault-kms-proxy reencrypt` on one node.",
         );
         return Ok(ExitCode::SUCCESS);
     };
+
     print(text);
-    print_error(match next.removes_provider {
-        true => {
-            "This file removes a provider. Install it only after `vault-kms-proxy reencrypt` has succeeded."
-        }
-        false => "Install this file only after every kube-apiserver has loaded the previous one.",
-    });
+    if next.removes_provider {
+        print_error(
+            "This file removes a provider. Install it only after `vault-kms-proxy reencrypt` has \
+             succeeded.",
+        );
+    } else {
+        print_error(
+            "Install this file only after every kube-apiserver has loaded the previous one.",
+        );
+    }
     if request.removals.identity {
         print_error(IDENTITY_WARNING);
     }

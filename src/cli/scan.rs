@@ -1,4 +1,4 @@
-//! `scan`.
+//! The `scan` subcommand, which reports how the objects in etcd or a snapshot are encrypted.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,61 +7,64 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::LocationArgs;
-use super::results::{EXIT_ATTENTION, verdict_code};
-use super::{block_on, fail, invalid, print, print_error, sources, table};
+use super::results::{EXIT_NEEDS_ATTENTION, verdict_exit_code};
+use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
 use crate::config::load;
 use crate::config::settings::socket_path;
-use crate::control_plane::data_keys;
+use crate::control_plane::dek_verification;
 use crate::control_plane::inventory::{Category, Inventory, Kek};
 use crate::control_plane::paths::DAEMON_SOCKET;
 use crate::scan::keys::ConfiguredKeys;
 use crate::scan::requirement::Target;
 use crate::scan::{self, Comparison, Options, Report};
 
-const NOT_COUNTED: &str = "Not counted: backups of etcd, and other etcd clusters \
-                           (--etcd-servers-overrides). Keep the keys of a backup for as long as \
-                           you may restore it.";
+const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clusters \
+    (--etcd-servers-overrides). Keep the keys that a backup needs for as long as you might \
+    restore it.";
 
 /// Count the objects in etcd by resource, provider, key and key version.
 ///
-/// Reads every object once, at one revision of etcd, and writes nothing. On a control plane node, also reports drift, and
-/// the objects that do not match the EncryptionConfiguration and the current key.
+/// Reads all objects at a single etcd revision, without modifying anything. On a control plane
+/// node, also reports objects that do not match the EncryptionConfiguration and the current key,
+/// and drift, such as a kube-apiserver that has lost its encryption flags.
 ///
-/// Before you raise min_decryption_version, trim versions or remove a key, check with --require-none-on that no object
-/// needs it. An object that cannot be parsed, or whose ciphertext names no key, counts as needing it.
+/// Before you raise min_decryption_version, trim key versions or remove a key, use
+/// --require-none-on to confirm that no object depends on that key or those versions. An object
+/// counts as dependent if it cannot be parsed, or if its ciphertext does not name a key.
 ///
-/// With --verify, the daemon asks Vault to decrypt the data encryption keys. Together with --snapshot, this shows
-/// whether a backup can still be restored.
+/// With --verify, the daemon asks Vault to decrypt the data encryption keys. Combine --verify with
+/// --snapshot to check that a backup can still be restored.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy scan\n  \
     vault-kms-proxy scan --object /registry/secrets/default/db --verify\n  \
     vault-kms-proxy scan --require-none-on identity\n  \
     vault-kms-proxy scan --verify --snapshot /backup/etcd.db\n  \
-    vault-kms-proxy scan --require-none-on kube-2025 && echo may be retired\n  \
+    vault-kms-proxy scan --require-none-on kube-2025 && echo safe to retire\n  \
     vault-kms-proxy scan --require-none-on kube:v1-v3 && bao write \\\n      \
       transit/keys/kube/config min_decryption_version=4\n\n\
-    On a node of kubeadm, k3s or RKE2, run it as root: it uses the certificates of kube-apiserver.\n\
-    etcd user names are not supported.\n\
-    Exit codes: 0 scanned, and no object needs what --require-none-on names; 1 etcd or Vault does\n\
-    not answer; 2 an object needs it, or may need it, needs to be re-encrypted, or cannot be\n\
-    decrypted, or there is drift; 64 invalid command line or configuration.")]
+    On a kubeadm, k3s or RKE2 node, run this command as root, because it uses kube-apiserver's\n\
+    certificates. etcd password authentication is not supported.\n\
+    Exit codes: 0 success; 1 etcd or Vault is unreachable; 2 drift was found, or an object may\n\
+    violate --require-none-on, needs to be re-encrypted, or cannot be decrypted; 64 invalid\n\
+    command line or configuration.")]
 pub(super) struct Scan {
-    /// Ask Vault to decrypt every data encryption key. With KMS v1, each object has its own.
+    /// Verify that Vault can decrypt every data encryption key. With KMS v1, that is one key per
+    /// object.
     #[arg(long)]
     verify: bool,
-    /// Read this file, which `etcdctl snapshot save` wrote, instead of etcd.
+    /// Scan a snapshot created by `etcdctl snapshot save` instead of a running etcd.
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
-    /// Look only at the object with this key in etcd, such as /registry/secrets/default/db.
+    /// Scan only the object with this etcd key, such as /registry/secrets/default/db.
     #[arg(long, value_name = "KEY", conflicts_with = "require_none_on")]
     object: Option<String>,
-    /// With --verify, the socket of the daemon [default: socket.path in the configuration].
+    /// Path of the daemon's socket, for --verify [default: socket.path in the configuration].
     #[arg(long, value_name = "SOCKET")]
     socket: Option<String>,
-    /// Exit with 2 if an object needs, or may need, this: a KEK (NAME), or versions of it
-    /// (NAME:v2, NAME:v1-v3). With identity, exit with 2 if a Secret is not encrypted, or an object of
-    /// another resource that has an encrypted one.
+    /// Exit with code 2 if any object depends, or might depend, on this key (NAME) or these key
+    /// versions (NAME:v2, NAME:v1-v3). Use `identity` to check for unencrypted Secrets, and for
+    /// unencrypted objects of any other resource that is partly encrypted.
     #[arg(long, value_name = "OLD")]
     require_none_on: Vec<Target>,
     #[command(flatten)]
@@ -72,7 +75,7 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
     let keys = args.configured_keys()?;
     let socket = match (&args.socket, &keys) {
         (Some(socket), _) => socket_path(socket)
-            .map_err(|error| invalid(format_args!("error: --socket: {error}")))?,
+            .map_err(|error| usage_error(format_args!("error: --socket: {error}")))?,
         (None, Some(keys)) => keys.settings.socket.path.clone(),
         (None, None) => DAEMON_SOCKET.into(),
     };
@@ -85,30 +88,35 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
         verify: args.verify,
         require_none_on: &args.require_none_on,
     };
+
     let report = block_on(scan::run(&options))?.map_err(|error| fail(&error))?;
-    // An argument may contain control characters.
-    print(args.format(&report).replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
+    // The report may quote command-line arguments, so replace any control characters.
+    print(args.format_report(&report).replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
     Ok(exit_code(&report))
 }
 
 fn exit_code(report: &Report) -> ExitCode {
-    let differs = report.comparison.as_ref().is_some_and(|comparison| {
+    let has_mismatch = report.comparison.as_ref().is_some_and(|comparison| {
         comparison.omits_secrets
             || !comparison.drift.is_empty()
             || comparison.stale.as_ref().is_some_and(|(_, stale)| stale.objects > 0)
     });
-    if differs || report.requirements.iter().any(|requirement| !requirement.is_met) {
-        return ExitCode::from(EXIT_ATTENTION);
+    if has_mismatch || report.requirements.iter().any(|requirement| !requirement.is_met) {
+        return ExitCode::from(EXIT_NEEDS_ATTENTION);
     }
-    report.verification.as_ref().map_or(ExitCode::SUCCESS, |result| verdict_code(result.verdict()))
+    report
+        .verification
+        .as_ref()
+        .map_or(ExitCode::SUCCESS, |result| verdict_exit_code(result.verdict()))
 }
 
 // === impl Scan ===
 
 impl Scan {
-    /// Returns the keys in the configuration. A missing or invalid file is an error only if `--config` names it.
+    /// Returns the KEKs in the daemon's configuration. Returns `None` if the default file is
+    /// missing or invalid. For a file passed with `--config`, either case is an error.
     fn configured_keys(&self) -> Result<Option<ConfiguredKeys>, ExitCode> {
-        let sources = sources(self.location.config.clone(), false);
+        let sources = config_sources(self.location.config.clone());
         let Some(file) = &sources.file else { return Ok(None) };
         match load::load(&sources) {
             Ok(loaded) => {
@@ -122,20 +130,20 @@ impl Scan {
                 ));
                 Ok(None)
             }
-            Err(problems) => Err(invalid(problems)),
+            Err(problems) => Err(usage_error(problems)),
         }
     }
 
-    fn format(&self, report: &Report) -> String {
+    fn format_report(&self, report: &Report) -> String {
         let mut out = String::new();
         if self.object.is_none() {
-            let place = if self.snapshot.is_some() { "the snapshot" } else { "etcd" };
+            let source = if self.snapshot.is_some() { "the snapshot" } else { "etcd" };
             let total = HumanCount(report.objects.total);
-            out += &format!("{total} objects in {place} at revision {}\n\n", report.revision);
+            out += &format!("{total} objects in {source} at revision {}\n\n", report.revision);
         }
-        out += &objects(&report.objects);
+        out += &format_objects_table(&report.objects);
         if self.snapshot.is_none() && self.object.is_none() {
-            out += &format!("\n{NOT_COUNTED}\n");
+            out += &format!("\n{NOT_COUNTED_NOTE}\n");
         }
         if let Some(comparison) = &report.comparison {
             out += &format_comparison(comparison);
@@ -146,7 +154,7 @@ impl Scan {
                 (None, Some(_)) => "This backup",
                 (None, None) => "Every object",
             };
-            let untested = data_keys::static_key_users(&report.objects);
+            let untested = dek_verification::static_key_objects(&report.objects);
             out += &format!(
                 "\n{}{}",
                 verification.details(),
@@ -163,12 +171,14 @@ impl Scan {
     }
 }
 
+/// Formats the result of comparing the objects and the control plane with the
+/// EncryptionConfiguration.
 fn format_comparison(comparison: &Comparison) -> String {
     let file = comparison.file.display();
     let mut lines = Vec::new();
     if comparison.omits_secrets {
         lines.push(format!(
-            "Secrets are stored unencrypted, because {file} does not name `secrets`."
+            "Secrets are stored unencrypted, because {file} does not list `secrets`."
         ));
     }
     match &comparison.stale {
@@ -184,38 +194,43 @@ fn format_comparison(comparison: &Comparison) -> String {
         _ => {}
     }
     lines.extend(comparison.drift.iter().map(|drift| format!("Drift: {drift}")));
-    lines.extend(comparison.not_tested.iter().map(|what| format!("Not tested: {what}")));
+    lines.extend(comparison.skipped_checks.iter().map(|item| format!("Not tested: {item}")));
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-/// The table of all objects. Resources without an encrypted object share one row, except secrets.
-fn objects(inventory: &Inventory) -> String {
-    let encrypted = inventory.encrypted();
+/// Formats the table of objects. Resources that have no encrypted objects are collapsed into one
+/// row, but Secrets are always listed separately.
+fn format_objects_table(inventory: &Inventory) -> String {
+    let encrypted = inventory.resources_to_encrypt();
     let categories = inventory.sorted().into_iter();
     let (listed, others): (Vec<_>, Vec<_>) =
         categories.partition(|(category, _)| encrypted.contains(&category.resource));
     let mut rows: Vec<_> =
-        listed.into_iter().map(|(category, count)| row(category, count.objects)).collect();
-    // Each of the other resources has only one category.
+        listed.into_iter().map(|(category, count)| category_row(category, count.objects)).collect();
+    // The remaining resources are entirely unencrypted, so each has only one category, and
+    // `others.len()` is the number of resources.
     if let Some((category, _)) = others.first() {
-        let mut shared = row(category, others.iter().map(|(_, count)| count.objects).sum());
+        let mut collapsed =
+            category_row(category, others.iter().map(|(_, count)| count.objects).sum());
         if others.len() > 1 {
-            shared[0] = format!("({} more resources)", others.len());
+            collapsed[0] = format!("({} more resources)", others.len());
         }
-        rows.push(shared);
+        rows.push(collapsed);
     }
-    let head = ["RESOURCE", "OBJECTS", "PROVIDER", "API", "KEK", "VERSION", "KEY_ID"];
-    table(head, &[1], &rows)
+    let header = ["RESOURCE", "OBJECTS", "PROVIDER", "API", "KEK", "VERSION", "KEY_ID"];
+    format_table(header, &[1], &rows)
 }
 
-fn row(category: &Category, objects: u64) -> [String; 7] {
+/// Formats the table row for a [`Category`]: the objects of one resource that are stored in the
+/// same way.
+fn category_row(category: &Category, objects: u64) -> [String; 7] {
     let kek = match &category.kek {
         Kek::Named(name) => name.clone(),
         Kek::Unnamed => "(not named)".to_owned(),
         Kek::None => "-".to_owned(),
         Kek::Unknown => "UNKNOWN".to_owned(),
     };
-    let protected = if category.is_local { " protected" } else { "" };
+    let protected = if category.uses_local_key { " protected" } else { "" };
     let dash = || "-".to_owned();
     [
         category.resource.clone(),

@@ -1,4 +1,4 @@
-//! `serve`: runs the daemon.
+//! The `serve` subcommand, which runs the daemon.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,91 +7,101 @@ use std::time::Duration;
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{fail, invalid, print_error, sources};
+use super::{config_sources, fail, print_error, usage_error};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
 use crate::daemon::process::Signals;
 use crate::daemon::{self, FileWatch, before_kubeadm};
-use crate::server::inherited;
+use crate::server::socket_activation;
 use crate::{telemetry, vault};
 
-/// How long the daemon tries to send the remaining traces at shutdown.
+/// How long to spend flushing traces at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the daemon waits at shutdown for blocked threads, for example in a DNS lookup.
-const THREADS_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long to wait at shutdown for threads that are blocked, for example in a DNS lookup.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Run the daemon: serve KMS v1 and v2 on a unix socket until SIGTERM.
+/// The number of CPU cores per runtime thread. The thread count is capped at [`MAX_THREADS`].
+const CORES_PER_THREAD: usize = 4;
+
+/// The maximum number of runtime threads.
+const MAX_THREADS: usize = 4;
+
+/// Run the daemon, which serves KMS v1 and v2 on a Unix socket.
 ///
-/// The daemon binds the socket first and accepts connections at once, even if Vault cannot be
-/// reached. SIGHUP reloads the configuration without a failed call: keys, their order, addresses,
-/// authentication, TLS files and the log level. An invalid configuration is rejected, and the
-/// running one stays.
+/// The daemon accepts connections as soon as it starts, even if Vault is unreachable. SIGHUP
+/// reloads the configuration without failing any calls. A reload can change the list of keys, the
+/// Vault addresses, authentication, the TLS files and the log level. If the new configuration is
+/// invalid, the daemon rejects it and keeps the current one.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy serve --config /etc/vault-kms-proxy/vault-plugin.yaml\n  \
     vault-kms-proxy serve --config vault-plugin.yaml --socket /run/kms.sock --log-level debug\n  \
     VAULT_KMS_PROXY_LOG__FORMAT=json vault-kms-proxy serve --config vault-plugin.yaml\n\n\
-    Environment: VAULT_KMS_PROXY_<KEY> overrides a key of the file. Write __ between the parts of\n\
-    a path and _ between words: VAULT_KMS_PROXY_LOG__FORMAT is log.format. Flags override both.\n\
-    BAO_* and VAULT_* (ADDR, TOKEN, CACERT, NAMESPACE, ...) are used for what is not configured.\n\
+    Environment: VAULT_KMS_PROXY_<KEY> overrides a setting in the file. Use __ for nesting and _\n\
+    between words: VAULT_KMS_PROXY_LOG__FORMAT sets log.format. Flags override both.\n\
+    BAO_* and VAULT_* (ADDR, TOKEN, CACERT, NAMESPACE, ...) apply to settings that are not set.\n\
     systemd: socket activation (LISTEN_FDS) and notification (NOTIFY_SOCKET) are supported.\n\
-    Signals: SIGHUP reloads the configuration. SIGTERM and SIGINT finish running calls and stop.\n\
-    Exit codes: 0 stopped by a signal, 1 cannot serve the socket, 64 invalid command line or\n\
+    Signals: SIGHUP reloads the configuration. SIGTERM and SIGINT shut down gracefully.\n\
+    Exit codes: 0 stopped by a signal; 1 cannot serve on the socket; 64 invalid command line or\n\
     configuration.")]
 pub struct Serve {
-    /// The configuration file (YAML) [default:
-    /// /etc/vault-kms-proxy/vault-plugin.yaml, if it exists]. Without a file, the configuration
-    /// comes from the environment: VAULT_KMS_PROXY_KEY_NAMES, VAULT_KMS_PROXY_ADDR and so on.
+    /// Path to the YAML configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
+    /// exists]. Without a file, settings are read from environment variables such as
+    /// VAULT_KMS_PROXY_KEY_NAMES and VAULT_KMS_PROXY_ADDR.
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     config: Option<PathBuf>,
-    /// The path of the socket, with or without unix:// before it.
+    /// Path of the Unix socket to listen on, with an optional unix:// prefix.
     #[arg(long, value_name = "SOCKET")]
     socket: Option<String>,
-    /// The address for /livez, /readyz and /metrics, or "off".
+    /// Address on which to serve /livez, /readyz and /metrics, or "off".
     #[arg(long, value_name = "ADDRESS:PORT")]
     admin_listen: Option<String>,
-    /// error, warn, info, debug, trace, or a filter such as info,vault_kms_proxy=debug.
+    /// Log level: error, warn, info, debug, trace, or a filter such as info,vault_kms_proxy=debug.
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
-    /// text or json.
+    /// Log format: text or json.
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<String>,
-    /// The folder for state that is kept across restarts (stateDir).
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory for state that persists across restarts (stateDir).
+    #[arg(long, value_name = "DIR")]
     state_dir: Option<String>,
 }
 
 // === impl Serve ===
 
 impl Serve {
-    /// The sources from which the daemon reads its configuration.
+    /// Converts the flags into the daemon's configuration sources.
     pub(super) fn into_sources(self) -> Sources {
         let Self { config, socket, admin_listen, log_level, log_format, state_dir } = self;
         let flags = Flags { socket, admin_listen, log_level, log_format, state_dir };
-        Sources { flags, ..sources(config, false) }
+        Sources { flags, ..config_sources(config) }
     }
 }
 
 /// Runs the daemon until a signal stops it.
 pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
-    // This must run before any thread starts, because it changes the environment.
-    let inherited = inherited::take().map_err(|error| fail(&error))?;
-    let runtime = daemon_runtime().map_err(|error| fail(&error))?;
-    // Without a handler, SIGHUP would end the process.
+    // This must run before any thread starts, because it modifies environment variables.
+    let inherited = socket_activation::take().map_err(|error| fail(&error))?;
+    let runtime = build_daemon_runtime().map_err(|error| fail(&error))?;
+    // Install the handlers early, because SIGHUP terminates the process by default.
     let signals = runtime.block_on(async { Signals::install() }).map_err(|error| fail(&error))?;
-    // Start to watch the file before it is read, so that no change is missed.
-    let watch = sources.file.clone().map(FileWatch::begin);
+
+    // Start watching the configuration file before reading it, so that no change is missed.
+    let watch = sources.file.clone().map(FileWatch::start);
     let loaded = match load::load(&sources) {
         Ok(loaded) => loaded,
-        // With socket activation, systemd starts the daemon again after this process has exited.
+        // The configuration is valid, except that kubeadm has not created the client certificate
+        // yet. Wait for the certificate, and then exit so that systemd starts the daemon again.
+        // That restart relies on socket activation, so `inherited.kms` must be set.
         Err(_) if inherited.kms.is_some() && load::load_before_kubeadm(&sources).is_ok() => {
-            print_error(before_kubeadm::WAITING);
+            print_error(before_kubeadm::WAITING_MESSAGE);
             runtime.block_on(before_kubeadm::wait_for_certificate(signals));
             return Ok(ExitCode::SUCCESS);
         }
-        Err(problems) => return Err(invalid(problems)),
+        Err(problems) => return Err(usage_error(problems)),
     };
+
     let code = runtime.block_on(async {
         let settings = &loaded.settings;
         let telemetry = match telemetry::install(&settings.log, settings.traces.as_ref()) {
@@ -102,26 +112,31 @@ pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
         for warning in &loaded.warnings {
             tracing::warn!("{}", warning.one_line());
         }
+
         let result = daemon::run(signals, sources, watch, loaded, inherited, &telemetry).await;
         if let Err(error) = &result {
             tracing::error!("{error}");
         }
-        vault::closed().await;
+
+        vault::wait_for_revocations().await;
         telemetry.shutdown(Deadline::after(FLUSH_TIMEOUT)).await;
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     });
-    runtime.shutdown_timeout(THREADS_TIMEOUT);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     Ok(code)
 }
 
-/// The runtime for the daemon: one thread, or two to four on machines with eight cores or more.
+/// Builds the daemon's runtime: one thread, or two to four on machines with at least eight cores.
 ///
-/// One thread handles more calls than Vault can answer. With a single thread, no call has to wake
-/// another thread, and the responses of a batch are sent with one write.
-fn daemon_runtime() -> std::io::Result<Runtime> {
+/// A single thread can handle more calls than Vault can serve. It also avoids cross-thread wakeups,
+/// and sends all the responses of a batch in one write.
+fn build_daemon_runtime() -> std::io::Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    match cores / 4 {
+    match cores / CORES_PER_THREAD {
         0 | 1 => Builder::new_current_thread().enable_all().build(),
-        threads => Builder::new_multi_thread().worker_threads(threads.min(4)).enable_all().build(),
+        threads => Builder::new_multi_thread()
+            .worker_threads(threads.min(MAX_THREADS))
+            .enable_all()
+            .build(),
     }
 }

@@ -1,122 +1,181 @@
-//! Compares the running configuration with a new one: what changes, and what a reload must reject.
+//! Compares a new configuration with the running one, to describe a reload and to reject unsafe
+//! changes.
 //!
-//! Two mistakes make objects unreadable, but cause no error at once: removing a KEK that is still
-//! needed, and encrypting with a KEK that the other nodes do not have yet. So a KEK can only be
-//! removed if `retired` lists it. A new KEK can only decrypt at first; a later reload can make it
-//! encrypt.
+//! Two mistakes make objects unreadable without causing an immediate error: removing a key
+//! encryption key (KEK) that is still needed, and encrypting with a KEK that the other control
+//! plane nodes do not have yet. Two rules prevent these mistakes. First, a KEK can be removed only
+//! if it is listed in the `retired` setting. Second, a new KEK must first be added as a
+//! decrypt-only key. Only a later reload can make it the primary KEK, which is used for encryption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::diagnostics::Problem;
-use super::file::schema::NEED_RESTART;
-use super::load::Loaded;
-use super::outline::Outline;
+use super::file::schema::REQUIRES_RESTART;
+use super::load::LoadedConfig;
+use super::redacted::RedactedConfig;
 
-/// The changes that a reload must reject: those that need a restart, and those of KEKs that could
-/// make objects unreadable.
+/// Stands in for the value of a setting that is absent.
+const UNSET: &str = "(unset)";
+
+/// A setting whose value differs between two configurations.
+struct Change<'a> {
+    /// The dotted path of the setting, such as `socket.mode`.
+    key: &'a str,
+    from: &'a str,
+    to: &'a str,
+}
+
+/// Returns an error for each change that a reload must reject: changes that require a restart, and
+/// changes to the KEKs that could make objects unreadable.
 ///
-/// `started` is the configuration at the daemon's start, and `running` the current one. `in_use`
-/// contains the KEKs that decrypted a request recently, each with the time from which a reload may
-/// remove it.
-pub fn forbidden(
-    new: &Loaded,
-    started: &Outline,
-    running: Option<&Outline>,
+/// `started` is the configuration that the daemon started with, and `running` is the current one.
+/// `in_use` maps the name of each KEK that was recently used for decryption to the earliest time at
+/// which a reload may remove that KEK.
+pub fn rejected_changes(
+    new: &LoadedConfig,
+    started: &RedactedConfig,
+    running: Option<&RedactedConfig>,
     in_use: &BTreeMap<String, String>,
 ) -> Vec<Problem> {
-    let Loaded { settings, places, outline: wanted, .. } = new;
-    let mut problems = Vec::new();
-    let mut reject = |key: &str, what: String, advice: String| {
-        problems.push(Problem::error(key, places.of_key(key), what, advice));
-    };
-    for (key, from, to) in changes(&started.values, &wanted.values) {
-        let is_below = |rest: &str| rest.is_empty() || rest.starts_with('.');
-        if NEED_RESTART.iter().any(|it| key.strip_prefix(it).is_some_and(is_below)) {
-            let (from, to) = (from.unwrap_or("nothing"), to.unwrap_or("nothing"));
-            reject(
-                key,
-                format!("it cannot change from {from} to {to} while the daemon runs"),
-                "restart the daemon, or undo the change".to_owned(),
-            );
-        }
-    }
-    let Some(running) = running else { return problems };
-    let (before, after) = (&running.key_names, &wanted.key_names);
-    for (index, name) in before.iter().enumerate().filter(|(_, name)| !after.contains(name)) {
-        if index == 0 {
-            reject(
-                "keyNames",
-                format!("the key `{name}` encrypts now, so objects in etcd need it"),
-                format!(
-                    "first put another key before `{name}` on every node, then run \
-                     `vault-kms-proxy reencrypt`"
-                ),
-            );
-        } else if !settings.reload.retired.contains(name) {
-            reject(
-                "keyNames",
-                format!("the key `{name}` was removed, but objects in etcd may need it"),
-                format!(
-                    "add it to the end of keyNames; if nothing in etcd or in a backup needs it, \
-                     write `retired: [{name}]`"
-                ),
-            );
-        } else if let Some(from) = in_use.get(name) {
-            reject(
-                "retired",
-                format!("an object may have needed the key `{name}` in the last ten minutes"),
-                format!(
-                    "find the objects that need it: `vault-kms-proxy scan --require-none-on \
-                     {name}`. If there are none, a reload is accepted from {from}"
-                ),
-            );
-        }
-    }
-    if let Some(primary) = after.first().filter(|name| !before.contains(name)) {
-        let known = before.join(", ");
-        reject(
-            "keyNames[0]",
-            format!(
-                "the key `{primary}` would encrypt at once, but the daemons of other nodes may \
-                 not have it yet"
-            ),
-            format!(
-                "first add it at the end (keyNames: [{known}, {primary}]) and reload on every \
-                 node; then move it to the front. If all other nodes already encrypt with it, restart \
-                 the daemon instead"
-            ),
-        );
+    let mut problems = changes_requiring_restart(new, started);
+    if let Some(running) = running {
+        problems.extend(unsafe_kek_removals(new, running, in_use));
+        problems.extend(check_new_primary_kek(new, running));
     }
     problems
 }
 
-/// Describes each difference in one line.
-pub fn differences(running: &Outline, wanted: &Outline) -> Vec<String> {
+/// Describes the differences between two configurations, one per line.
+pub fn differences(running: &RedactedConfig, new: &RedactedConfig) -> Vec<String> {
     let mut lines = Vec::new();
-    let (from, to) = (&running.key_names, &wanted.key_names);
-    if from != to {
-        lines.push(format!("keyNames: {} -> {}", from.join(", "), to.join(", ")));
+
+    let old_keys = &running.key_names;
+    let new_keys = &new.key_names;
+    if old_keys != new_keys {
+        lines.push(format!("keyNames: {} -> {}", old_keys.join(", "), new_keys.join(", ")));
     }
-    if let Some(first) = to.first().filter(|name| from.first() != Some(name)) {
-        lines.push(format!("{first} encrypts. Every other node must already list it."));
+    if let Some(first) = new_keys.first().filter(|name| old_keys.first() != Some(name)) {
+        lines.push(format!(
+            "{first} becomes the encryption key. Every other node must already list it."
+        ));
     }
-    lines.extend(changes(&running.values, &wanted.values).map(|(key, before, after)| {
-        format!("{key}: {} -> {}", before.unwrap_or("nothing"), after.unwrap_or("nothing"))
-    }));
+
+    for Change { key, from, to } in changes(&running.values, &new.values) {
+        lines.push(format!("{key}: {from} -> {to}"));
+    }
     lines
 }
 
-/// A key, its old value and its new one.
-type Change<'a> = (&'a str, Option<&'a str>, Option<&'a str>);
+fn changes_requiring_restart(new: &LoadedConfig, started: &RedactedConfig) -> Vec<Problem> {
+    changes(&started.values, &new.redacted.values)
+        .filter(|change| requires_restart(change.key))
+        .map(|Change { key, from, to }| {
+            let message = format!("cannot change from {from} to {to} while the daemon is running");
+            error_at(new, key, message, "restart the daemon, or undo the change")
+        })
+        .collect()
+}
 
-/// The values that differ.
+/// Whether the setting `key` is listed in [`REQUIRES_RESTART`], or is nested in a mapping that is
+/// listed there.
+fn requires_restart(key: &str) -> bool {
+    REQUIRES_RESTART
+        .iter()
+        .filter_map(|prefix| key.strip_prefix(prefix))
+        .any(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Reports each KEK that `new` removes even though objects may still need it.
+fn unsafe_kek_removals(
+    new: &LoadedConfig,
+    running: &RedactedConfig,
+    in_use: &BTreeMap<String, String>,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, name) in running.key_names.iter().enumerate() {
+        if new.redacted.key_names.contains(name) {
+            continue;
+        }
+
+        if index == 0 {
+            problems.push(error_at(
+                new,
+                "keyNames",
+                format!(
+                    "the key `{name}` is the current encryption key, so objects in etcd need it"
+                ),
+                format!(
+                    "first move another key ahead of `{name}` on every node, then run \
+                     `vault-kms-proxy reencrypt`"
+                ),
+            ));
+        } else if !new.settings.reload.retired.contains(name) {
+            problems.push(error_at(
+                new,
+                "keyNames",
+                format!("the key `{name}` was removed, but objects in etcd may need it"),
+                format!(
+                    "add it to the end of keyNames; if nothing in etcd or in a backup needs it, \
+                     set `retired: [{name}]`"
+                ),
+            ));
+        } else if let Some(removable_at) = in_use.get(name) {
+            problems.push(error_at(
+                new,
+                "retired",
+                format!("an object may have needed the key `{name}` in the last ten minutes"),
+                format!(
+                    "find the objects that need it: `vault-kms-proxy scan --require-none-on \
+                     {name}`. If there are none, reload again after {removable_at}"
+                ),
+            ));
+        }
+    }
+    problems
+}
+
+/// Reports an error if `new` would encrypt with a KEK that the running configuration does not have.
+fn check_new_primary_kek(new: &LoadedConfig, running: &RedactedConfig) -> Option<Problem> {
+    let primary = new.redacted.key_names.first()?;
+    if running.key_names.contains(primary) {
+        return None;
+    }
+
+    let running_keys = running.key_names.join(", ");
+    Some(error_at(
+        new,
+        "keyNames[0]",
+        format!(
+            "the key `{primary}` would be used for encryption immediately, but other nodes may \
+             not have it yet"
+        ),
+        format!(
+            "first add it at the end (keyNames: [{running_keys}, {primary}]) and reload on every \
+             node; then move it to the front. If all other nodes already encrypt with it, restart \
+             the daemon instead"
+        ),
+    ))
+}
+
+/// Creates an error that points to where the setting `key` is set in `config`.
+fn error_at(
+    config: &LoadedConfig,
+    key: &str,
+    message: String,
+    advice: impl Into<String>,
+) -> Problem {
+    Problem::error(key, config.locations.find(key), message, advice)
+}
+
+/// Iterates over the settings whose values differ, sorted by dotted path.
 fn changes<'a>(
     before: &'a BTreeMap<String, String>,
     after: &'a BTreeMap<String, String>,
 ) -> impl Iterator<Item = Change<'a>> {
     let keys: BTreeSet<&str> = before.keys().chain(after.keys()).map(String::as_str).collect();
-    let values = keys.into_iter().map(move |key| {
-        (key, before.get(key).map(String::as_str), after.get(key).map(String::as_str))
-    });
-    values.filter(|(_, before, after)| before != after)
+    keys.into_iter().filter(|key| before.get(*key) != after.get(*key)).map(|key| Change {
+        key,
+        from: before.get(key).map_or(UNSET, String::as_str),
+        to: after.get(key).map_or(UNSET, String::as_str),
+    })
 }

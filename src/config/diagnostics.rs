@@ -1,44 +1,51 @@
-//! Errors and warnings about a configuration. Each one says where the problem is, what is wrong and
-//! what to write instead. They never contain a secret.
+//! Configuration errors and warnings.
+//!
+//! Each one gives a location, a description of the problem, and a fix. None of them ever includes a
+//! secret.
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// An error or a warning about a configuration. An error rejects it, a warning does not.
+/// An error or a warning about a configuration. Only errors make the configuration invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub is_error: bool,
-    /// The key, such as `socket.mode` or `keyNames[1].cluster`; empty for the whole file.
+    /// The setting's dotted path, such as `socket.mode` or `keyNames[1].cluster`. Empty if the
+    /// problem concerns the whole file.
     pub key_path: String,
     /// Where the problem is, if known.
-    pub place: Option<Place>,
-    pub what: String,
-    /// What to write or do instead.
+    pub location: Option<Location>,
+    /// What is wrong.
+    pub message: String,
+    /// How to fix the problem.
     pub advice: String,
 }
 
-/// Where a value was written.
+/// Where a configuration value was set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Location {
+    /// The configuration file as a whole.
     File(Arc<Path>),
+    /// A position in the configuration file.
     Position {
         file: Arc<Path>,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// The column in characters, from 1.
+        /// The column in characters, starting at 1.
         column: usize,
     },
+    /// An environment variable.
     Environment(Arc<str>),
     /// A command-line flag.
     Flag(&'static str),
 }
 
-/// All errors and warnings about an invalid configuration, in the order of the file.
+/// All errors and warnings about an invalid configuration, sorted by location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems(pub(super) Vec<Problem>);
 
-/// The text of the warning about a setting that was removed.
+/// The warning for a setting that only earlier releases supported.
 pub const REMOVED_SETTING: &str = "this setting was removed and has no effect";
 
 // === impl Problem ===
@@ -46,50 +53,56 @@ pub const REMOVED_SETTING: &str = "this setting was removed and has no effect";
 impl Problem {
     pub fn error(
         key_path: impl Into<String>,
-        place: Option<Place>,
-        what: impl Into<String>,
+        location: Option<Location>,
+        message: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        let (key_path, what, advice) = (key_path.into(), what.into(), advice.into());
-        Self { is_error: true, key_path, place, what, advice }
+        Self {
+            is_error: true,
+            key_path: key_path.into(),
+            location,
+            message: message.into(),
+            advice: advice.into(),
+        }
     }
 
     pub fn warning(
         key_path: impl Into<String>,
-        place: Option<Place>,
-        what: impl Into<String>,
+        location: Option<Location>,
+        message: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        Self { is_error: false, ..Self::error(key_path, place, what, advice) }
+        Self { is_error: false, ..Self::error(key_path, location, message, advice) }
     }
 
     /// Formats the problem for a log: on one line, without the severity.
     pub fn one_line(&self) -> String {
-        let Self { is_error: _, key_path, place, what, advice } = self;
-        let place = place.as_ref().map(|place| format!("{place}: ")).unwrap_or_default();
+        let Self { is_error: _, key_path, location, message, advice } = self;
+        let location =
+            location.as_ref().map(|location| format!("{location}: ")).unwrap_or_default();
         let separator = if key_path.is_empty() { "" } else { ": " };
-        let end = if advice.ends_with(['?', '.', '`']) { "" } else { "." };
-        format!("{place}{key_path}{separator}{what}; {advice}{end}")
+        let period = if advice.ends_with(['?', '.', '`']) { "" } else { "." };
+        format!("{location}{key_path}{separator}{message}; {advice}{period}")
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { is_error, key_path, place, what, advice } = self;
-        if let Some(place) = place {
-            write!(f, "{place}: ")?;
+        let Self { is_error, key_path, location, message, advice } = self;
+        if let Some(location) = location {
+            write!(f, "{location}: ")?;
         }
         f.write_str(if *is_error { "error: " } else { "warning: " })?;
         if !key_path.is_empty() {
             write!(f, "{key_path}: ")?;
         }
-        write!(f, "{what}\n    help: {advice}")
+        write!(f, "{message}\n    help: {advice}")
     }
 }
 
-// === impl Place ===
+// === impl Location ===
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(file) => write!(f, "{}", file.display()),
@@ -105,9 +118,9 @@ impl fmt::Display for Place {
 // === impl Problems ===
 
 impl Problems {
-    /// Sorts `problems` by place, and errors before warnings.
+    /// Sorts `problems` by location, with errors before warnings at the same location.
     pub(crate) fn new(mut problems: Vec<Problem>) -> Self {
-        problems.sort_by(|a, b| (&a.place, !a.is_error).cmp(&(&b.place, !b.is_error)));
+        problems.sort_by(|a, b| (&a.location, !a.is_error).cmp(&(&b.location, !b.is_error)));
         Self(problems)
     }
 

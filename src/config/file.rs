@@ -1,7 +1,9 @@
-//! Reads the YAML file into a tree of texts, lists and blocks, and checks it against the schema.
+//! Reads the configuration file into a tree of strings, lists and mappings.
+//!
+//! [`schema`] defines the valid YAML keys, and [`validate`] checks the tree against it.
 
-pub(super) mod conform;
 pub(super) mod schema;
+pub(super) mod validate;
 mod yaml;
 
 use std::io::ErrorKind;
@@ -11,51 +13,56 @@ use std::sync::Arc;
 
 use figment::value::Dict;
 
-use super::diagnostics::Place;
+use super::diagnostics::Location;
 use super::report::{FileKind, Report};
-use schema::{FILE, closest};
+use schema::{TOP_LEVEL_KEYS, closest_key};
 
 pub(super) use yaml::parse;
 
-/// The largest accepted file. A configuration has a few kilobytes, so a larger one is a mistake.
+/// The maximum size of the file, in bytes. A real configuration is only a few kilobytes, so a
+/// larger file is a mistake.
 const MAX_BYTES: u64 = 1 << 20;
 
 const PATH_ADVICE: &str =
-    "give the path of the configuration file; config/vault-plugin.yaml is an example";
+    "specify the path to the configuration file; see config/vault-plugin.yaml for an example";
 
 /// Reads the configuration file. Returns its top-level entries, or `None` after an error.
 pub(super) fn read(path: &Path, report: &mut Report<'_>) -> Option<Dict> {
-    // Read one byte more than the limit, to notice a file that is too large.
+    // Read one byte more than the limit, to detect a file that is too large.
     let (bytes, metadata) = match crate::file::read(path, MAX_BYTES + 1) {
         Ok(read) => read,
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return report.reject("this file does not exist", PATH_ADVICE);
+            return report.reject_file("this file does not exist", PATH_ADVICE);
         }
         Err(error) => {
-            let advice = "give the path of a file that the daemon's user can read (chown, or chgrp \
-                          and chmod 0640)";
-            return report.reject(format!("the file cannot be read: {error}"), advice);
+            let advice = "specify a file that the daemon's user can read (use chown, or chgrp and \
+                          chmod 0640)";
+            return report.reject_file(format!("the file cannot be read: {error}"), advice);
         }
     };
-    if report.look.is_some() {
+
+    if report.inspect.is_some() {
         report.config_mode = metadata.mode() & 0o7777;
-        report.exposure("", path, report.config_mode, FileKind::Public);
-        report.readability("", path);
+        report.check_world_access("", path, report.config_mode, FileKind::Public);
+        report.check_readable("", path);
     }
+
     if bytes.len() as u64 > MAX_BYTES {
-        let what = format!("the file has {} bytes, but the limit is {MAX_BYTES}", metadata.len());
-        return report.reject(what, PATH_ADVICE);
+        let message = format!("the file is {} bytes, but the limit is {MAX_BYTES}", metadata.len());
+        return report.reject_file(message, PATH_ADVICE);
     }
     let Ok(text) = std::str::from_utf8(&bytes) else {
-        return report.reject("the file is binary, not text", PATH_ADVICE);
+        return report.reject_file("the file is binary, not text", PATH_ADVICE);
     };
+
     let file: Arc<Path> = path.into();
-    let at = |line, column| Place::Position { file: Arc::clone(&file), line, column };
-    let root = parse(text.trim_start_matches('\u{feff}'), "", at, report)?;
+    let locate = |line, column| Location::Position { file: Arc::clone(&file), line, column };
+    let root = parse(text.trim_start_matches('\u{feff}'), "", locate, report)?;
     let entries = root.into_dict().unwrap_or_default();
-    if entries.keys().all(|name| closest(FILE, name).is_none()) {
-        let what = "this is not a configuration of vault-kms-proxy: it has none of its keys";
-        return report.reject(what, PATH_ADVICE);
+    if entries.keys().all(|name| closest_key(TOP_LEVEL_KEYS, name).is_none()) {
+        let message =
+            "this is not a vault-kms-proxy configuration: it has none of the expected keys";
+        return report.reject_file(message, PATH_ADVICE);
     }
     Some(entries)
 }

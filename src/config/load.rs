@@ -1,5 +1,8 @@
-//! Reads the sources and merges them with figment. The precedence, highest first, is: flags,
-//! environment, file, defaults. `settings` turns the result into [`Settings`].
+//! Reads the configuration sources and merges them with figment.
+//!
+//! From highest to lowest precedence, the sources are command-line flags, environment variables,
+//! the configuration file, and the built-in defaults. The `settings` module turns the merged values
+//! into [`Settings`].
 
 mod environment;
 
@@ -10,31 +13,35 @@ use figment::providers::Serialized;
 use figment::value::{Dict, Value};
 use serde::{Deserialize, Serialize};
 
-use super::diagnostics::{Place, Problem, Problems};
+use super::diagnostics::{Location, Problem, Problems};
 use super::file;
-use super::file::conform;
-use super::file::schema::{FILE, Shape, defaults};
-use super::merged::{Field, Places};
-use super::outline::Outline;
-use super::report::{FileFacts, Report, on_disk};
+use super::file::schema::{TOP_LEVEL_KEYS, ValueType, defaults};
+use super::file::validate;
+use super::merged::{Field, Locations};
+use super::redacted::RedactedConfig;
+use super::report::{AuthRequirement, FileStatus, Report, inspect_on_disk};
 use super::settings::{self, Settings};
 use super::{KUBEADM_CERTIFICATE, KUBEADM_KEY};
 use crate::file::User;
 
-pub use super::report::FileForm;
+pub use super::report::FileFormat;
 
-/// Everything that a configuration is read from. It has no `Debug`, because variables may be secrets.
+/// The inputs from which a configuration is loaded. This type does not implement `Debug`, because
+/// environment variables may contain secrets.
 #[derive(Clone, Default)]
 pub struct Sources {
-    /// The configuration file. Without one, the environment and the flags must contain everything.
+    /// The configuration file. Without one, the environment and the flags must provide every
+    /// required setting.
     pub file: Option<PathBuf>,
+    /// Environment variables, as names and values.
     pub environment: Vec<(String, String)>,
     /// Command-line flags.
     pub flags: Flags,
-    pub form: FileForm,
+    /// The format of `file`.
+    pub format: FileFormat,
 }
 
-/// The flags that override the file.
+/// The command-line flags that override settings in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Flags {
@@ -47,121 +54,152 @@ pub struct Flags {
 
 /// A valid configuration.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The settings that the daemon runs with.
     pub settings: Settings,
-    /// Warnings, in the order of the file.
+    /// Warnings, sorted by location.
     pub warnings: Vec<Problem>,
-    /// Where each value was written.
-    pub places: Places,
-    /// Every value, without secrets.
-    pub outline: Outline,
+    /// Where each value was set.
+    pub locations: Locations,
+    /// A copy of every value, with secrets redacted.
+    pub redacted: RedactedConfig,
 }
 
-/// A value from a flag or a variable: its key path, the value, and its place.
-type Single = (String, Value, Place);
+/// A value from a flag or an environment variable. It is merged on top of the values from the file.
+struct Override {
+    /// The dotted path of the setting, such as `socket.mode`.
+    path: String,
+    value: Value,
+    location: Location,
+}
 
 /// Reads and validates the configuration. This has no side effects. Files that the configuration
-/// names are checked, but not opened.
+/// refers to are checked, but not opened.
 ///
 /// # Errors
-/// If the configuration is invalid. The result contains all errors and warnings.
-pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
-    load_for(None, sources)
+/// If the configuration is invalid. The error contains all errors and warnings.
+pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
+    load_for_user(None, sources)
 }
 
-/// Like [`load`], and also reports files that `user` cannot read.
-pub(crate) fn load_for(user: Option<&User>, sources: &Sources) -> Result<Loaded, Problems> {
-    load_with(sources, Some(&on_disk), user, true)
+/// Like [`load`], but also reports files that `user` cannot read.
+pub(crate) fn load_for_user(
+    user: Option<&User>,
+    sources: &Sources,
+) -> Result<LoadedConfig, Problems> {
+    load_with(sources, Some(&inspect_on_disk), user, AuthRequirement::Required)
 }
 
-/// Like [`load`], but accepts that kubeadm has not created its client certificate yet.
-pub(crate) fn load_before_kubeadm(sources: &Sources) -> Result<Loaded, Problems> {
-    let look = |path: &Path| match on_disk(path) {
-        FileFacts::Missing if [KUBEADM_CERTIFICATE, KUBEADM_KEY].map(Path::new).contains(&path) => {
-            FileFacts::Readable { mode: 0o600 }
+/// Like [`load`], but allows [`KUBEADM_CERTIFICATE`] and [`KUBEADM_KEY`] to be missing. They do not
+/// exist until kubeadm has set up the node.
+pub(crate) fn load_before_kubeadm(sources: &Sources) -> Result<LoadedConfig, Problems> {
+    let kubeadm_files = [KUBEADM_CERTIFICATE, KUBEADM_KEY].map(Path::new);
+    let inspect = |path: &Path| match inspect_on_disk(path) {
+        FileStatus::Missing if kubeadm_files.contains(&path) => {
+            FileStatus::Readable { mode: 0o600 }
         }
-        facts => facts,
+        status => status,
     };
-    load_with(sources, Some(&look), None, true)
+    load_with(sources, Some(&inspect), None, AuthRequirement::Required)
 }
 
-/// Like [`load`], but ignores the place and mode of the configuration file, and does not check the files
-/// that it names.
-pub(crate) fn load_without_files(sources: &Sources) -> Result<Loaded, Problems> {
-    load_with(sources, None, None, true)
+/// Like [`load`], but checks neither the configuration file's permissions nor the files that the
+/// configuration refers to.
+pub(crate) fn load_without_file_checks(sources: &Sources) -> Result<LoadedConfig, Problems> {
+    load_with(sources, None, None, AuthRequirement::Required)
 }
 
-/// Like [`load_without_files`], and also accepts a configuration without a usable login.
-pub(crate) fn load_without_login(sources: &Sources) -> Result<Loaded, Problems> {
-    load_with(sources, None, None, false)
+/// Like [`load_without_file_checks`], but also accepts a configuration with no usable auth method.
+pub(crate) fn load_without_auth(sources: &Sources) -> Result<LoadedConfig, Problems> {
+    load_with(sources, None, None, AuthRequirement::Optional)
 }
 
-/// [`Report`] describes `look`, `user` and `needs_login`.
+/// Loads a configuration. See [`Report`] for the meaning of `inspect` and `user`.
 pub(super) fn load_with(
     sources: &Sources,
-    look: Option<&dyn Fn(&Path) -> FileFacts>,
+    inspect: Option<&dyn Fn(&Path) -> FileStatus>,
     user: Option<&User>,
-    needs_login: bool,
-) -> Result<Loaded, Problems> {
-    let (form, places, problems) = (sources.form, Places::default(), Vec::new());
-    let mut report = Report { form, look, user, needs_login, config_mode: 0, places, problems };
-    let mut merged = Figment::from(Serialized::defaults(defaults(FILE)));
+    auth: AuthRequirement,
+) -> Result<LoadedConfig, Problems> {
+    let mut report = Report {
+        format: sources.format,
+        inspect,
+        user,
+        auth,
+        config_mode: 0,
+        locations: Locations::default(),
+        problems: Vec::new(),
+    };
+
+    let mut merged = Figment::from(Serialized::defaults(defaults(TOP_LEVEL_KEYS)));
     if let Some(path) = &sources.file {
-        report.places.set("", Place::File(path.as_path().into()));
+        report.locations.set("", Location::File(path.as_path().into()));
         let Some(entries) = file::read(path, &mut report) else {
             return Err(Problems::new(report.problems));
         };
-        let values = conform::block(&mut report, entries, Shape::Block(FILE), "");
+        let values =
+            validate::check_mapping(&mut report, entries, ValueType::Mapping(TOP_LEVEL_KEYS), "");
         merged = merged.merge(Serialized::defaults(values));
     }
-    let variables = environment::own(&sources.environment, &mut report);
-    merged = merge(merged, variables, &mut report);
-    merged = merge(merged, sources.flags.values(form), &mut report);
-    let root = all(&merged);
-    let others = environment::others(&sources.environment, &Field::root(&root));
-    merged = merge(merged, others, &mut report);
 
-    let root = all(&merged);
-    let root = Field::root(&root);
+    let variables = environment::prefixed_overrides(&sources.environment, &mut report);
+    merged = apply_overrides(merged, variables, &mut report);
+    merged = apply_overrides(merged, sources.flags.overrides(sources.format), &mut report);
+
+    // Fallback variables such as `VAULT_ADDR` come last, because they apply only to settings that
+    // are still unset.
+    let explicit = root_value(&merged);
+    let fallbacks = environment::fallbacks(&sources.environment, &Field::root(&explicit));
+    merged = apply_overrides(merged, fallbacks, &mut report);
+
+    let values = root_value(&merged);
+    let root = Field::root(&values);
     let settings = settings::read(&mut report, &root);
     let problems = Problems::new(report.problems);
     if problems.iter().any(|problem| problem.is_error) {
         return Err(problems);
     }
-    let outline = Outline::of(&root);
-    Ok(Loaded { settings, warnings: problems.0, places: report.places, outline })
+    let redacted = RedactedConfig::new(&root);
+    Ok(LoadedConfig { settings, warnings: problems.0, locations: report.locations, redacted })
 }
 
-/// Overrides single values.
-fn merge(merged: Figment, values: Vec<Single>, report: &mut Report<'_>) -> Figment {
-    values.into_iter().fold(merged, |merged, (path, value, place)| {
-        report.places.replace(&path, place);
-        merged.merge(Serialized::default(&path, value))
-    })
+/// Merges `overrides` into the configuration, and records their locations.
+fn apply_overrides(
+    mut merged: Figment,
+    overrides: Vec<Override>,
+    report: &mut Report<'_>,
+) -> Figment {
+    for Override { path, value, location } in overrides {
+        report.locations.replace(&path, location);
+        merged = merged.merge(Serialized::default(&path, value));
+    }
+    merged
 }
 
-/// The block that contains all merged values.
-fn all(merged: &Figment) -> Value {
-    // This cannot fail: only providers return errors, and `Serialized` never does for a block.
+/// Returns the top-level mapping of the merged configuration.
+fn root_value(merged: &Figment) -> Value {
+    // This cannot fail: only figment providers return errors, and `Serialized` never does for a
+    // mapping.
     merged.find_value("").unwrap_or_else(|_| Value::from(Dict::new()))
 }
 
 // === impl Sources ===
 
 impl Sources {
-    /// Whether nothing is configured: no file, and no `VAULT_KMS_PROXY_*` variable sets a key.
-    pub fn are_empty(&self) -> bool {
-        let mut own = environment::own_keys(&self.environment);
-        self.file.is_none() && own.all(|(.., key)| key.is_err())
+    /// Whether nothing is configured: there is no file, and no `VAULT_KMS_PROXY_*` variable matches
+    /// a setting.
+    pub fn is_empty(&self) -> bool {
+        let mut variables = environment::prefixed_variables(&self.environment);
+        self.file.is_none() && variables.all(|variable| variable.setting.is_err())
     }
 }
 
 // === impl Flags ===
 
 impl Flags {
-    fn values(&self, form: FileForm) -> Vec<Single> {
-        let socket_flag = if form == FileForm::Oracle { "-socketFile" } else { "--socket" };
+    /// Returns an override for each flag that was passed.
+    fn overrides(&self, format: FileFormat) -> Vec<Override> {
+        let socket_flag = if format == FileFormat::Oracle { "-socketFile" } else { "--socket" };
         let Self { socket, log_level, log_format, admin_listen, state_dir } = self;
         let flags = [
             (socket_flag, "socket.path", socket),
@@ -170,9 +208,10 @@ impl Flags {
             ("--admin-listen", "admin.listen", admin_listen),
             ("--state-dir", "stateDir", state_dir),
         ];
-        let given = flags.into_iter().filter_map(|(flag, path, text)| {
-            Some((path.to_owned(), Value::from(text.as_deref()?), Place::Flag(flag)))
+        let overrides = flags.into_iter().filter_map(|(flag, path, text)| {
+            let value = Value::from(text.as_deref()?);
+            Some(Override { path: path.to_owned(), value, location: Location::Flag(flag) })
         });
-        given.collect()
+        overrides.collect()
     }
 }

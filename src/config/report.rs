@@ -1,5 +1,5 @@
-//! Collects the problems of a configuration, and checks the files that the configuration names
-//! without opening them.
+//! Collects configuration problems, and checks the files that the configuration refers to without
+//! opening them.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
-use super::diagnostics::{Place, Problem};
-use super::merged::{Field, Places};
+use super::diagnostics::{Location, Problem};
+use super::merged::{Field, Locations};
 use crate::file::User;
 use crate::text::shorten;
 
@@ -17,36 +17,46 @@ use crate::text::shorten;
 /// After reporting an error, a function may return an incomplete value, because `load` rejects
 /// every configuration with an error.
 pub(super) struct Report<'a> {
-    /// The format of the file. The checks are less strict for the Oracle plugin's format.
-    pub(super) form: FileForm,
-    /// Finds out what exists at a path: [`on_disk`], or a fake in tests. `None` skips the checks of
-    /// files.
-    pub(super) look: Option<&'a dyn Fn(&Path) -> FileFacts>,
+    /// The format of the file. The checks are less strict for [`FileFormat::Oracle`].
+    pub(super) format: FileFormat,
+    /// Inspects a file system path. This is [`inspect_on_disk`], or a fake in tests. `None` skips
+    /// all file checks.
+    pub(super) inspect: Option<&'a dyn Fn(&Path) -> FileStatus>,
     /// If set, each file that this user cannot read is reported.
     pub(super) user: Option<&'a User>,
-    /// Whether a missing login method, and the sample role ID, are errors.
-    pub(super) needs_login: bool,
+    pub(super) auth: AuthRequirement,
     /// The configuration file's permission bits. 0 if files are not checked.
     pub(super) config_mode: u32,
-    /// Where each value that was read so far is written.
-    pub(super) places: Places,
+    /// The locations of the values read so far.
+    pub(super) locations: Locations,
     /// The problems found so far.
     pub(super) problems: Vec<Problem>,
 }
 
+/// Whether the configuration must have a usable auth method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AuthRequirement {
+    /// The command logs in to Vault.
+    Required,
+    /// The command does not log in, so neither a missing auth method nor the role ID from the
+    /// example files is reported.
+    Optional,
+}
+
 /// The format of the configuration file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum FileForm {
-    /// Our own format: unknown keys are errors.
+pub enum FileFormat {
+    /// This project's format, in which unknown keys are errors.
     #[default]
-    Ours,
-    /// The format of Oracle's KMS plugin. Mistakes that it accepts are warnings, not errors.
+    Native,
+    /// The format of Oracle's KMS plugin for Vault ("the Oracle plugin"). Mistakes that the
+    /// Oracle plugin tolerates produce warnings instead of errors.
     Oracle,
 }
 
 /// What exists at a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum FileFacts {
+pub(super) enum FileStatus {
     /// A regular file that this process can read.
     Readable {
         /// The permission bits.
@@ -54,7 +64,7 @@ pub(super) enum FileFacts {
     },
     /// A file that this process cannot read, and the reason.
     Unreadable(String),
-    Folder {
+    Directory {
         /// The permission bits.
         mode: u32,
     },
@@ -64,180 +74,212 @@ pub(super) enum FileFacts {
     Missing,
 }
 
-/// What a file contains.
+/// How sensitive a file's content is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileKind {
-    /// No secret.
+    /// Not a secret.
     Public,
     /// The private key of a certificate.
-    Key,
+    PrivateKey,
     /// A secret that is read at each login. The file may not exist yet.
     LoginSecret,
 }
 
-/// Makes `text` fit into a message: one line, at most 80 characters.
-pub(super) fn shown(text: &str) -> String {
-    shorten(text.escape_debug().to_string(), 80)
+/// A value that is quoted in a message is truncated after this many characters.
+const MAX_QUOTED_CHARS: usize = 80;
+
+/// The mode bits that allow all users to read and write a file.
+pub(super) const WORLD_READ_WRITE: u32 = 0o006;
+
+/// The mode bit that allows all users to write to a file, or to connect to a socket.
+pub(super) const WORLD_WRITE: u32 = 0o002;
+
+/// Escapes and truncates `text`, so that it can be quoted in a one-line message.
+pub(super) fn printable(text: &str) -> String {
+    shorten(text.escape_debug().to_string(), MAX_QUOTED_CHARS)
 }
 
-/// Finds out what exists at `path`, and follows symbolic links.
-pub(super) fn on_disk(path: &Path) -> FileFacts {
+/// Inspects `path`, following symbolic links.
+pub(super) fn inspect_on_disk(path: &Path) -> FileStatus {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
-        Err(error) if error.kind() == ErrorKind::NotFound => return FileFacts::Missing,
-        Err(error) => return FileFacts::Unreadable(error.to_string()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return FileStatus::Missing,
+        Err(error) => return FileStatus::Unreadable(error.to_string()),
     };
     let mode = metadata.mode() & 0o7777;
     if metadata.is_dir() {
-        return FileFacts::Folder { mode };
+        return FileStatus::Directory { mode };
     }
     if !metadata.is_file() {
-        return FileFacts::Special;
+        return FileStatus::Special;
     }
     match access(path, Access::READ_OK) {
-        Ok(()) => FileFacts::Readable { mode },
-        Err(error) => FileFacts::Unreadable(std::io::Error::from(error).to_string()),
+        Ok(()) => FileStatus::Readable { mode },
+        Err(error) => FileStatus::Unreadable(std::io::Error::from(error).to_string()),
     }
 }
 
 // === impl Report ===
 
 impl Report<'_> {
-    /// Reports an error in the value at `path`.
-    pub(super) fn error(&mut self, path: &str, what: impl Into<String>, advice: impl Into<String>) {
-        let place = self.places.of_key(path);
-        self.problems.push(Problem::error(path, place, what, advice));
-    }
-
-    /// Reports a warning about the value at `path`.
-    pub(super) fn warn(&mut self, path: &str, what: impl Into<String>, advice: impl Into<String>) {
-        let place = self.places.of_key(path);
-        self.problems.push(Problem::warning(path, place, what, advice));
-    }
-
-    /// Reports an error. In the Oracle plugin's format it is only a warning, because that plugin
-    /// accepts the value.
-    pub(super) fn error_unless_oracle(
+    /// Reports an error in the setting at the dotted `path`, such as `socket.mode`.
+    pub(super) fn error(
         &mut self,
         path: &str,
-        what: impl Into<String>,
+        message: impl Into<String>,
         advice: impl Into<String>,
     ) {
-        match self.form {
-            FileForm::Ours => self.error(path, what, advice),
-            FileForm::Oracle => self.warn(path, what, advice),
+        let location = self.locations.find(path);
+        self.problems.push(Problem::error(path, location, message, advice));
+    }
+
+    /// Reports a warning about the setting at the dotted `path`.
+    pub(super) fn warn(
+        &mut self,
+        path: &str,
+        message: impl Into<String>,
+        advice: impl Into<String>,
+    ) {
+        let location = self.locations.find(path);
+        self.problems.push(Problem::warning(path, location, message, advice));
+    }
+
+    /// Reports an error, or a warning if the file is in the Oracle plugin's format. Use this for
+    /// mistakes that the Oracle plugin tolerates.
+    pub(super) fn error_if_native_format(
+        &mut self,
+        path: &str,
+        message: impl Into<String>,
+        advice: impl Into<String>,
+    ) {
+        match self.format {
+            FileFormat::Native => self.error(path, message, advice),
+            FileFormat::Oracle => self.warn(path, message, advice),
         }
     }
 
     /// Reports that the whole file cannot be used. Always returns `None`.
-    pub(super) fn reject<T>(
+    pub(super) fn reject_file<T>(
         &mut self,
-        what: impl Into<String>,
+        message: impl Into<String>,
         advice: impl Into<String>,
     ) -> Option<T> {
-        self.error("", what, advice);
+        self.error("", message, advice);
         None
     }
 
-    /// Reads an absolute path.
-    pub(super) fn path(&mut self, field: &Field<'_>) -> PathBuf {
-        let path = PathBuf::from(field.text());
+    /// Reads an absolute file system path.
+    pub(super) fn read_path(&mut self, field: &Field<'_>) -> PathBuf {
+        let path = PathBuf::from(field.as_str());
         if !path.is_absolute() {
-            // Do not show the text: it may be the secret itself instead of the path of its file.
-            let what = "this is a relative path, or not a path at all";
-            let advice = "write the absolute path, beginning with `/`";
-            self.error_unless_oracle(&field.path, what, advice);
+            // Do not quote the value, because the operator may have entered the secret itself
+            // instead of the path to its file.
+            let message = "this is a relative path, or not a path at all";
+            let advice = "use an absolute path, starting with `/`";
+            self.error_if_native_format(&field.path, message, advice);
         }
         path
     }
 
     /// Reads the path of a file, and checks that the file can be used.
-    pub(super) fn file(&mut self, field: &Field<'_>, kind: FileKind) -> PathBuf {
-        let path = self.path(field);
-        // A relative path was already reported, and the messages below would show a secret.
-        let Some(look) = self.look.filter(|_| path.is_absolute()) else { return path };
+    pub(super) fn read_file_path(&mut self, field: &Field<'_>, kind: FileKind) -> PathBuf {
+        let path = self.read_path(field);
+        // Do not inspect a relative path. `read_path` has already reported it, and the value may
+        // really be a secret, which the messages below would reveal.
+        let Some(inspect) = self.inspect.filter(|_| path.is_absolute()) else { return path };
         let name = path.display();
-        let (what, advice) = match look(&path) {
-            FileFacts::Readable { mode } => {
-                self.exposure(&field.path, &path, mode, kind);
-                if kind != FileKind::Key {
-                    self.readability(&field.path, &path); // for a key, this depends on the login
+        let (message, advice) = match inspect(&path) {
+            FileStatus::Readable { mode } => {
+                self.check_world_access(&field.path, &path, mode, kind);
+                // For a private key, the caller checks readability instead, because whether the
+                // check applies depends on the auth method.
+                if kind != FileKind::PrivateKey {
+                    self.check_readable(&field.path, &path);
                 }
                 return path;
             }
-            FileFacts::Missing if kind == FileKind::LoginSecret => {
-                let advice = "write it, or correct the path; until then every login fails";
+            FileStatus::Missing if kind == FileKind::LoginSecret => {
+                let advice = "create the file, or correct the path; every login fails until then";
                 self.warn(&field.path, format!("file {name} does not exist yet"), advice);
                 return path;
             }
-            FileFacts::Missing if path.starts_with("/etc/kubernetes/pki") => {
-                (format!("file {name} does not exist"), "kubeadm creates it when this node joins")
+            FileStatus::Missing if path.starts_with("/etc/kubernetes/pki") => (
+                format!("file {name} does not exist"),
+                "kubeadm creates it when this node joins the cluster",
+            ),
+            FileStatus::Missing => (format!("file {name} does not exist"), "correct the path"),
+            FileStatus::Directory { .. } => {
+                (format!("{name} is a directory, not a file"), "add the file name to the path")
             }
-            FileFacts::Missing => (format!("file {name} does not exist"), "correct the path"),
-            FileFacts::Folder { .. } => {
-                (format!("{name} is a folder, not a file"), "write the path of the file in it")
-            }
-            FileFacts::Special => (format!("{name} is not a regular file"), "correct the path"),
-            FileFacts::Unreadable(why) => (
-                format!("{name} cannot be read: {why}"),
-                "make it readable for the user that the daemon runs as",
+            FileStatus::Special => (format!("{name} is not a regular file"), "correct the path"),
+            FileStatus::Unreadable(reason) => (
+                format!("{name} cannot be read: {reason}"),
+                "make it readable by the user that the daemon runs as",
             ),
         };
-        self.error(&field.path, what, advice);
+        self.error(&field.path, message, advice);
         path
     }
 
-    /// Reports if every user can change or replace `file`, or access a secret in it. `key` is the
-    /// setting that names it.
-    pub(super) fn exposure(&mut self, key: &str, file: &Path, mode: u32, kind: FileKind) {
-        self.mode(key, file, mode, kind != FileKind::Public);
-        if let Some(folder) = crate::file::replaceable_in(file) {
-            let (file, folder) = (file.display(), folder.display());
-            let what =
-                format!("every user can replace {file}, because every user can write to {folder}");
+    /// Reports a problem if any user can modify or replace `file`, or can read a secret in it.
+    /// `key` is the setting that refers to the file.
+    pub(super) fn check_world_access(&mut self, key: &str, file: &Path, mode: u32, kind: FileKind) {
+        self.check_mode(key, file, mode, kind);
+        if let Some(directory) = crate::file::find_world_writable_ancestor(file) {
+            let message = format!(
+                "any user can replace {} because {} is world-writable",
+                file.display(),
+                directory.display()
+            );
             let advice =
-                "move it into a folder that only root can write, such as /etc/vault-kms-proxy";
+                "move it to a directory that only root can write to, such as /etc/vault-kms-proxy";
             match kind {
                 // This is only a warning, because Vault Agent may write the secret into a
-                // Kubernetes `emptyDir`, which has mode 0777.
-                FileKind::LoginSecret => self.warn(key, what, advice),
-                FileKind::Public | FileKind::Key => self.error_unless_oracle(key, what, advice),
+                // Kubernetes `emptyDir` volume, and such volumes have mode 0777.
+                FileKind::LoginSecret => self.warn(key, message, advice),
+                FileKind::Public | FileKind::PrivateKey => {
+                    self.error_if_native_format(key, message, advice)
+                }
             }
         }
     }
 
-    /// Reports if the daemon's user cannot read `file`.
-    pub(super) fn readability(&mut self, key: &str, file: &Path) {
-        if let Some((what, advice)) = self.user.and_then(|user| user.why_unreadable(file)) {
-            self.error_unless_oracle(key, what, advice);
+    /// Reports a problem if the daemon's user cannot read `file`. `key` is the setting that refers
+    /// to the file.
+    pub(super) fn check_readable(&mut self, key: &str, file: &Path) {
+        if let Some((message, advice)) = self.user.and_then(|user| user.why_unreadable(file)) {
+            self.error_if_native_format(key, message, advice);
         }
     }
 
-    /// Reports if the mode of `file` lets every user change it, or access a secret in it.
-    fn mode(&mut self, key: &str, file: &Path, mode: u32, is_secret: bool) {
+    /// Reports a problem if `mode` allows any user to modify `file`, or to read a secret in it.
+    fn check_mode(&mut self, key: &str, file: &Path, mode: u32, kind: FileKind) {
+        let contains_secret = kind != FileKind::Public;
         let file = file.display();
-        let (what, bits) = if is_secret && mode & 0o006 != 0 {
-            (format!("{file} contains a secret, but every user can access it"), "rwx")
-        } else if mode & 0o002 != 0 {
-            (format!("every user can change {file}"), "w")
+        let (problem, bits) = if contains_secret && mode & WORLD_READ_WRITE != 0 {
+            (format!("{file} contains a secret, but any user can access it"), "rwx")
+        } else if mode & WORLD_WRITE != 0 {
+            (format!("any user can modify {file}"), "w")
         } else {
             return;
         };
-        let what = format!("{what} (mode {mode:04o})");
-        self.error_unless_oracle(key, what, format!("run: chmod o-{bits} {file}"));
+        let message = format!("{problem} (mode {mode:04o})");
+        self.error_if_native_format(key, message, format!("run: chmod o-{bits} {file}"));
     }
 
-    /// Warns that `field` contains a secret, and recommends `file_key`, the key for a file.
-    pub(super) fn inline_secret(&mut self, field: &Field<'_>, file_key: &str) {
+    /// Warns that `field` holds a secret inline, and recommends `file_setting`, the equivalent
+    /// setting that takes the path to a file.
+    pub(super) fn warn_inline_secret(&mut self, field: &Field<'_>, file_setting: &str) {
         let advice =
-            format!("write it to a file with mode 0600, and set {file_key} to the file's path");
-        let Some(Place::Position { file, .. }) = self.places.of_key(&field.path) else {
-            let what = "an environment variable contains a secret, which child processes and \
-                        crash reports can copy";
-            return self.warn(&field.path, what, advice);
+            format!("move it to a file with mode 0600, and set {file_setting} to the file's path");
+        let Some(Location::Position { file, .. }) = self.locations.find(&field.path) else {
+            let message = "an environment variable contains a secret, which can leak to child \
+                           processes and crash reports";
+            return self.warn(&field.path, message, advice);
         };
         self.warn(&field.path, "the configuration file contains a secret", advice);
-        self.mode(&field.path, &file, self.config_mode, true);
+        // The configuration file must now be protected like any other file with a login secret.
+        self.check_mode(&field.path, &file, self.config_mode, FileKind::LoginSecret);
     }
 }
 
@@ -249,22 +291,22 @@ mod tests {
 
     #[test]
     fn detects_each_kind_of_path() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
-        std::fs::write(at("file"), "x").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        std::fs::write(path("file"), "x").unwrap();
         let permissions = std::fs::Permissions::from_mode(0o640);
-        std::fs::set_permissions(at("file"), permissions).unwrap();
-        symlink(at("file"), at("link")).unwrap();
-        symlink(at("nothing"), at("dangling")).unwrap();
+        std::fs::set_permissions(path("file"), permissions).unwrap();
+        symlink(path("file"), path("link")).unwrap();
+        symlink(path("nothing"), path("dangling")).unwrap();
         let permissions = std::fs::Permissions::from_mode(0o750);
-        std::fs::set_permissions(folder.path(), permissions).unwrap();
-        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).unwrap();
-        assert_eq!(on_disk(&at("file")), FileFacts::Readable { mode: 0o640 });
-        assert_eq!(on_disk(&at("link")), FileFacts::Readable { mode: 0o640 });
-        assert_eq!(on_disk(&at("dangling")), FileFacts::Missing);
-        assert_eq!(on_disk(&at("nothing")), FileFacts::Missing);
-        assert_eq!(on_disk(&at("socket")), FileFacts::Special);
-        assert_eq!(on_disk(folder.path()), FileFacts::Folder { mode: 0o750 });
-        assert!(matches!(on_disk(&at("file/below")), FileFacts::Unreadable(_)));
+        std::fs::set_permissions(directory.path(), permissions).unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(path("socket")).unwrap();
+        assert_eq!(inspect_on_disk(&path("file")), FileStatus::Readable { mode: 0o640 });
+        assert_eq!(inspect_on_disk(&path("link")), FileStatus::Readable { mode: 0o640 });
+        assert_eq!(inspect_on_disk(&path("dangling")), FileStatus::Missing);
+        assert_eq!(inspect_on_disk(&path("nothing")), FileStatus::Missing);
+        assert_eq!(inspect_on_disk(&path("socket")), FileStatus::Special);
+        assert_eq!(inspect_on_disk(directory.path()), FileStatus::Directory { mode: 0o750 });
+        assert!(matches!(inspect_on_disk(&path("file/below")), FileStatus::Unreadable(_)));
     }
 }

@@ -1,8 +1,8 @@
-//! The validated settings that the daemon runs with, and how they are read from the merged values.
-//! Every value is read even after an error, so that an operator sees all problems at once.
+//! The validated settings that the daemon runs with, and the code that builds them from the merged
+//! values. Validation continues after an error, so that the operator sees all problems at once.
 //!
-//! The settings contain the paths of certificate and secret files, not their content, because the
-//! files can change while the daemon runs.
+//! For certificates and secrets that are stored in files, the settings hold the path rather than
+//! the content, because the files can change while the daemon is running.
 
 mod auth;
 mod cluster;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::merged::Field;
-use super::report::{FileFacts, FileKind, Report};
+use super::report::{FileKind, FileStatus, Report};
 
-pub(super) use auth::FLAT_KEYS;
+pub(super) use auth::TOP_LEVEL_AUTH_KEYS;
 pub use auth::{AuthSettings, Login, SecretSource};
 pub use cluster::{ClientIdentity, ClusterSettings, Proxies, TlsSettings};
 pub use keyring::{KekSettings, KeyringSettings, OutageSettings, RotationSettings, WriteFormat};
@@ -32,28 +32,30 @@ pub use telemetry::{LogFormat, LogSettings, TraceSettings, parse_filter};
 pub struct Settings {
     pub socket: SocketSettings,
     pub keyring: KeyringSettings,
-    /// The Vault clusters in the file's order; never empty.
+    /// The Vault clusters in the order in which they are configured. Never empty.
     pub clusters: Vec<Arc<ClusterSettings>>,
-    /// The addresses that serve `/readyz`, `/metrics` and other admin paths; can be empty.
+    /// The addresses that serve `/readyz`, `/metrics` and other admin endpoints. May be empty.
     pub admin: Vec<SocketAddr>,
     pub log: LogSettings,
-    /// Traces; `None` turns them off.
+    /// `None` if tracing is disabled.
     pub traces: Option<TraceSettings>,
-    /// How long calls may take to finish after SIGTERM.
+    /// How long in-flight calls may take to finish after SIGTERM.
     pub shutdown_grace: Duration,
     pub reload: ReloadSettings,
-    /// The folder of the state file.
+    /// The directory that holds the state file.
     pub state_dir: PathBuf,
 }
 
 /// How the configuration is reloaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReloadSettings {
-    /// How long a reload waits until new and changed KEKs and clusters work.
+    /// How long a reload waits for the key encryption keys (KEKs) and Vault clusters that it adds
+    /// or changes to become ready.
     pub timeout: Duration,
-    /// Whether a change of the file also causes a reload. SIGHUP always does.
+    /// Whether changing the configuration file triggers a reload. SIGHUP always does.
     pub watch: bool,
-    /// KEKs that a reload may remove, because no object in etcd or in a backup needs them.
+    /// The KEK names and key_ids that the operator has declared unused by etcd and by backups. A
+    /// reload may remove a listed KEK. A key_id refers to a key version that Vault no longer has.
     pub retired: Vec<String>,
 }
 
@@ -61,37 +63,37 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// `stateDir` if neither the configuration nor systemd sets it.
+/// The value of `stateDir` if neither the configuration nor systemd sets it.
 const DEFAULT_STATE_DIR: &str = "/var/lib/vault-kms-proxy";
 
-/// Reads every setting. The result is only usable if `report` has no error.
+/// Reads every setting. The result is usable only if `report` has no errors.
 pub(super) fn read(report: &mut Report<'_>, root: &Field<'_>) -> Settings {
-    let clusters = cluster::clusters(report, root);
-    let state_dir = state_dir(report, root);
-    let keyring = keyring::keyring(report, root, &clusters, &state_dir);
+    let clusters = cluster::read_clusters(report, root);
+    let state_dir = read_state_dir(report, root);
+    let keyring = keyring::read_keyring(report, root, &clusters, &state_dir);
     Settings {
-        socket: socket::socket(report, root),
+        socket: socket::read_socket(report, root),
         clusters: clusters.into_iter().map(|cluster| cluster.settings).collect(),
-        admin: telemetry::admin(report, root),
-        log: telemetry::log(report, root),
-        traces: telemetry::traces(report, root),
-        shutdown_grace: report.duration(root, "shutdownGrace", SECOND..=10 * MINUTE),
+        admin: telemetry::read_admin_addresses(report, root),
+        log: telemetry::read_log(report, root),
+        traces: telemetry::read_traces(report, root),
+        shutdown_grace: report.read_duration(root, "shutdownGrace", SECOND..=10 * MINUTE),
         reload: ReloadSettings {
-            timeout: report.duration(root, "reloadTimeout", SECOND..=10 * MINUTE),
-            watch: report.flag(root, "watchConfig"),
-            retired: keyring::retired(report, root, &keyring.keks),
+            timeout: report.read_duration(root, "reloadTimeout", SECOND..=10 * MINUTE),
+            watch: report.read_boolean(root, "watchConfig"),
+            retired: keyring::read_retired(report, root, &keyring.keks),
         },
         state_dir,
         keyring,
     }
 }
 
-fn state_dir(report: &mut Report<'_>, root: &Field<'_>) -> PathBuf {
-    // Do not check the default folder, because the daemon also works without it.
+fn read_state_dir(report: &mut Report<'_>, root: &Field<'_>) -> PathBuf {
+    // Do not check the default directory, because the daemon also works without it.
     let Some(field) = root.get("stateDir") else { return DEFAULT_STATE_DIR.into() };
-    let path = report.path(&field);
-    if let Some(FileFacts::Folder { mode }) = report.look.map(|look| look(&path)) {
-        report.exposure(&field.path, &path, mode, FileKind::Public);
+    let path = report.read_path(&field);
+    if let Some(FileStatus::Directory { mode }) = report.inspect.map(|inspect| inspect(&path)) {
+        report.check_world_access(&field.path, &path, mode, FileKind::Public);
     }
     path
 }

@@ -1,4 +1,4 @@
-//! The resources that kube-apiserver serves, and the URL of an object that is stored in etcd.
+//! Discovers the resources that kube-apiserver serves, and maps etcd keys to API URLs.
 
 use std::collections::BTreeSet;
 
@@ -11,37 +11,41 @@ use super::kubernetes::{ApiError, Client, items, text};
 use super::resource;
 use crate::vault::request::encode_segment;
 
-/// Names the API groups that other API servers serve.
+/// The list of APIServices. It shows which API groups belong to aggregated API servers.
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resourceVersion=0";
 
-/// The label of an APIService that kube-apiserver itself has created.
-const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+/// The label on APIServices that kube-apiserver created itself.
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+/// The largest edit distance at which a resource is suggested for an unknown name.
+const MAX_TYPO_DISTANCE: usize = 2;
 
 /// The resources whose objects kube-apiserver stores in etcd.
 #[derive(Clone, Debug)]
 pub(crate) struct Discovery {
-    /// The APIs through which objects can be written without losing fields.
+    /// One API version per resource, chosen so that objects can be written without losing fields.
     pub(crate) apis: Vec<Api>,
     /// The names of all resources, including custom resources whose storage version is not served.
     names: BTreeSet<String>,
 }
 
-/// The API of a resource.
+/// One API version of a resource.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
-    /// Its name in an EncryptionConfiguration, such as `secrets` or `deployments.apps`.
+    /// The name used in an EncryptionConfiguration, such as `secrets` or `deployments.apps`.
     pub(crate) name: String,
-    /// The names that [`resource::of_key`] may return for its objects.
-    pub(crate) names: Vec<String>,
+    /// The names that [`resource::from_etcd_key`] may derive from the etcd keys of the resource's
+    /// objects.
+    pub(crate) stored_names: Vec<String>,
     /// Empty for the core group.
     group: String,
-    /// The URL path of this version of the group, such as `/api/v1`.
+    /// The URL path of the API group and version, such as `/api/v1`.
     path: String,
     /// The name of the resource in the URL path, such as `secrets`.
     plural: String,
     is_namespaced: bool,
     /// Whether etcd stores the objects in this version.
-    is_stored: bool,
+    is_storage_version: bool,
 }
 
 // === impl Discovery ===
@@ -50,10 +54,10 @@ impl Discovery {
     /// Reads the discovery documents of all API groups.
     pub(super) async fn read(client: &Client) -> Result<Self, ApiError> {
         let services = client.list(API_SERVICES).await?;
-        // kube-apiserver adds this label for custom resources.
+        // `AUTOMANAGED_LABEL` is `true` for the API groups of custom resources.
         let custom_groups: BTreeSet<_> = services
             .iter()
-            .filter(|service| service["metadata"]["labels"][MANAGED] == "true")
+            .filter(|service| service["metadata"]["labels"][AUTOMANAGED_LABEL] == "true")
             .map(|service| text(&service["spec"]["group"]))
             .collect();
         let aggregated: BTreeSet<_> = services
@@ -69,33 +73,39 @@ impl Discovery {
             let name = text(&group["name"]);
             for version in items(&group["versions"]) {
                 if aggregated.contains(&(name.clone(), text(&version["version"]))) {
-                    continue; // another API server has these objects
+                    continue; // an aggregated API server stores these objects
                 }
                 let path = format!("/apis/{}", text(&version["groupVersion"]));
                 add_apis(&mut apis, &path, &name, &client.get(&path).await?);
             }
         }
+
         let names = apis.iter().map(|api| api.name.clone()).collect();
-        // Every other version could remove fields of a custom resource.
-        apis.retain(|api| api.is_stored || !custom_groups.contains(&api.group));
+        // Keep only the storage version of a custom resource, because writing through any other
+        // version could drop fields.
+        apis.retain(|api| api.is_storage_version || !custom_groups.contains(&api.group));
         Ok(Self { apis, names })
     }
 
-    /// Those of `names` that are not the exact name of a resource. kube-apiserver accepts such names in an
-    /// EncryptionConfiguration, and encrypts nothing for them.
-    pub(crate) fn unknown<'a>(&self, names: impl Iterator<Item = &'a str>) -> Vec<UnknownResource> {
+    /// Returns the `names` that do not exactly match a resource. kube-apiserver accepts such names
+    /// in an EncryptionConfiguration, but encrypts nothing for them.
+    pub(crate) fn unknown_resources<'a>(
+        &self,
+        names: impl Iterator<Item = &'a str>,
+    ) -> Vec<UnknownResource> {
         let unknown = names.filter(|name| !self.names.contains(*name));
         unknown.map(|name| UnknownResource::new(name, &self.names)).collect()
     }
 
-    /// The API of the objects that have this name in etcd.
+    /// Finds the API for `stored_name`, a resource name derived from an etcd key.
     pub(crate) fn api(&self, stored_name: &str) -> Option<&Api> {
-        self.apis.iter().find(|api| api.names.iter().any(|known| known == stored_name))
+        self.apis.iter().find(|api| api.stored_names.iter().any(|known| known == stored_name))
     }
 
-    /// The URL path of the object of `resource` at `key` in etcd. `None` if it has no API.
-    pub(crate) fn path(&self, resource: &str, key: &str) -> Option<String> {
-        self.api(resource)?.path_of(key)
+    /// The URL path of the `resource` object that etcd stores at `key`. `None` if the object has no
+    /// API.
+    pub(crate) fn object_path(&self, resource: &str, key: &str) -> Option<String> {
+        self.api(resource)?.object_path(key)
     }
 }
 
@@ -115,11 +125,14 @@ impl UnknownResource {
             let plural = known.split('.').next().unwrap_or_default();
             strsim::levenshtein(name, known).min(strsim::levenshtein(name, plural))
         };
-        let closest = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
+        let closest =
+            known.iter().min_by_key(distance).filter(|known| distance(known) <= MAX_TYPO_DISTANCE);
         Self { name: name.to_owned(), suggestion: closest.cloned() }
     }
 
-    /// Whether this may be a custom resource that is not installed yet. Their API groups must contain a dot.
+    /// Whether this may be a custom resource that is not installed yet. The API group of a custom
+    /// resource must contain a dot, so its full name, such as `widgets.example.com`, has at least
+    /// two.
     pub(crate) fn may_be_custom(&self) -> bool {
         self.name.matches('.').count() >= 2
     }
@@ -135,31 +148,33 @@ impl std::fmt::Display for UnknownResource {
     }
 }
 
-/// Adds the resources of an API group, as kube-apiserver lists them at `path`. The version in which
-/// etcd stores an object is the best one, and then the first one, which is the preferred one.
+/// Adds the resources in `document`, which is the discovery document at `path`.
+///
+/// If a resource has several versions, its storage version wins. If the storage version is not
+/// among them, the first version is kept, because discovery lists the preferred version first.
 fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &Value) {
     let version = path.rsplit('/').next().unwrap_or_default();
     for resource in items(&document["resources"]) {
         let plural = text(&resource["name"]);
-        let has = |wanted: &str| items(&resource["verbs"]).any(|verb| verb == wanted);
+        let has_verb = |wanted: &str| items(&resource["verbs"]).any(|verb| verb == wanted);
         let is_subresource = plural.contains('/');
-        if is_subresource || !has("list") || !has("patch") {
+        if is_subresource || !has_verb("list") || !has_verb("patch") {
             continue;
         }
         let name = if group.is_empty() { plural.clone() } else { format!("{plural}.{group}") };
         let hash = storage_version_hash(group, version, &text(&resource["kind"]));
         let api = Api {
-            names: resource::names(&name),
+            stored_names: resource::stored_names(&name),
             name,
             group: group.to_owned(),
             path: path.to_owned(),
             plural,
             is_namespaced: resource["namespaced"] == true,
-            is_stored: resource["storageVersionHash"] == hash,
+            is_storage_version: resource["storageVersionHash"] == hash,
         };
         match apis.iter_mut().find(|known| known.name == api.name) {
             None => apis.push(api),
-            Some(known) if api.is_stored => *known = api,
+            Some(known) if api.is_storage_version => *known = api,
             Some(_) => {}
         }
     }
@@ -173,18 +188,19 @@ fn storage_version_hash(group: &str, version: &str, kind: &str) -> String {
 // === impl Api ===
 
 impl Api {
-    /// The URL path of the list of all objects.
+    /// The URL path that lists all objects of the resource.
     pub(crate) fn list_path(&self) -> String {
         format!("{}/{}", self.path, self.plural)
     }
 
     /// The URL path of the object at `key` in etcd.
-    fn path_of(&self, key: &str) -> Option<String> {
+    fn object_path(&self, key: &str) -> Option<String> {
         let Self { path, plural, .. } = self;
         let name = key.strip_prefix(resource::directory(key))?;
         match name.split_once('/') {
             Some((namespace, name)) if self.is_namespaced => {
-                let (namespace, name) = (encode_segment(namespace), encode_segment(name));
+                let namespace = encode_segment(namespace);
+                let name = encode_segment(name);
                 Some(format!("{path}/namespaces/{namespace}/{plural}/{name}"))
             }
             None if !self.is_namespaced => {
@@ -205,8 +221,8 @@ mod tests {
     fn only_exact_names_are_known() {
         let names = ["configmaps", "deployments.apps", "secrets"].map(str::to_owned).into();
         let discovery = Discovery { apis: Vec::new(), names };
-        let written = ["secrets", "configmap", "deployments", "widgets.example.com"];
-        let unknown = discovery.unknown(written.into_iter());
+        let listed = ["secrets", "configmap", "deployments", "widgets.example.com"];
+        let unknown = discovery.unknown_resources(listed.into_iter());
         assert_eq!(
             unknown.iter().map(ToString::to_string).collect::<Vec<_>>(),
             [
@@ -218,7 +234,7 @@ mod tests {
         assert!(!unknown[1].may_be_custom() && unknown[2].may_be_custom());
     }
 
-    /// The document of an API group with one resource, which is stored in version `stored`.
+    /// Builds a discovery document with one resource, whose storage version is `stored`.
     fn document(group: &str, name: &str, is_namespaced: bool, stored: &str) -> Value {
         let hash = storage_version_hash(group, stored, "Kind");
         json!({ "resources": [
@@ -231,7 +247,7 @@ mod tests {
 
     #[test]
     fn finds_the_url_of_an_object() {
-        assert_eq!(storage_version_hash("", "v1", "Pod"), "xPOwRZ+Yhw8="); // of a real cluster
+        assert_eq!(storage_version_hash("", "v1", "Pod"), "xPOwRZ+Yhw8="); // from a real cluster
         let mut apis = Vec::new();
         for (path, group, name, is_namespaced, stored) in [
             ("/api/v1", "", "events", true, "v1"),
@@ -248,8 +264,8 @@ mod tests {
             add_apis(&mut apis, path, group, &document(group, name, is_namespaced, stored));
         }
         let url = |key: &str| {
-            let resource = resource::of_key(key);
-            apis.iter().find(|api| api.names.contains(&resource))?.path_of(key)
+            let resource = resource::from_etcd_key(key);
+            apis.iter().find(|api| api.stored_names.contains(&resource))?.object_path(key)
         };
         for (key, expected) in [
             ("/registry/secrets/default/a b", "/api/v1/namespaces/default/secrets/a%20b"),
@@ -264,6 +280,7 @@ mod tests {
         ] {
             assert_eq!(url(key).as_deref(), Some(expected), "{key}");
         }
+        // An internal record, a resource that cannot be listed, and a Secret without a namespace.
         for key in ["/registry/ranges/serviceips", "/registry/bindings/a/b", "/registry/secrets/a"]
         {
             assert_eq!(url(key), None, "{key}");

@@ -1,4 +1,4 @@
-//! How to reach kube-apiserver's etcd.
+//! Determines the endpoints and certificates for connecting to kube-apiserver's etcd.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,8 @@ use crate::etcd::{Endpoint, Etcd, EtcdSettings};
 
 const DEFAULT_ENDPOINT: &str = "https://127.0.0.1:2379";
 
-/// Where kubeadm, RKE2 and k3s keep the CA, certificate and key with which kube-apiserver connects to etcd.
+/// The etcd client TLS files of kubeadm, RKE2 and k3s. Each item is a directory, followed by the
+/// names of the CA certificate, the client certificate and the private key.
 const DISTRIBUTIONS: [(&str, [&str; 3]); 3] = [
     (
         "/etc/kubernetes/pki",
@@ -19,8 +20,8 @@ const DISTRIBUTIONS: [(&str, [&str; 3]); 3] = [
     ("/var/lib/rancher/k3s/server/tls/etcd", ["server-ca.crt", "client.crt", "client.key"]),
 ];
 
-/// What the operator has specified. The rest comes from kube-apiserver's flags, or else from the distribution's
-/// defaults.
+/// The etcd options from the command line. Anything that is not set comes from kube-apiserver's
+/// flags, or failing that, from the defaults of the Kubernetes distribution.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EtcdOptions {
     pub(crate) endpoints: Vec<Endpoint>,
@@ -31,7 +32,7 @@ pub(crate) struct EtcdOptions {
 // === impl EtcdOptions ===
 
 impl EtcdOptions {
-    /// Reads the certificates, and sends no request.
+    /// Loads the certificates and creates a client. No connection is opened yet.
     pub(crate) fn client(&self, node: &Node) -> Result<Etcd, Error> {
         Ok(Etcd::try_new(&self.settings(node)?)?)
     }
@@ -50,7 +51,8 @@ impl EtcdOptions {
             None => distribution_files().map(Some),
         };
         let tls = if self.ca_file.is_some() || self.client.is_some() {
-            // A certificate of the operator may be meant for another etcd, so it is not mixed with those of the node.
+            // Certificates from the command line may be meant for a different etcd, so do not mix
+            // them with the node's certificates.
             TlsSettings {
                 ca_file: self.ca_file.clone(),
                 client: self.client.clone(),
@@ -65,7 +67,8 @@ impl EtcdOptions {
     }
 }
 
-/// The endpoints in kube-apiserver's flag `servers`, or else the datastore of k3s, or else the local etcd member.
+/// Parses `servers`, the value of kube-apiserver's `--etcd-servers` flag. If the flag is not set,
+/// falls back to kine (the k3s datastore), and then to the local etcd member.
 fn default_endpoints(servers: Option<&str>, node: &Node) -> Result<Vec<Endpoint>, Error> {
     if servers.is_none()
         && let Some(socket) = k3s::kine_socket()
@@ -79,7 +82,8 @@ fn default_endpoints(servers: Option<&str>, node: &Node) -> Result<Vec<Endpoint>
     endpoints.collect()
 }
 
-/// The files of the distribution that is installed, or else those of kubeadm.
+/// The paths of the installed distribution's CA certificate, client certificate and private key.
+/// Defaults to kubeadm's paths.
 fn distribution_files() -> [PathBuf; 3] {
     let all =
         DISTRIBUTIONS.map(|(directory, names)| names.map(|name| Path::new(directory).join(name)));
@@ -92,7 +96,7 @@ mod tests {
     use crate::control_plane::manifest::Manifest;
 
     fn node_without_apiserver() -> Node {
-        Node::unknown(None, Path::new("/run/kms.sock"))
+        Node::without_inspection(None, Path::new("/run/kms.sock"))
     }
 
     fn urls(settings: &EtcdSettings) -> Vec<String> {
@@ -117,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_of_kube_apiserver_are_the_default() {
+    fn defaults_to_the_kube_apiserver_flags() {
         let settings = EtcdOptions::default().settings(&node_with_external_etcd()).unwrap();
         assert_eq!(urls(&settings), ["https://a:2379", "https://b:2379"]);
         assert_eq!(settings.tls.ca_file, Some("/etc/ssl/etcd/ca.pem".into()));
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_alone_keep_the_certificates_of_kube_apiserver() {
+    fn overriding_endpoints_keeps_the_kube_apiserver_certificates() {
         let endpoints = vec!["c:2379".parse().unwrap()];
         let options = EtcdOptions { endpoints, ..EtcdOptions::default() };
         let settings = options.settings(&node_with_external_etcd()).unwrap();
@@ -134,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn without_kube_apiserver_the_files_of_kubeadm_are_the_default() {
+    fn defaults_to_kubeadm_paths_without_a_kube_apiserver() {
         let tls = EtcdOptions::default().settings(&node_without_apiserver()).unwrap().tls;
         assert_eq!(tls.ca_file, Some("/etc/kubernetes/pki/etcd/ca.crt".into()));
         assert!(tls.client.unwrap().key_file.ends_with("apiserver-etcd-client.key"));
@@ -145,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_in_the_flags_is_reached_by_its_path_on_the_host() {
+    fn socket_paths_are_translated_to_host_paths() {
         let node = node_with_etcd_servers("unixs:///tls/kine.sock");
         let settings = EtcdOptions::default().settings(&node).unwrap();
         assert_eq!(urls(&settings), ["unixs:///etc/ssl/etcd/kine.sock"]);

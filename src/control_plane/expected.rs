@@ -1,5 +1,9 @@
-//! How the objects in etcd should be stored: with the first provider of their entry in the EncryptionConfiguration, and
-//! with the daemon's current key.
+//! Determines how the objects in etcd should be stored. An object should use the first provider
+//! that the EncryptionConfiguration lists for its resource. If that provider is the daemon, the
+//! object should also use the daemon's current key ID.
+//!
+//! Several methods take a `stored_name`, which is the resource name derived from an etcd key (see
+//! [`resource`]).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,31 +19,37 @@ use crate::encryption_config::{Provider, SECRETS, header};
 pub(crate) struct Expected {
     /// The daemon's current key ID.
     pub(crate) key_id: String,
-    /// Whether `disable` generated the file, so that objects may be decrypted.
-    pub(crate) may_decrypt: bool,
-    /// The prefixes of all providers.
+    /// Whether objects may be written back unencrypted. This is allowed only if `disable` generated
+    /// the EncryptionConfiguration.
+    pub(crate) may_write_unencrypted: bool,
+    /// The etcd value prefixes of all providers in the EncryptionConfiguration.
     pub(crate) known_prefixes: Vec<String>,
-    /// The resources whose objects must all be stored in one way, by their names in the file.
+    /// The *covered* resources, which are checked by name (see [`Self::new`]), and how each must be
+    /// stored. The names are spelled as in the EncryptionConfiguration.
     pub(crate) covered: BTreeMap<String, Storage>,
-    /// The ways in which entries with a wildcard store objects. The keys of most built-in resources do not contain their
-    /// API group, so any of these entries may apply to a resource that is not [covered](Self::covered).
+    /// How each wildcard entry stores objects. The etcd keys of most built-in resources do not
+    /// include the API group, so any of these entries may apply to a resource that is not
+    /// [covered](Self::covered).
     wildcards: Vec<Storage>,
-    /// Whether only the [covered](Self::covered) resources matter.
-    is_selection: bool,
+    /// Whether the operator selected specific resources, so that only the [covered](Self::covered)
+    /// ones matter.
+    has_selection: bool,
 }
 
-/// How the first provider of an entry stores objects.
+/// How the first provider of an EncryptionConfiguration entry stores objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Storage {
     Unencrypted,
-    /// With a key in the EncryptionConfiguration. This is the prefix of the values.
+    /// Encrypted with a static key. Holds the prefix of the stored values.
     StaticKey(String),
-    /// With the daemon's KMS v2 provider of this name.
+    /// Encrypted by the daemon through KMS v2. Holds the name of the provider.
     Daemon(String),
-    /// With KMS v1 or another plugin, so it cannot be known whether an object has the current key.
+    /// Encrypted through KMS v1 or another plugin, so there is no way to tell whether an object
+    /// uses the current key.
     Unverifiable,
 }
 
+/// The reason that a selected resource cannot be checked.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ExpectationError {
     #[error(
@@ -48,8 +58,8 @@ pub(crate) enum ExpectationError {
     )]
     NotCovered(String),
     #[error(
-        "{0} is encrypted with KMS v1 or with another plugin, so its key cannot be checked. To move \
-         to this daemon and KMS v2, run `vault-kms-proxy enable --resource {0}`"
+        "{0} is encrypted with KMS v1 or with another plugin, so its key cannot be checked. To \
+         migrate to this daemon and KMS v2, run `vault-kms-proxy enable --resource {0}`"
     )]
     Unverifiable(String),
 }
@@ -57,13 +67,14 @@ pub(crate) enum ExpectationError {
 // === impl Expected ===
 
 impl Expected {
-    /// Interprets `file` for the daemon behind `socket`.
+    /// Derives the expected storage from `file`, for the daemon at `socket`.
     ///
-    /// If `selection` is empty, the result covers Secrets and the resources that the file names, except for the `unknown`
-    /// ones. Otherwise it covers exactly the selected resources, even those that only a wildcard includes.
+    /// If `selection` is empty, the result covers Secrets and every resource that `file` lists,
+    /// except those in `unknown`. Otherwise it covers exactly the selected resources, even if
+    /// `file` matches them only through a wildcard.
     ///
     /// # Errors
-    /// When a selected resource cannot be checked.
+    /// Fails if a selected resource cannot be checked.
     pub(crate) fn new(
         file: &ConfigFile,
         key_id: String,
@@ -72,7 +83,9 @@ impl Expected {
         unknown: &[UnknownResource],
     ) -> Result<Self, ExpectationError> {
         let config = &file.config;
-        let storage = |name: &str| Some(Storage::of(config.entry(name)?.writer(), socket));
+        let storage =
+            |name: &str| Some(Storage::for_provider(config.entry(name)?.write_provider(), socket));
+
         let mut covered = BTreeMap::new();
         for name in selection {
             match storage(name) {
@@ -88,62 +101,71 @@ impl Expected {
             let known = names.filter(|name| unknown.iter().all(|other| other.name != *name));
             covered.extend(known.filter_map(|name| Some((name.to_owned(), storage(name)?))));
         }
+
         let wildcards = config.entries.iter().filter(|entry| entry.has_wildcard());
         Ok(Self {
             key_id,
-            may_decrypt: header::is_from_disable(&file.text),
+            may_write_unencrypted: header::is_from_disable(&file.text),
             known_prefixes: config.prefixes(),
             covered,
-            wildcards: wildcards.map(|entry| Storage::of(entry.writer(), socket)).collect(),
-            is_selection: !selection.is_empty(),
+            wildcards: wildcards
+                .map(|entry| Storage::for_provider(entry.write_provider(), socket))
+                .collect(),
+            has_selection: !selection.is_empty(),
         })
     }
 
-    /// How the objects must be stored that have this name in etcd. `None` if their resource is not covered.
+    /// How the resource `stored_name` must be stored. `None` if the resource is not covered.
     fn storage(&self, stored_name: &str) -> Option<&Storage> {
-        let has_name = |name: &str| resource::names(name).iter().any(|name| name == stored_name);
+        let has_name =
+            |name: &str| resource::stored_names(name).iter().any(|name| name == stored_name);
         self.covered.iter().find(|(name, _)| has_name(name)).map(|(_, storage)| storage)
     }
 
-    /// Whether the objects need to be re-encrypted.
+    /// Whether the objects in `category` need to be re-encrypted.
     ///
-    /// An unencrypted object that only a wildcard includes does not. Writing it can drop fields that its preferred API
-    /// version lacks, so a person must name its resource.
-    pub(crate) fn is_stale(&self, stored: &Category) -> bool {
-        let is_right = |storage: &Storage| storage.matches(stored, &self.key_id);
-        match self.storage(&stored.resource) {
-            Some(storage) => !is_right(storage),
-            None if self.is_selection || stored.is_unencrypted() => false,
-            None => !self.wildcards.iter().any(is_right),
+    /// Unencrypted objects that are matched only by a wildcard are not considered stale, and so
+    /// stay unencrypted. Writing such an object can drop fields that are missing from the preferred
+    /// API version, so an operator must opt in by selecting the resource explicitly.
+    pub(crate) fn is_stale(&self, category: &Category) -> bool {
+        let is_match = |storage: &Storage| storage.matches(category, &self.key_id);
+        match self.storage(&category.resource) {
+            Some(storage) => !is_match(storage),
+            None if self.has_selection || category.is_unencrypted() => false,
+            None => !self.wildcards.iter().any(is_match),
         }
     }
 
-    /// Whether the run is responsible for these objects, and the daemon must be able to decrypt them.
-    pub(crate) fn is_verifiable(&self, stored: &Category) -> bool {
-        match self.storage(&stored.resource) {
+    /// Whether the objects in `category` can be verified through the daemon. This excludes objects
+    /// that are out of scope for this run, and objects that may be [`Storage::Unverifiable`].
+    pub(crate) fn is_verifiable(&self, category: &Category) -> bool {
+        match self.storage(&category.resource) {
             Some(storage) => *storage != Storage::Unverifiable,
-            None => !self.is_selection && !self.wildcards.contains(&Storage::Unverifiable),
+            None => !self.has_selection && !self.wildcards.contains(&Storage::Unverifiable),
         }
     }
 
-    /// Whether the file may encrypt the resource with this name in etcd, and the run is responsible for it.
+    /// Whether the resource `stored_name` is in scope for this run. It is in scope if it is
+    /// covered, or if a wildcard may encrypt it.
     pub(crate) fn includes(&self, stored_name: &str) -> bool {
-        self.storage(stored_name).is_some() || self.includes_unnamed_resources()
+        self.storage(stored_name).is_some() || self.includes_wildcard_resources()
     }
 
-    /// Whether a wildcard encrypts resources that are not covered by name.
-    pub(crate) fn includes_unnamed_resources(&self) -> bool {
-        !self.is_selection && self.wildcards.iter().any(|storage| *storage != Storage::Unencrypted)
+    /// Whether this run also includes resources that are matched only by a wildcard. It does if a
+    /// wildcard entry encrypts, and the operator did not select specific resources.
+    pub(crate) fn includes_wildcard_resources(&self) -> bool {
+        !self.has_selection && self.wildcards.iter().any(|storage| *storage != Storage::Unencrypted)
     }
 
-    /// Whether these objects stay unencrypted although a wildcard may include them.
-    pub(crate) fn is_left_unencrypted(&self, stored: &Category) -> bool {
-        stored.is_unencrypted()
-            && self.includes_unnamed_resources()
-            && self.storage(&stored.resource).is_none()
+    /// Whether the objects in `category` stay unencrypted although a wildcard may match them (see
+    /// [`Self::is_stale`]).
+    pub(crate) fn is_left_unencrypted(&self, category: &Category) -> bool {
+        category.is_unencrypted()
+            && self.includes_wildcard_resources()
+            && self.storage(&category.resource).is_none()
     }
 
-    /// Whether kube-apiserver would decrypt an object of this resource by writing it.
+    /// Whether kube-apiserver writes objects of this resource unencrypted.
     pub(crate) fn writes_unencrypted(&self, stored_name: &str) -> bool {
         match self.storage(stored_name) {
             Some(storage) => *storage == Storage::Unencrypted,
@@ -151,7 +173,7 @@ impl Expected {
         }
     }
 
-    /// The names of the providers that encrypt with the daemon's key.
+    /// The names of the KMS v2 providers that encrypt through the daemon.
     pub(crate) fn daemon_providers(&self) -> impl Iterator<Item = &str> {
         self.covered.values().chain(&self.wildcards).filter_map(|storage| match storage {
             Storage::Daemon(name) => Some(name.as_str()),
@@ -159,15 +181,20 @@ impl Expected {
         })
     }
 
-    /// The directories that contain all objects that the file encrypts. `None` if that needs all of etcd.
+    /// The etcd directories (key prefixes) of all resources that should be encrypted.
+    /// `etcd_prefixes` are the known values of kube-apiserver's `--etcd-prefix`, such as
+    /// `/registry/`.
+    ///
+    /// Returns `None` if the directories cannot be determined, in which case the caller must read
+    /// all of etcd.
     pub(crate) fn directories(&self, etcd_prefixes: &[String]) -> Option<Vec<String>> {
-        if self.includes_unnamed_resources() || etcd_prefixes.is_empty() {
+        if self.includes_wildcard_resources() || etcd_prefixes.is_empty() {
             return None;
         }
         let encrypted =
             self.covered.iter().filter(|(_, storage)| **storage != Storage::Unencrypted);
         let mut directories = Vec::new();
-        for name in encrypted.flat_map(|(name, _)| resource::names(name)) {
+        for name in encrypted.flat_map(|(name, _)| resource::stored_names(name)) {
             let relative = resource::relative_directory(&name);
             directories.extend(etcd_prefixes.iter().map(|prefix| format!("{prefix}{relative}")));
         }
@@ -180,7 +207,7 @@ impl Expected {
 // === impl Storage ===
 
 impl Storage {
-    fn of(provider: &Provider, socket: &Path) -> Self {
+    fn for_provider(provider: &Provider, socket: &Path) -> Self {
         match provider.kms_name() {
             Some(name) if provider.is_kms_v2() && is_daemon(provider, socket) => {
                 Self::Daemon(name.to_owned())
@@ -191,13 +218,15 @@ impl Storage {
         }
     }
 
-    fn matches(&self, stored: &Category, key_id: &str) -> bool {
+    /// Whether the objects in `category` are stored in this way. `key_id` is the daemon's current
+    /// key ID.
+    fn matches(&self, category: &Category, key_id: &str) -> bool {
         match self {
-            Self::Unencrypted => stored.is_unencrypted(),
-            Self::StaticKey(prefix) => stored.prefix == *prefix,
+            Self::Unencrypted => category.is_unencrypted(),
+            Self::StaticKey(prefix) => category.prefix == *prefix,
             Self::Daemon(name) => {
-                stored.prefix.strip_prefix("k8s:enc:kms:v2:") == Some(name)
-                    && stored.key_id.as_deref() == Some(key_id)
+                category.prefix.strip_prefix("k8s:enc:kms:v2:") == Some(name)
+                    && category.key_id.as_deref() == Some(key_id)
             }
             Self::Unverifiable => true,
         }
@@ -208,16 +237,22 @@ impl Storage {
 pub(crate) mod tests {
     use super::*;
     use crate::control_plane::inventory::Kek;
-    use crate::encryption_config::tests::{SOCKET, config, text};
+    use crate::encryption_config::tests::{SOCKET, config_from_shorthand, yaml_from_shorthand};
 
     pub(crate) const KEY_ID: &str = "kube:v2:aa";
-    const OURS: &str = "k8s:enc:kms:v2:vault-v2";
+    const DAEMON_PREFIX: &str = "k8s:enc:kms:v2:vault-v2";
 
-    /// An old file with these entries.
+    /// An EncryptionConfiguration that was not modified recently. `entries` uses the shorthand of
+    /// [`yaml_from_shorthand`].
     pub(crate) fn file(entries: &str) -> ConfigFile {
-        ConfigFile { text: text(entries), config: config(entries), is_new: false }
+        ConfigFile {
+            text: yaml_from_shorthand(entries),
+            config: config_from_shorthand(entries),
+            recently_modified: false,
+        }
     }
 
+    /// The expected storage for `entries`, in a cluster that has no resource named `jobs`.
     pub(crate) fn expected(
         entries: &str,
         selection: &[&str],
@@ -227,7 +262,7 @@ pub(crate) mod tests {
         Expected::new(&file(entries), KEY_ID.to_owned(), Path::new(SOCKET), &selection, &unknown)
     }
 
-    fn stored(resource: &str, prefix: &str, key_id: &str) -> Category {
+    fn new_category(resource: &str, prefix: &str, key_id: &str) -> Category {
         Category {
             resource: resource.to_owned(),
             prefix: prefix.to_owned(),
@@ -242,17 +277,17 @@ pub(crate) mod tests {
         let entries = "secrets: V2, PLAIN | deployments.apps: PLAIN, V2 | '*.*': AES";
         let expected = expected(entries, &[]).unwrap();
         for (resource, prefix, key_id, is_stale) in [
-            ("secrets", OURS, KEY_ID, false),
-            ("secrets", OURS, "kube:v1:bb", true),
+            ("secrets", DAEMON_PREFIX, KEY_ID, false),
+            ("secrets", DAEMON_PREFIX, "kube:v1:bb", true),
             ("secrets", "k8s:enc:kms:v2:other", KEY_ID, true),
             ("secrets", "", "", true),
             ("deployments", "", "", false),
-            ("deployments", OURS, KEY_ID, true),
+            ("deployments", DAEMON_PREFIX, KEY_ID, true),
             ("configmaps", "k8s:enc:aescbc:v1:key1", "", false),
-            ("configmaps", OURS, KEY_ID, true),
-            ("configmaps", "", "", false), // nobody has named them
+            ("configmaps", DAEMON_PREFIX, KEY_ID, true),
+            ("configmaps", "", "", false), // only matched by the wildcard
         ] {
-            let category = stored(resource, prefix, key_id);
+            let category = new_category(resource, prefix, key_id);
             assert_eq!(expected.is_stale(&category), is_stale, "{category:?}");
         }
         assert!(expected.writes_unencrypted("deployments"));
@@ -262,8 +297,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_wildcard_covers_secrets_and_selected_resources() {
-        let secret = stored("secrets", "", "");
-        let config_map = stored("configmaps", "", "");
+        let secret = new_category("secrets", "", "");
+        let config_map = new_category("configmaps", "", "");
         let by_default = expected("'*.*': V2, PLAIN", &[]).unwrap();
         assert!(by_default.is_stale(&secret) && !by_default.is_stale(&config_map));
         assert!(by_default.is_left_unencrypted(&config_map));
@@ -274,7 +309,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_unknown_name_covers_nothing() {
+    fn unknown_resource_names_are_ignored() {
         let expected = expected("secrets, jobs: V2, PLAIN", &[]).unwrap();
         assert_eq!(expected.covered.keys().collect::<Vec<_>>(), ["secrets"]);
     }

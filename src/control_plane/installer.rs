@@ -1,4 +1,5 @@
-//! Recognizes the tools that generate kubeadm's configuration from their own, and so undo changes that are made on a node.
+//! Detects installers that generate kubeadm's configuration themselves, and would therefore revert
+//! changes made directly on a node.
 
 use std::fmt;
 
@@ -9,7 +10,8 @@ use super::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes};
 /// The file from which every run of Kubespray regenerates the manifests and kubeadm's ConfigMap.
 const KUBESPRAY_CONFIG: &str = "/etc/kubernetes/kubeadm-config.yaml";
 
-/// Kubespray's `kube_cert_dir`. Other tools use the same file name, but kubeadm's default directory.
+/// Kubespray's `kube_cert_dir`, which distinguishes Kubespray from other tools. Those tools may
+/// also write [`KUBESPRAY_CONFIG`], but they keep kubeadm's default certificate directory.
 const KUBESPRAY_CERTIFICATES: &str = "/etc/kubernetes/ssl";
 
 /// The Machine controller of Cluster API sets this annotation on every Node that it manages.
@@ -29,19 +31,19 @@ impl Installer {
             return Ok(Some(Self::Kubespray));
         }
         let nodes = kubernetes.list(CONTROL_PLANE_NODES).await?;
-        Ok(nodes.iter().any(has_machine).then_some(Self::ClusterApi))
+        Ok(nodes.iter().any(has_machine_annotation).then_some(Self::ClusterApi))
     }
 
-    /// The page that explains how to declare encryption with this tool.
-    pub(crate) fn page(self) -> &'static str {
+    /// The documentation page that explains how to configure encryption with this tool.
+    pub(crate) fn docs_page(self) -> &'static str {
         match self {
             Self::ClusterApi => "docs/get-started/cluster-api.md",
             Self::Kubespray => "docs/get-started/kubespray.md",
         }
     }
 
-    /// When the tool undoes a change that was made on a node.
-    pub(crate) fn next_run(self) -> &'static str {
+    /// A phrase for messages that describes when the tool reverts a change made on a node.
+    pub(crate) fn reverts_when(self) -> &'static str {
         match self {
             Self::ClusterApi => "when it replaces a machine",
             Self::Kubespray => "at the next upgrade",
@@ -65,7 +67,7 @@ fn is_from_kubespray(kubeadm_config: &str) -> bool {
         .any(|directory| directory.trim().trim_matches(['"', '\'']) == KUBESPRAY_CERTIFICATES)
 }
 
-fn has_machine(node: &Value) -> bool {
+fn has_machine_annotation(node: &Value) -> bool {
     node["metadata"]["annotations"][MACHINE_ANNOTATION].is_string()
 }
 

@@ -1,4 +1,5 @@
-//! Counts objects by category, and keeps a few of their keys as examples.
+//! Counts the objects in etcd by [`Category`], which combines their resource with how they are
+//! encrypted. A few etcd keys from each category are kept as examples.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -6,118 +7,140 @@ use super::resource;
 use crate::etcd::value::{Api, Body, Kms, Value};
 use crate::text::one_line;
 
-/// Limits the memory usage. A cluster has a few dozen categories, but a plugin could give each
-/// object a different key_id.
+/// The maximum number of categories, which bounds memory usage. A cluster normally has a few dozen,
+/// but a plugin could give each object a different key ID.
 const MAX_CATEGORIES: usize = 5_000;
 
-/// Examples per category.
+/// The maximum number of example etcd keys per category.
 const MAX_EXAMPLES: usize = 3;
 
 /// Objects of one resource that are encrypted in the same way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Category {
-    /// The resource, as kubectl names it.
+    /// The resource name, such as `secrets` (see [`resource::from_etcd_key`]).
     pub(crate) resource: String,
-    /// The prefix of the values, such as `k8s:enc:kms:v2:<provider>`. Empty if they are not encrypted,
-    /// and `unknown` if no known provider wrote them.
+    /// The prefix of the stored values, such as `k8s:enc:kms:v2:<provider>`. It is empty for
+    /// unencrypted values, and `unknown` for values in an unrecognized format.
     pub(crate) prefix: String,
-    /// The name of the KMS provider. For other providers, for example `aescbc key1` or `identity`.
+    /// The name of the KMS provider, or a description of a non-KMS provider, such as `aescbc key1`
+    /// or `identity`.
     pub(crate) provider: String,
-    /// The version of the KMS API.
+    /// The KMS API version. `None` unless a KMS provider encrypted the objects.
     pub(crate) api: Option<Api>,
     pub(crate) kek: Kek,
-    /// The version of the KEK.
+    /// The version of the key encryption key (KEK).
     pub(crate) version: Option<u32>,
-    /// The key_id of KMS v2.
+    /// The KMS v2 key ID.
     pub(crate) key_id: Option<String>,
-    /// Whether a local key has encrypted the data key.
-    pub(crate) is_local: bool,
+    /// Whether the data encryption key (DEK) was encrypted with a local key (see outage protection
+    /// in the [crate documentation](crate)) instead of by Vault.
+    pub(crate) uses_local_key: bool,
 }
 
-/// Which KEK a stored value needs.
+/// The key encryption key (KEK) that is needed to decrypt a stored value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Kek {
-    /// The KEK with this name.
+    /// The value is encrypted with the KEK that has this name.
     Named(String),
-    /// A Transit key whose name the value does not contain.
+    /// The value is encrypted with a Transit key, but does not record the key's name.
     Unnamed,
-    /// The value is not encrypted, or encrypted with a key in the EncryptionConfiguration.
+    /// No KEK is needed, because the value is unencrypted or encrypted with a static key.
     None,
-    /// The value is damaged or has an unknown format.
+    /// The value is corrupt or has an unknown format.
     #[default]
     Unknown,
 }
 
-/// A number of objects.
+/// An object count, with examples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Count {
+pub(crate) struct ObjectCount {
     pub(crate) objects: u64,
     /// The etcd keys of the first few objects.
     pub(crate) examples: Vec<String>,
-    /// Encrypted data keys, each with what a KMS plugin needs to decrypt it, and the etcd key of an
-    /// object that it protects. Empty unless the inventory keeps them.
-    pub(crate) data_keys: HashMap<Vec<u8>, (String, Body)>,
+    /// The distinct encrypted DEKs, indexed by ciphertext. Each value holds the etcd key of one
+    /// object that uses the DEK, and the input for a KMS Decrypt call.
+    ///
+    /// Empty unless the inventory collects DEKs (see [`Inventory::collect_deks`]).
+    pub(crate) deks: HashMap<Vec<u8>, (String, Body)>,
 }
 
 /// The number of objects in each category.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inventory {
-    categories: HashMap<Category, Count>,
-    /// The number of all objects.
+    categories: HashMap<Category, ObjectCount>,
+    /// The total number of objects.
     pub(crate) total: u64,
-    keeps_data_keys: bool,
-    /// The prefixes in the EncryptionConfiguration.
-    known: Vec<String>,
+    collects_deks: bool,
+    /// The value prefixes of the providers in the EncryptionConfiguration.
+    known_prefixes: Vec<String>,
 }
 
 // === impl Inventory ===
 
 impl Inventory {
-    pub(crate) fn new(keeps_data_keys: bool, known: Vec<String>) -> Self {
-        Self { keeps_data_keys, known, ..Self::default() }
+    /// Creates an empty inventory. `known_prefixes` are the value prefixes of the providers in the
+    /// EncryptionConfiguration (see [`Value::parse`]).
+    pub(crate) fn new(known_prefixes: Vec<String>) -> Self {
+        Self { known_prefixes, ..Self::default() }
     }
 
-    /// Counts the value `stored` under `key`.
-    pub(crate) fn add(&mut self, key: &[u8], stored: &[u8]) {
-        // A name with a line break could forge a line of the output.
+    /// Sets whether the inventory also collects the encrypted DEKs, so that they can be verified
+    /// later. By default, it does not.
+    pub(crate) fn collect_deks(self, collects_deks: bool) -> Self {
+        Self { collects_deks, ..self }
+    }
+
+    /// Counts one object, given its etcd key and its raw value.
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
+        // Replace line breaks with spaces, so that an object name cannot forge a line of output.
         let key = one_line(&String::from_utf8_lossy(key)).into_owned();
-        let mut category = Category::of(resource::of_key(&key), stored, &self.known);
+        let mut category =
+            Category::classify(resource::from_etcd_key(&key), value, &self.known_prefixes);
         self.total += 1;
+
+        // Once there are `MAX_CATEGORIES` categories, count the objects of any further category in
+        // one catch-all category, whose KEK is unknown.
         if self.categories.len() >= MAX_CATEGORIES && !self.categories.contains_key(&category) {
-            category = Category::of("(others)".to_owned(), b"k8s:enc:", &[]);
+            category = Category::classify("(others)".to_owned(), b"k8s:enc:", &[]);
         }
+
         let count = self.categories.entry(category).or_default();
         count.objects += 1;
-        if self.keeps_data_keys
-            && let Value::Kms(Kms { body: Some(body), .. }) = Value::parse(stored, &self.known)
+        if self.collects_deks
+            && let Value::Kms(Kms { body: Some(body), .. }) =
+                Value::parse(value, &self.known_prefixes)
         {
             let object = || (key.clone(), body.clone());
-            count.data_keys.entry(body.ciphertext.clone()).or_insert_with(object);
+            count.deks.entry(body.ciphertext.clone()).or_insert_with(object);
         }
         if count.examples.len() < MAX_EXAMPLES {
             count.examples.push(key);
         }
     }
 
-    /// The same with only the `wanted` categories.
-    pub(crate) fn only(&self, wanted: impl Fn(&Category) -> bool) -> Self {
-        let mut only = self.clone();
-        only.categories.retain(|category, _| wanted(category));
-        only
+    /// Returns a copy that contains only the `wanted` categories.
+    pub(crate) fn filtered(&self, wanted: impl Fn(&Category) -> bool) -> Self {
+        let mut filtered = self.clone();
+        filtered.categories.retain(|category, _| wanted(category));
+        filtered
     }
 
     /// All categories, sorted.
-    pub(crate) fn sorted(&self) -> Vec<(&Category, &Count)> {
+    pub(crate) fn sorted(&self) -> Vec<(&Category, &ObjectCount)> {
         let mut all: Vec<_> = self.categories.iter().collect();
         all.sort_by_key(|(category, _)| *category);
         all
     }
 
-    /// The resources that should be encrypted: secrets, and those with an encrypted object.
-    pub(crate) fn encrypted(&self) -> BTreeSet<String> {
-        let encrypted = self.categories.keys().filter(|category| !category.is_unencrypted());
-        let encrypted = encrypted.map(|category| category.resource.clone());
-        encrypted.chain(["secrets".to_owned()]).collect()
+    /// The resources whose objects should all be encrypted. These are Secrets, and every resource
+    /// that already has at least one encrypted object.
+    pub(crate) fn resources_to_encrypt(&self) -> BTreeSet<String> {
+        self.categories
+            .keys()
+            .filter(|category| !category.is_unencrypted())
+            .map(|category| category.resource.clone())
+            .chain(["secrets".to_owned()])
+            .collect()
     }
 
     /// The number of objects of each resource in the `wanted` categories.
@@ -129,20 +152,21 @@ impl Inventory {
         counts
     }
 
-    /// The first path segments of the keys, such as `/registry/`.
+    /// The distinct first segments of the example etcd keys, such as `/registry/`.
     pub(crate) fn etcd_prefixes(&self) -> BTreeSet<&str> {
         let examples = self.categories.values().flat_map(|count| &count.examples);
         examples.filter_map(|key| resource::etcd_prefix(key)).collect()
     }
 
-    /// The number of objects in the `wanted` categories.
-    pub(crate) fn count(&self, wanted: impl Fn(&Category) -> bool) -> Count {
-        let mut sum = Count::default();
+    /// Counts the objects in the `wanted` categories, and picks a few examples. The result does not
+    /// include their DEKs.
+    pub(crate) fn count(&self, wanted: impl Fn(&Category) -> bool) -> ObjectCount {
+        let mut sum = ObjectCount::default();
         for (category, count) in self.sorted() {
             if wanted(category) {
                 sum.objects += count.objects;
-                let room = MAX_EXAMPLES - sum.examples.len();
-                sum.examples.extend(count.examples.iter().take(room).cloned());
+                let remaining = MAX_EXAMPLES - sum.examples.len();
+                sum.examples.extend(count.examples.iter().take(remaining).cloned());
             }
         }
         sum
@@ -152,21 +176,22 @@ impl Inventory {
 // === impl Category ===
 
 impl Category {
-    /// The category of the value `stored`, which belongs to an object of `resource`.
-    pub(crate) fn of(resource: String, stored: &[u8], known: &[String]) -> Self {
+    /// Determines the category of a `resource` object from its raw etcd `value`.
+    pub(crate) fn classify(resource: String, value: &[u8], known_prefixes: &[String]) -> Self {
         let mut category = Self { resource, ..Self::default() };
-        match Value::parse(stored, known) {
-            Value::Plain => {
+        match Value::parse(value, known_prefixes) {
+            Value::Unencrypted => {
                 category.provider = "identity".to_owned();
                 category.kek = Kek::None;
             }
-            Value::Local { provider, key } => {
+            Value::StaticKey { provider, key } => {
                 category.provider = format!("{provider} {}", one_line(key));
                 category.prefix = format!("k8s:enc:{provider}:v1:{key}");
                 category.kek = Kek::None;
             }
             Value::Unknown => {
-                (category.prefix, category.provider) = ("unknown".to_owned(), "unknown".to_owned());
+                category.prefix = "unknown".to_owned();
+                category.provider = "unknown".to_owned();
             }
             Value::Kms(kms) => {
                 category.provider = one_line(kms.provider).into_owned();
@@ -176,22 +201,24 @@ impl Category {
                     category.kek =
                         origin.kek.map_or(Kek::Unnamed, |kek| Kek::Named(kek.to_owned()));
                     category.version = origin.version;
-                    category.is_local = origin.is_local;
+                    category.uses_local_key = origin.uses_local_key;
                 }
-                let key_id = kms.body.map(|body| body.key_id);
-                let key_id = key_id.filter(|key_id| !key_id.is_empty());
-                category.key_id = key_id.map(|key_id| one_line(&key_id).into_owned());
+                category.key_id = kms
+                    .body
+                    .map(|body| body.key_id)
+                    .filter(|key_id| !key_id.is_empty())
+                    .map(|key_id| one_line(&key_id).into_owned());
             }
         }
         category
     }
 
-    /// Whether the objects are not encrypted.
+    /// Whether the objects are unencrypted.
     pub(crate) fn is_unencrypted(&self) -> bool {
         self.kek == Kek::None && self.prefix.is_empty()
     }
 
-    /// Whether the objects need the KEK with this name.
+    /// Whether decrypting the objects requires the KEK named `kek`.
     pub(crate) fn needs(&self, kek: &str) -> bool {
         matches!(&self.kek, Kek::Named(named) if named == kek)
     }
@@ -201,11 +228,11 @@ impl Category {
 pub(crate) mod tests {
     use super::*;
 
-    /// A value that was encrypted with KMS v1.
-    pub(crate) fn v1(provider: &str, cipher: &str) -> Vec<u8> {
-        let length = u16::try_from(cipher.len()).unwrap().to_be_bytes();
+    /// Builds a KMS v1 etcd value whose encrypted DEK is `ciphertext`.
+    pub(crate) fn v1(provider: &str, ciphertext: &str) -> Vec<u8> {
+        let length = u16::try_from(ciphertext.len()).unwrap().to_be_bytes();
         let prefix = format!("k8s:enc:kms:v1:{provider}:");
-        [prefix.as_bytes(), &length, cipher.as_bytes(), b"object"].concat()
+        [prefix.as_bytes(), &length, ciphertext.as_bytes(), b"object"].concat()
     }
 
     fn inventory(values: &[(&str, Vec<u8>)]) -> Inventory {
@@ -219,7 +246,9 @@ pub(crate) mod tests {
         let inventory = inventory(&[
             ("/registry/secrets/a/1", v1("vault", "kube:v3:AAAA")),
             ("/registry/secrets/a/2", v1("vault", "kube:v3:BBBB")),
+            // Vault's own ciphertext format, which does not name the KEK.
             ("/registry/secrets/a/3", v1("vault", "vault:v2:AAAA")),
+            // An unrecognized ciphertext and a truncated value. Neither identifies a KEK.
             ("/registry/secrets/a/5", v1("vault", "?")),
             ("/registry/secrets/a/6", b"k8s:enc:kms:v1:vault:\xff".to_vec()),
             ("/registry/secrets/a/7", b"k8s:enc:aescbc:v1:key1:....".to_vec()),
@@ -227,23 +256,23 @@ pub(crate) mod tests {
             ("/registry/secrets/a/9", b"k8s:enc:rot13:v1:x:....".to_vec()),
         ]);
         assert_eq!(inventory.total, 8);
-        let counted = |wanted: &dyn Fn(&Category) -> bool| inventory.count(wanted).objects;
-        assert_eq!(counted(&|category| category.needs("kube") && category.version == Some(3)), 2);
+        let count = |wanted: &dyn Fn(&Category) -> bool| inventory.count(wanted).objects;
+        assert_eq!(count(&|category| category.needs("kube") && category.version == Some(3)), 2);
         assert_eq!(
-            counted(&|category| category.kek == Kek::Unnamed && category.version == Some(2)),
+            count(&|category| category.kek == Kek::Unnamed && category.version == Some(2)),
             1
         );
         assert_eq!(
-            counted(&|category| category.kek == Kek::None && category.provider == "aescbc key1"),
+            count(&|category| category.kek == Kek::None && category.provider == "aescbc key1"),
             1
         );
-        assert_eq!(counted(&Category::is_unencrypted), 1);
+        assert_eq!(count(&Category::is_unencrypted), 1);
         let unknown = inventory.count(|category| category.kek == Kek::Unknown);
         assert_eq!(unknown.objects, 3);
-        let named = ["/registry/secrets/a/5", "/registry/secrets/a/6", "/registry/secrets/a/9"];
+        let expected = ["/registry/secrets/a/5", "/registry/secrets/a/6", "/registry/secrets/a/9"];
         let mut examples = unknown.examples;
         examples.sort();
-        assert_eq!(examples, named);
+        assert_eq!(examples, expected);
     }
 
     #[test]

@@ -1,57 +1,68 @@
-//! What the files of a k3s server show about its kube-apiserver.
+//! Reads kube-apiserver's settings from the files of a k3s server.
 //!
 //! kube-apiserver runs inside the `k3s` process, so it has neither a manifest nor a command line.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::manifest::FILE_FLAG;
+use super::manifest::ENCRYPTION_CONFIG_FLAG;
 
-/// The server's directory below the default `--data-dir`.
+/// The server directory under the default `--data-dir`.
 const SERVER_DIRECTORY: &str = "/var/lib/rancher/k3s/server";
 
 const CONFIG_FILE: &str = "/etc/rancher/k3s/config.yaml";
 
 const DROP_IN_DIRECTORY: &str = "/etc/rancher/k3s/config.yaml.d";
 
-/// The installation script writes its arguments to this unit.
+/// The k3s systemd unit. It may contain kube-apiserver flags, because the k3s installation script
+/// copies its own arguments there.
 const UNIT: &str = "/etc/systemd/system/k3s.service";
 
-/// The socket through which kube-apiserver reaches SQLite or an SQL server. `None` with etcd, or without k3s.
+/// The socket of kine, the k3s component that serves etcd's API from SQLite or an SQL server.
+/// `None` if k3s uses etcd or is not installed.
 pub(crate) fn kine_socket() -> Option<PathBuf> {
     kine_socket_in(Path::new(SERVER_DIRECTORY))
 }
 
 fn kine_socket_in(server_directory: &Path) -> Option<PathBuf> {
     let socket = server_directory.join("kine.sock");
-    // k3s selects its embedded etcd by this directory. A migration from SQLite may leave the socket behind.
+    // k3s uses its embedded etcd if this directory exists. The socket alone proves nothing, because
+    // a migration from SQLite may leave it behind.
     let uses_etcd = server_directory.join("db/etcd/member/wal").exists();
-    // The socket disappears while k3s is stopped.
+    // The socket disappears while k3s is stopped, so also look for the SQLite database.
     let uses_kine = socket.exists() || server_directory.join("db/state.db").exists();
     (uses_kine && !uses_etcd).then_some(socket)
 }
 
-/// The EncryptionConfiguration that the configuration of k3s passes to kube-apiserver. `None` if it names none.
+/// The path of the EncryptionConfiguration that k3s is configured to pass to kube-apiserver, if
+/// any.
 pub(crate) fn encryption_config() -> Option<PathBuf> {
     let entries = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
     let mut drop_ins: Vec<_> =
         entries.map(|entry| entry.path()).filter(|path| is_yaml(path)).collect();
     drop_ins.sort();
-    // k3s reads them in this order, and the last value of a flag applies.
+    // k3s reads the files in this order, and the last value of a flag wins.
     let sources = [CONFIG_FILE.into()].into_iter().chain(drop_ins).chain([UNIT.into()]);
     let texts: Vec<_> = sources.filter_map(|path| fs::read_to_string(path).ok()).collect();
-    texts.iter().flat_map(|text| named_files(text)).last().filter(|file| file.is_absolute())
+    texts
+        .iter()
+        .flat_map(|text| encryption_config_paths(text))
+        .last()
+        .filter(|file| file.is_absolute())
 }
 
 fn is_yaml(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
 }
 
-/// The values of [`FILE_FLAG`] in a configuration file or a unit of k3s or RKE2.
-pub(crate) fn named_files(text: &str) -> impl Iterator<Item = PathBuf> {
+/// The values of kube-apiserver's `encryption-provider-config` flag in `text`, which is a k3s or
+/// RKE2 configuration file or systemd unit.
+pub(crate) fn encryption_config_paths(text: &str) -> impl Iterator<Item = PathBuf> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', ']', '\\']));
-    words.filter_map(|word| word.split_once(FILE_FLAG)?.1.strip_prefix('=').map(PathBuf::from))
+    words.filter_map(|word| {
+        word.split_once(ENCRYPTION_CONFIG_FLAG)?.1.strip_prefix('=').map(PathBuf::from)
+    })
 }
 
 #[cfg(test)]
@@ -76,11 +87,15 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_flag_in_files_of_k3s_and_rke2() {
+    fn finds_the_flag_in_k3s_and_rke2_files() {
+        // The commented-out flag and the flag with a longer name must be ignored.
         let text = "kube-apiserver-arg: [encryption-provider-config=/a, v=2]\n\
                     # - encryption-provider-config=/old\n\
                     - \"encryption-provider-config-automatic-reload=true\"\n\
                     \t'--kube-apiserver-arg=encryption-provider-config=/b' \\\n";
-        assert_eq!(named_files(text).collect::<Vec<_>>(), ["/a", "/b"].map(PathBuf::from));
+        assert_eq!(
+            encryption_config_paths(text).collect::<Vec<_>>(),
+            ["/a", "/b"].map(PathBuf::from)
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! A small client of the Kubernetes API.
+//! A minimal Kubernetes API client.
 //!
-//! Unlike most clients, it addresses each kube-apiserver separately, because each one reports only its own state.
+//! Unlike most clients, it addresses each kube-apiserver separately, because each one reports only
+//! its own state.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,10 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Error;
 use super::discovery::{Api, Discovery};
 use super::kubeconfig::Kubeconfig;
-use crate::causes::innermost;
+use crate::error_chain::root_cause;
 use crate::etcd::Revision;
 
-/// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's manifest.
+/// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's
+/// manifest.
 pub(crate) const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
 
 /// The control plane Nodes, from kube-apiserver's cache.
@@ -25,65 +27,73 @@ pub(super) const CONTROL_PLANE_NODES: &str =
 
 const JSON: &str = "application/json";
 
-/// A response about objects should be a table, which has no data. Even the metadata can contain a copy
-/// of a Secret (`last-applied-configuration`).
-const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,\
+/// The `Accept` header for requests on objects that may be sensitive. It prefers the Table format,
+/// which contains no object data. A metadata-only response is only a fallback, because the
+/// `last-applied-configuration` annotation can hold a copy of a Secret.
+const ACCEPT_TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,\
                      application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,\
                      application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
-/// The parameters of a request for a [`TABLE`]. The rows contain no object.
-const PARAMETERS: &str = "includeObject=None&fieldManager=vault-kms-proxy-reencrypt";
+/// The query parameters for a patch that is sent with [`ACCEPT_TABLE`]. `includeObject=None` keeps
+/// the object out of the table's rows.
+const PATCH_PARAMETERS: &str = "includeObject=None&fieldManager=vault-kms-proxy-reencrypt";
 
-/// The annotation that is changed to make kube-apiserver write an object. If the command is killed
-/// before it has removed the annotation, the next rewrite removes it.
-const ANNOTATION: &str = "vault-kms-proxy.io/reencrypt";
+/// A temporary annotation that forces kube-apiserver to write an object. If the command is killed,
+/// the annotation may be left behind. It is then removed the next time that object is re-encrypted
+/// in this way.
+const REENCRYPT_ANNOTATION: &str = "vault-kms-proxy.io/reencrypt";
 
-/// How long to try to remove [`ANNOTATION`].
-const REMOVAL: Duration = Duration::from_secs(60);
+/// How long to try to remove [`REENCRYPT_ANNOTATION`].
+const ANNOTATION_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The delay before a request is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for metrics, health checks and small reads, so that a frozen kube-apiserver delays little.
+/// The timeout for metrics, health checks and small reads. It is short so that a frozen
+/// kube-apiserver does not hold up the command for long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout of a request, including retries. kube-apiserver ends a request after 60 s.
-const TIMEOUT: Duration = Duration::from_secs(70);
+/// The timeout for a request, including retries. kube-apiserver itself times out after 60 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// The kube-apiservers of one cluster.
+/// The clients for the kube-apiservers of one Kubernetes cluster.
 #[derive(Debug)]
 pub(crate) struct Kubernetes {
     config: Kubeconfig,
     /// The kube-apiserver or load balancer in the kubeconfig.
     pub(crate) default: Client,
-    /// The kube-apiservers whose addresses are known. This node's comes first.
-    known: Vec<Client>,
+    /// The clients that reach individual kube-apiservers directly. The client for this node's
+    /// kube-apiserver comes first.
+    direct: Vec<Client>,
 }
 
-/// A client of one kube-apiserver.
+/// A client for one kube-apiserver.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    /// Its host and port.
+    /// The host and port.
     pub(crate) address: String,
     http: reqwest::Client,
-    /// Without a trailing slash.
+    /// The base URL, without a trailing slash.
     url: String,
 }
 
-/// Why a request to kube-apiserver failed.
+/// A failed request to kube-apiserver.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct ApiError {
-    /// `None` if there was no usable response.
+    /// The HTTP status. `None` if there was no usable response.
     pub(crate) status: Option<StatusCode>,
     message: String,
 }
 
-/// The items of a JSON array. There are none if it is missing.
+/// Iterates over a JSON array. Any other value is treated as an empty array.
 pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A JSON string. Empty if the value has another type.
+/// Returns a JSON string. Any other value is treated as an empty string.
 pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
@@ -91,46 +101,52 @@ pub(crate) fn text(value: &Value) -> String {
 // === impl Kubernetes ===
 
 impl Kubernetes {
-    /// Reads the kubeconfig, and sends no request. `own` is the address of this node's kube-apiserver.
+    /// Loads the kubeconfig. No connection is opened yet. `local_address` is the address of this
+    /// node's kube-apiserver.
     pub(crate) fn try_new(
         kubeconfig: Option<&Path>,
-        own: Option<SocketAddr>,
+        local_address: Option<SocketAddr>,
     ) -> Result<Self, Error> {
         let config = Kubeconfig::read(kubeconfig)?;
         let default = Client::try_new(&config, &config.server)?;
-        let mut kubernetes = Self { config, default, known: Vec::new() };
-        if let Some(address) = own {
+        let mut kubernetes = Self { config, default, direct: Vec::new() };
+        if let Some(address) = local_address {
             kubernetes.client(&address.to_string())?;
         }
         Ok(kubernetes)
     }
 
-    /// The client of the kube-apiserver with this host and port.
+    /// Returns a client for the kube-apiserver at this host and port, and remembers it for
+    /// [`Self::try_each`].
     pub(crate) fn client(&mut self, address: &str) -> Result<Client, ApiError> {
         if address == self.default.address {
             return Ok(self.default.clone());
         }
-        if let Some(known) = self.known.iter().find(|client| client.address == address) {
+        if let Some(known) = self.direct.iter().find(|client| client.address == address) {
             return Ok(known.clone());
         }
         let url = Url::parse(&format!("https://{address}"))
             .map_err(|error| ApiError::no_response(format!("{address}: {error}")))?;
         let client = Client::try_new(&self.config, &url)?;
-        self.known.push(client.clone());
+        self.direct.push(client.clone());
         Ok(client)
     }
 
-    /// Sends a request to one kube-apiserver at a time until it succeeds. A load balancer alone would not do, because it
-    /// removes every kube-apiserver that has lost its flags.
-    pub(crate) async fn any<T>(
+    /// Tries `request` on one kube-apiserver at a time until it succeeds, and returns the first
+    /// error if it never does.
+    ///
+    /// The kubeconfig's server is tried first, but it may be a load balancer with no ready backend.
+    /// A kube-apiserver that has lost its `--encryption-provider-config` flag is not ready, so it
+    /// can only be reached directly.
+    pub(crate) async fn try_each<T>(
         &self,
         request: impl AsyncFn(&Client) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let first_error = match request(&self.default).await {
             Ok(response) => return Ok(response),
-            Err(error) => error.about(&self.default.address),
+            Err(error) => error.context(&self.default.address),
         };
-        for client in &self.known {
+        for client in &self.direct {
             if let Ok(response) = request(client).await {
                 return Ok(response);
             }
@@ -140,16 +156,17 @@ impl Kubernetes {
 
     /// Reads a list from any kube-apiserver.
     pub(crate) async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
-        self.any(async |client| client.list(path).await).await
+        self.try_each(async |client| client.list(path).await).await
     }
 
     /// Reads an object from any kube-apiserver. `None` if it does not exist.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, ApiError> {
-        self.any(async |client| client.find(path).await).await
+        self.try_each(async |client| client.find(path).await).await
     }
 
+    /// Runs API discovery on any kube-apiserver.
     pub(crate) async fn discover(&self) -> Result<Discovery, ApiError> {
-        self.any(async |client| Discovery::read(client).await).await
+        self.try_each(async |client| Discovery::read(client).await).await
     }
 
     /// The minor version of Kubernetes, such as 34. `None` if kube-apiserver reports none.
@@ -162,7 +179,8 @@ impl Kubernetes {
 // === impl Client ===
 
 impl Client {
-    /// A client of the kube-apiserver at `url`, with the CA and the user of the kubeconfig.
+    /// Creates a client for the kube-apiserver at `url`, with the CA and the credentials from the
+    /// kubeconfig.
     fn try_new(config: &Kubeconfig, url: &Url) -> Result<Self, ApiError> {
         let port = url.port_or_known_default().unwrap_or(443);
         let address = format!("{}:{port}", url.host_str().unwrap_or_default());
@@ -172,55 +190,60 @@ impl Client {
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
             .identity(config.identity.clone());
-        if let Some(authorities) = &config.authorities {
-            builder = builder.tls_certs_only(authorities.clone());
+        if let Some(ca_certificates) = &config.ca_certificates {
+            builder = builder.tls_certs_only(ca_certificates.clone());
         }
         let url = url.as_str().trim_end_matches('/').to_owned();
         Ok(Self { address, http: builder.build()?, url })
     }
 
-    /// Asks kube-apiserver to re-encrypt the object at `path`, unless somebody has written it since `revision`.
+    /// Asks kube-apiserver to re-encrypt the object at `path`, unless it has been modified since
+    /// `revision`.
     ///
-    /// An empty patch is enough, because kube-apiserver sees that it would now store the object in another way.
-    /// But before that, it reads the object from etcd, which fails if the key was lost. Then an annotation is added
-    /// and removed again: kube-apiserver writes the object that it has in memory.
+    /// An empty patch is normally enough, because kube-apiserver notices that the stored form is
+    /// stale. To apply an empty patch, however, kube-apiserver must read the object from etcd, and
+    /// that read fails if the key that encrypted the object has been lost. In that case, this
+    /// method adds an annotation and removes it again. Because that is a real change,
+    /// kube-apiserver writes its in-memory copy of the object to etcd.
     pub(crate) async fn reencrypt(&self, path: &str, revision: Revision) -> Result<(), ApiError> {
         let version = revision.to_string();
-        let change = json!({ "metadata": { "resourceVersion": version } });
-        match self.patch(path, &change).await {
-            Err(failure) if failure.is_server_error() => {}
+        let empty_patch = json!({ "metadata": { "resourceVersion": version } });
+        match self.patch(path, &empty_patch).await {
+            Err(error) if error.is_server_error() => {}
             result => return result,
         }
-        let annotations = json!({ ANNOTATION: "" });
-        let change =
+
+        let annotations = json!({ REENCRYPT_ANNOTATION: "" });
+        let annotation_patch =
             json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
-        let added = self.patch(path, &change).await;
-        // Without a response, the annotation may be there.
-        if added.is_ok() || added.as_ref().is_err_and(|failure| failure.status.is_none()) {
+        let added = self.patch(path, &annotation_patch).await;
+        // A request that got no response may have succeeded, so remove the annotation in that case
+        // too.
+        if added.is_ok() || added.as_ref().is_err_and(|error| error.status.is_none()) {
             self.remove_annotation(path).await?;
         }
         added
     }
 
-    /// Removes [`ANNOTATION`]. After an error, tries again for a minute.
+    /// Removes [`REENCRYPT_ANNOTATION`], retrying for up to [`ANNOTATION_REMOVAL_TIMEOUT`].
     async fn remove_annotation(&self, path: &str) -> Result<(), ApiError> {
         let start = Instant::now();
-        let removal = json!({ "metadata": { "annotations": { ANNOTATION: null } } });
+        let removal = json!({ "metadata": { "annotations": { REENCRYPT_ANNOTATION: null } } });
         loop {
             match self.patch(path, &removal).await {
                 Ok(_) => return Ok(()),
                 Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => return Ok(()),
-                Err(error) if start.elapsed() >= REMOVAL => {
-                    return Err(
-                        error.about(&format!("the object still has the annotation {ANNOTATION}"))
-                    );
+                Err(error) if start.elapsed() >= ANNOTATION_REMOVAL_TIMEOUT => {
+                    let context =
+                        format!("the object still has the annotation {REENCRYPT_ANNOTATION}");
+                    return Err(error.context(&context));
                 }
-                Err(_) => sleep(Duration::from_secs(1)).await,
+                Err(_) => sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// The metrics, in the text format of Prometheus.
+    /// Fetches the metrics in the Prometheus text format.
     pub(crate) async fn metrics(&self) -> Result<String, ApiError> {
         Ok(self.get_text("/metrics").await?.error_for_status()?.text().await?)
     }
@@ -235,17 +258,18 @@ impl Client {
         self.http.get(format!("{}{path}", self.url)).timeout(CHECK_TIMEOUT).send().await
     }
 
-    /// The revision of etcd, as kube-apiserver sees it when it lists the objects of an API.
+    /// The etcd revision that kube-apiserver reports when it lists the objects of `api`.
     pub(crate) async fn revision(&self, api: &Api) -> Result<Revision, ApiError> {
         let path = format!("{}?limit=1&includeObject=None", api.list_path());
-        let list = self.send(Method::GET, &path, TABLE, None).await?;
+        let list = self.send(Method::GET, &path, ACCEPT_TABLE, None).await?;
         let revision = text(&list["metadata"]["resourceVersion"]).parse();
         revision.map(Revision).map_err(|_| {
             ApiError::no_response(format!("the response to {path} has no resourceVersion"))
         })
     }
 
-    /// Reads an object that contains no secret. `None` if it does not exist.
+    /// Reads an object. Returns `None` if it does not exist. Do not use this for sensitive objects,
+    /// because the response contains the whole object.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, ApiError> {
         match self.get(path).await {
             Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => Ok(None),
@@ -253,8 +277,9 @@ impl Client {
         }
     }
 
-    /// Creates, patches or deletes an object that contains no secret.
-    pub(crate) async fn change(
+    /// Creates, patches or deletes an object. Do not use this for sensitive objects, because the
+    /// response contains the whole object.
+    pub(crate) async fn mutate(
         &self,
         method: Method,
         path: &str,
@@ -265,10 +290,11 @@ impl Client {
 
     /// Sends a merge patch.
     async fn patch(&self, path: &str, change: &Value) -> Result<(), ApiError> {
-        let url = format!("{path}?{PARAMETERS}");
-        self.send(Method::PATCH, &url, TABLE, Some(change)).await.map(drop)
+        let url = format!("{path}?{PATCH_PARAMETERS}");
+        self.send(Method::PATCH, &url, ACCEPT_TABLE, Some(change)).await.map(drop)
     }
 
+    /// Reads the items of a list.
     pub(super) async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
         match self.get(path).await?.get_mut("items").map(Value::take) {
             Some(Value::Array(items)) => Ok(items),
@@ -276,12 +302,13 @@ impl Client {
         }
     }
 
+    /// Reads a JSON document. An error includes the path.
     pub(super) async fn get(&self, path: &str) -> Result<Value, ApiError> {
-        let response = within(CHECK_TIMEOUT, self.send(Method::GET, path, JSON, None)).await;
-        response.map_err(|error| error.about(path.split('?').next().unwrap_or(path)))
+        let response = with_timeout(CHECK_TIMEOUT, self.send(Method::GET, path, JSON, None)).await;
+        response.map_err(|error| error.context(path.split('?').next().unwrap_or(path)))
     }
 
-    /// Sends a request. While kube-apiserver responds with 429, sends it again after a second.
+    /// Sends a request, and retries it for as long as kube-apiserver responds with 429.
     async fn send(
         &self,
         method: Method,
@@ -290,26 +317,28 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Value, ApiError> {
         let url = format!("{}{path}", self.url);
-        let content = if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
+        let content_type =
+            if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
         let exchange = async {
             loop {
                 let mut request =
                     self.http.request(method.clone(), &url).header(header::ACCEPT, accept);
                 if let Some(body) = body {
-                    request = request.header(header::CONTENT_TYPE, content).body(body.to_string());
+                    request =
+                        request.header(header::CONTENT_TYPE, content_type).body(body.to_string());
                 }
                 let response = request.send().await?;
                 if response.status() != StatusCode::TOO_MANY_REQUESTS {
                     return parse_response(response.status(), &response.bytes().await?);
                 }
-                sleep(Duration::from_secs(1)).await;
+                sleep(RETRY_DELAY).await;
             }
         };
-        within(TIMEOUT, exchange).await
+        with_timeout(REQUEST_TIMEOUT, exchange).await
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
@@ -317,6 +346,8 @@ async fn within<T>(
     timeout(limit, request).await.map_err(timed_out)?
 }
 
+/// Returns the JSON body of a successful response, or an error with the message from
+/// kube-apiserver.
 fn parse_response(status: StatusCode, body: &[u8]) -> Result<Value, ApiError> {
     let body = serde_json::from_slice::<Value>(body);
     if status.is_success() {
@@ -339,7 +370,7 @@ impl ApiError {
     }
 
     /// Prefixes the message with the server or the object that it concerns.
-    pub(crate) fn about(self, subject: &str) -> Self {
+    pub(crate) fn context(self, subject: &str) -> Self {
         Self { message: format!("{subject}: {}", self.message), ..self }
     }
 
@@ -349,9 +380,9 @@ impl ApiError {
 }
 
 impl From<reqwest::Error> for ApiError {
-    /// reqwest's own message does not contain the root cause.
+    /// Uses the root cause as the message, because reqwest's own message omits it.
     fn from(error: reqwest::Error) -> Self {
-        Self::no_response(innermost(&error).to_string())
+        Self::no_response(root_cause(&error).to_string())
     }
 }
 
@@ -360,11 +391,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_busy_kube_apiserver_is_asked_again() -> lab::Result {
+    async fn retries_when_kube_apiserver_is_busy() -> lab::Result {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        // `FakeVault` is a scriptable HTTP server, so it can also stand in for kube-apiserver.
         let fake = lab::FakeVault::start().await?;
-        let busy = lab::Answer::json(429, json!({ "message": "please try again later" }));
-        fake.script("/api", [busy, lab::Answer::json(200, json!({ "items": [1] }))]);
+        let busy = lab::FakeResponse::json(429, json!({ "message": "please try again later" }));
+        fake.script("/api", [busy, lab::FakeResponse::json(200, json!({ "items": [1] }))]);
         let client =
             Client { address: String::new(), http: reqwest::Client::new(), url: fake.address() };
         assert_eq!(client.list("/api").await.unwrap(), [json!(1)]);

@@ -1,4 +1,4 @@
-//! The lock that `enable` and `disable` hold while they change a node.
+//! The lock that `enable` and `disable` hold while they change a control plane node.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -10,26 +10,32 @@ use tokio::time::{Instant, sleep};
 
 use crate::file;
 
-/// How long to wait for the lock. [`is_held`] takes it for a moment.
-const WAIT: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(100);
+/// How long to wait for the lock. Failing immediately would be wrong, because [`is_held`] briefly
+/// takes the lock to test it.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Takes the lock for the EncryptionConfiguration at `file`, until the result is dropped.
+/// Acquires the lock for the EncryptionConfiguration at `file`. Dropping the returned handle
+/// releases the lock.
 ///
 /// # Errors
-/// When another command holds the lock, or another user could redirect the path.
+/// Fails if another command holds the lock, or if another user could make the path point to a
+/// different file.
 pub(crate) async fn acquire(file: &Path) -> io::Result<File> {
-    // Every user who can open a file or directory can lock it, so this needs a private file.
+    // Any user who can open a file or directory can also lock it, and could then block `enable` and
+    // `disable`. So instead of locking the EncryptionConfiguration or its directory, use a separate
+    // lock file that only its owner can open.
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     file::resolve_trusted(file)?;
     let lock = options.open(file::resolve_trusted(&lock_path(file))?)?;
+
     let start = Instant::now();
     while lock.try_lock().is_err() {
-        if start.elapsed() >= WAIT {
+        if start.elapsed() >= ACQUIRE_TIMEOUT {
             return Err(io::Error::other("`enable` or `disable` is already running on this node"));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(lock)
 }
@@ -40,10 +46,11 @@ pub(crate) fn is_held(file: &Path) -> bool {
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// The hidden lock file next to `file`, after resolving symbolic links.
 fn lock_path(file: &Path) -> PathBuf {
-    let real = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-    let name = real.file_name().unwrap_or_default().to_string_lossy();
-    real.with_file_name(format!(".{name}.lock"))
+    let resolved = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    let name = resolved.file_name().unwrap_or_default().to_string_lossy();
+    resolved.with_file_name(format!(".{name}.lock"))
 }
 
 #[cfg(test)]
@@ -53,9 +60,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_another_command_can_block_a_rollout() {
+    async fn lock_blocks_other_commands_and_ignores_directory_locks() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.yaml");
+        // Any user can lock the directory, but that must not block the commands.
         let other_user = File::open(directory.path()).unwrap();
         other_user.lock().unwrap();
         assert!(!is_held(&path));

@@ -1,4 +1,4 @@
-//! Reads the manifest of kube-apiserver's static pod, and kube-apiserver's command line.
+//! Parses kube-apiserver's static pod manifest and its command line.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,24 +9,25 @@ use serde_json::Value;
 use super::Error;
 use super::kubernetes::items;
 
-/// The flag that names the EncryptionConfiguration.
-pub(crate) const FILE_FLAG: &str = "encryption-provider-config";
+/// The flag that sets the path of the EncryptionConfiguration.
+pub(crate) const ENCRYPTION_CONFIG_FLAG: &str = "encryption-provider-config";
 
-/// The flag with which kube-apiserver loads a changed EncryptionConfiguration without a restart.
+/// The flag that makes kube-apiserver reload a changed EncryptionConfiguration without a restart.
 pub(crate) const RELOAD_FLAG: &str = "encryption-provider-config-automatic-reload";
 
-/// The words of kube-apiserver's command line.
+/// kube-apiserver's command line: the program, followed by its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommandLine(pub(crate) Vec<String>);
 
-/// A manifest of kube-apiserver.
+/// kube-apiserver's static pod manifest, both as the original text and as a parsed Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) text: String,
     pub(crate) pod: Value,
 }
 
-/// A directory or file of the node that the pod mounts. In JSON, it is an item of kubeadm's `extraVolumes`.
+/// A host directory or file that the pod mounts. It serializes to an item of kubeadm's
+/// `extraVolumes`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Volume {
@@ -37,6 +38,7 @@ pub(crate) struct Volume {
     pub(crate) path_type: String,
 }
 
+/// The reason that a manifest cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ManifestError {
     #[error("the manifest is not valid YAML")]
@@ -50,26 +52,27 @@ pub(crate) enum ManifestError {
 // === impl CommandLine ===
 
 impl CommandLine {
-    /// The value of a flag, whose `name` has no leading dashes. The last occurrence counts. Like kube-apiserver, accepts
-    /// underscores in place of dashes.
+    /// The value of the flag `name`, given without leading dashes. As in kube-apiserver, the last
+    /// occurrence wins, and underscores may be used in place of dashes.
     pub(crate) fn flag(&self, name: &str) -> Option<&str> {
         let mut words = self.0.iter().map(String::as_str).peekable();
         let mut found = None;
         while let Some(word) = words.next() {
             let Some(flag) = word.strip_prefix("--") else { continue };
-            let (written, value) = match flag.split_once('=') {
-                Some((written, value)) => (written, Some(value)),
+            let (flag_name, value) = match flag.split_once('=') {
+                Some((flag_name, value)) => (flag_name, Some(value)),
                 None => (flag, None),
             };
-            if written.replace('_', "-") == name {
-                let following = || words.next_if(|next| !next.starts_with('-'));
-                found = value.or_else(following).or(Some("true"));
+            if flag_name.replace('_', "-") == name {
+                let next_word = || words.next_if(|next| !next.starts_with('-'));
+                found = value.or_else(next_word).or(Some("true"));
             }
         }
         found.filter(|value| !value.is_empty())
     }
 
-    /// The address of this kube-apiserver in the EndpointSlice. `None` if its flags do not show it.
+    /// The address that this kube-apiserver advertises in the EndpointSlice. `None` if its flags do
+    /// not specify an address.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         let port = self.flag("secure-port").unwrap_or("6443").parse().ok()?;
         Some(SocketAddr::new(self.flag("advertise-address")?.parse().ok()?, port))
@@ -105,30 +108,35 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// kube-apiserver's container, which may follow a sidecar. Null if there is none.
+    /// kube-apiserver's container, which is not necessarily the first in the pod. Null if the pod
+    /// has no such container.
     pub(crate) fn container(&self) -> &Value {
         let is_apiserver = |container: &&Value| {
-            container["name"] == "kube-apiserver" || words(container).runs_apiserver_directly()
+            container["name"] == "kube-apiserver"
+                || container_command_line(container).runs_apiserver_directly()
         };
         items(&self.pod["spec"]["containers"]).find(is_apiserver).unwrap_or(&Value::Null)
     }
 
+    /// The `command` and `args` of kube-apiserver's container.
     pub(crate) fn command_line(&self) -> CommandLine {
-        words(self.container())
+        container_command_line(self.container())
     }
 
-    /// The user and groups of kube-apiserver, if the manifest sets a user other than root.
+    /// The UID and GIDs that kube-apiserver runs with. `None` unless the manifest sets a user other
+    /// than root.
     pub(crate) fn non_root_user(&self) -> Option<(u32, Vec<u32>)> {
         let pod_context = &self.pod["spec"]["securityContext"];
         let id = |value: &Value| u32::try_from(value.as_u64()?).ok();
         let setting =
             |name: &str| id(&self.container()["securityContext"][name]).or(id(&pod_context[name]));
         let uid = setting("runAsUser").filter(|uid| *uid != 0)?;
+        let gid = setting("runAsGroup").unwrap_or(0);
         let supplemental = items(&pod_context["supplementalGroups"]).filter_map(id);
-        Some((uid, [setting("runAsGroup").unwrap_or(0)].into_iter().chain(supplemental).collect()))
+        Some((uid, [gid].into_iter().chain(supplemental).collect()))
     }
 
-    /// The volume that contains this path of the container.
+    /// The `hostPath` volume that contains `path`, which is a path inside the container.
     pub(crate) fn volume(&self, path: &Path) -> Option<Volume> {
         let mount_path = |mount: &Value| PathBuf::from(mount["mountPath"].as_str().unwrap_or("-"));
         let mount = items(&self.container()["volumeMounts"])
@@ -147,26 +155,27 @@ impl Manifest {
         })
     }
 
-    /// Where the node has this path of the container.
+    /// Translates a path inside the container to the path on the host.
     pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
         let Volume { host_path, mount_path, .. } = self.volume(path)?;
         Some(host_path.iter().chain(path.strip_prefix(mount_path).ok()?).collect())
     }
 
     /// Whether the manifest passes an EncryptionConfiguration, possibly inside a shell command.
-    pub(crate) fn has_file_flag(&self) -> bool {
-        self.split_command_line().flag(FILE_FLAG).is_some()
+    pub(crate) fn has_encryption_config_flag(&self) -> bool {
+        self.split_command_line().flag(ENCRYPTION_CONFIG_FLAG).is_some()
     }
 
-    /// Where the node has the EncryptionConfiguration. `None` if kube-apiserver uses none.
+    /// The host path of the EncryptionConfiguration. `None` if kube-apiserver does not use one.
     pub(crate) fn file(&self) -> Result<Option<PathBuf>, ManifestError> {
         let command_line = self.split_command_line();
-        let Some(path) = command_line.flag(FILE_FLAG) else { return Ok(None) };
+        let Some(path) = command_line.flag(ENCRYPTION_CONFIG_FLAG) else { return Ok(None) };
         let on_host = self.host_path(Path::new(path));
         on_host.map(Some).ok_or_else(|| ManifestError::NotMounted(path.to_owned()))
     }
 
-    /// The command line, with the script of a wrapper such as `sh -c` split into words.
+    /// Like [`Self::command_line`], but if a wrapper such as `sh -c` starts kube-apiserver, the
+    /// wrapper's script is split into words.
     pub(crate) fn split_command_line(&self) -> CommandLine {
         let command_line = self.command_line();
         if command_line.runs_apiserver_directly() {
@@ -177,7 +186,7 @@ impl Manifest {
     }
 }
 
-fn words(container: &Value) -> CommandLine {
+fn container_command_line(container: &Value) -> CommandLine {
     let words = items(&container["command"]).chain(items(&container["args"]));
     CommandLine(words.filter_map(Value::as_str).map(str::to_owned).collect())
 }
@@ -193,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_found_in_unusual_manifests() {
+    fn finds_the_encryption_config_in_unusual_manifests() {
         let mounts = "volumeMounts: [{name: host, mountPath: /enc, subPath: sub}]";
         for command in [
             "[kube-apiserver, --encryption-provider-config=/enc/a.yaml]",
@@ -207,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_not_on_the_host_hides_the_one_above_it() {
+    fn a_nested_volume_shadows_a_host_path_volume() {
         let pod = manifest(
             "{command: [kube-apiserver, --encryption-provider-config=/a/b/c.yaml], \
              volumeMounts: [{name: host, mountPath: /a}, {name: memory, mountPath: /a/b}]}",
@@ -216,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_of_the_container_is_found() {
+    fn finds_the_container_user() {
         let context = "securityContext: {runAsUser: 998, runAsGroup: 997}";
         let rootless = manifest(&format!("{{command: [kube-apiserver], {context}}}"));
         assert_eq!(rootless.non_root_user(), Some((998, vec![997])));

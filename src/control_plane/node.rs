@@ -1,4 +1,5 @@
-//! The node on which a command runs: its kube-apiserver, and its EncryptionConfiguration.
+//! Inspects the control plane node that a command runs on, to find its kube-apiserver and its
+//! EncryptionConfiguration.
 
 use std::fs;
 use std::io;
@@ -13,50 +14,53 @@ use super::process::Process;
 use super::{Error, Location, k3s, paths};
 use crate::clock::{UnixSeconds, node_time};
 use crate::encryption_config::{EncryptionConfig, Provider};
-use crate::file::is_same;
+use crate::file::is_same_file;
 
-/// How long a changed EncryptionConfiguration may take to be copied to all nodes and loaded. kube-apiserver polls the
-/// file once a minute.
-const LOAD_TIME: Duration = Duration::from_secs(120);
+/// How long a changed EncryptionConfiguration may take to be copied to all nodes and loaded.
+/// kube-apiserver polls the file once a minute.
+const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 
-/// What was found on this node.
+/// The kube-apiserver setup of this node.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     /// The daemon's socket.
     pub(crate) socket: PathBuf,
     /// The path of the EncryptionConfiguration, which may not exist.
     pub(crate) file: PathBuf,
-    /// kubeadm's manifest. `None` if kubeadm does not run kube-apiserver here.
+    /// The kube-apiserver manifest. `None` if kubeadm does not manage kube-apiserver on this node.
     pub(crate) manifest: Option<Manifest>,
-    /// The running kube-apiserver that uses [`Self::file`], or else the only one.
+    /// The running kube-apiserver that uses [`Self::file`]. Falls back to the only running
+    /// kube-apiserver, if there is exactly one.
     pub(crate) process: Option<Process>,
 }
 
-/// The content of an EncryptionConfiguration. It has no `Debug`, because it may contain static keys.
+/// The content of an EncryptionConfiguration. This type does not implement `Debug`, because the
+/// file may contain static keys, such as those of an `aescbc` provider.
 #[derive(Clone, Default)]
 pub(crate) struct ConfigFile {
     pub(crate) text: String,
     pub(crate) config: EncryptionConfig,
     /// Whether the file changed so recently that the kube-apiservers may not have loaded it yet.
-    pub(crate) is_new: bool,
+    pub(crate) recently_modified: bool,
 }
 
-/// Whether `provider` calls the daemon that listens on `socket`.
+/// Whether `provider` is a KMS provider that points to the daemon's `socket`.
 pub(crate) fn is_daemon(provider: &Provider, socket: &Path) -> bool {
-    provider.socket().is_some_and(|path| is_same(Path::new(path), socket))
+    provider.socket().is_some_and(|path| is_same_file(Path::new(path), socket))
 }
 
 // === impl Node ===
 
 impl Node {
-    /// Finds kube-apiserver and its EncryptionConfiguration: the `named` one, the one in kube-apiserver's flags, or the
-    /// default.
-    pub(crate) fn inspect(named: Option<&Path>, socket: &Path) -> Result<Self, Error> {
+    /// Finds kube-apiserver and its EncryptionConfiguration. In order of precedence, the file's
+    /// path comes from `file_override`, kube-apiserver's flags, or the default.
+    pub(crate) fn inspect(file_override: Option<&Path>, socket: &Path) -> Result<Self, Error> {
         let manifest = Manifest::read(paths::MANIFEST)?;
         let processes = Process::find_apiservers(socket);
         let only_process = processes.first().filter(|_| processes.len() == 1);
-        let file = match (named, &manifest) {
-            (Some(named), _) => Some(named.to_owned()),
+
+        let configured_file = match (file_override, &manifest) {
+            (Some(path), _) => Some(path.to_owned()),
             (None, Some(manifest)) => manifest.file().map_err(|source| Error::InvalidManifest {
                 path: paths::MANIFEST.into(),
                 source,
@@ -64,31 +68,34 @@ impl Node {
             (None, None) if processes.is_empty() => k3s::encryption_config(),
             (None, None) => only_process.and_then(Process::file_on_host),
         };
-        let file = file.unwrap_or_else(|| paths::ENCRYPTION_CONFIG.into());
+        let file = configured_file.unwrap_or_else(|| paths::ENCRYPTION_CONFIG.into());
         let process = processes.iter().find(|process| process.uses_file(&file)).or(only_process);
         Ok(Self { socket: socket.to_owned(), process: process.cloned(), file, manifest })
     }
 
-    /// A node about which nothing is known, for a command that can work without kube-apiserver.
-    pub(crate) fn unknown(named: Option<&Path>, socket: &Path) -> Self {
-        let file = named.unwrap_or(Path::new(paths::ENCRYPTION_CONFIG)).to_owned();
+    /// Creates a `Node` without inspecting anything, for commands that can work without
+    /// kube-apiserver.
+    pub(crate) fn without_inspection(file_override: Option<&Path>, socket: &Path) -> Self {
+        let file = file_override.unwrap_or(Path::new(paths::ENCRYPTION_CONFIG)).to_owned();
         Self { socket: socket.to_owned(), file, manifest: None, process: None }
     }
 
-    /// Whether this node has a kube-apiserver. It has none before `kubeadm join`, or after `kubeadm reset`.
+    /// Whether this node has a kube-apiserver. It has none before `kubeadm join`, or after `kubeadm
+    /// reset`.
     pub(crate) fn has_apiserver(&self, location: &Location) -> bool {
         self.manifest.is_some()
             || self.process.is_some()
             || Kubeconfig::exists(location.kubeconfig.as_deref())
     }
 
-    /// The address of this node's kube-apiserver. `None` if its flags do not show it.
+    /// The IP address and port of this node's kube-apiserver. `None` if its flags do not specify an
+    /// address.
     pub(crate) fn apiserver_address(&self) -> Option<SocketAddr> {
         let in_manifest = self.manifest.as_ref().and_then(|pod| pod.split_command_line().address());
         in_manifest.or_else(|| self.process.as_ref()?.command_line.address())
     }
 
-    /// The value of a flag of kube-apiserver.
+    /// The value of a kube-apiserver flag.
     pub(crate) fn apiserver_flag(&self, name: &str) -> Option<String> {
         match &self.manifest {
             Some(manifest) => manifest.split_command_line().flag(name).map(str::to_owned),
@@ -96,7 +103,7 @@ impl Node {
         }
     }
 
-    /// The file that a flag of kube-apiserver names, as a path that this command can open.
+    /// The file that a kube-apiserver flag points to, as a path that this command can open.
     pub(crate) fn apiserver_file(&self, flag: &str) -> Option<PathBuf> {
         Some(self.apiserver_path(self.apiserver_flag(flag)?.into()))
     }
@@ -124,7 +131,7 @@ impl Node {
 // === impl ConfigFile ===
 
 impl ConfigFile {
-    /// `None` if the file does not exist.
+    /// Reads and parses the file at `path`. Returns `None` if it does not exist.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, Error> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -132,17 +139,22 @@ impl ConfigFile {
         };
         let config = EncryptionConfig::parse(&text)
             .map_err(|source| Error::InvalidFile { path: path.to_owned(), source })?;
-        let changed = UnixSeconds(fs::metadata(path).map_err(Error::at(path))?.mtime());
-        Ok(Some(Self { text, config, is_new: node_time() < changed.plus(LOAD_TIME) }))
+        let modified = UnixSeconds(fs::metadata(path).map_err(Error::at(path))?.mtime());
+        Ok(Some(Self {
+            text,
+            config,
+            recently_modified: node_time() < modified.plus(PROPAGATION_TIME),
+        }))
     }
 
     /// Whether any provider calls the daemon that listens on `socket`.
-    pub(crate) fn names_daemon(&self, socket: &Path) -> bool {
+    pub(crate) fn references_daemon(&self, socket: &Path) -> bool {
         self.config.providers().any(|provider| is_daemon(provider, socket))
     }
 
-    /// Whether the daemon that listens on `socket` encrypts any resource.
+    /// Whether the daemon that listens on `socket` is the first provider for any resource, and
+    /// therefore encrypts it.
     pub(crate) fn encrypts_with_daemon(&self, socket: &Path) -> bool {
-        self.config.entries.iter().any(|entry| is_daemon(entry.writer(), socket))
+        self.config.entries.iter().any(|entry| is_daemon(entry.write_provider(), socket))
     }
 }

@@ -3,21 +3,22 @@
 /// The daemon's configuration file.
 pub(crate) const DAEMON_CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
 
-/// The default of `socket.path`.
+/// The default value of `socket.path` in the daemon's configuration.
 pub(crate) const DAEMON_SOCKET: &str = "/run/vault-kms-proxy/kms.sock";
 
-/// The daemon's user in the systemd unit. The packages create it.
+/// The user that the systemd unit runs the daemon as. The OS packages create this user.
 pub(crate) const DAEMON_USER: &str = "vault-kms-proxy";
 
-/// The EncryptionConfiguration, unless kube-apiserver already has another one.
+/// The path of the EncryptionConfiguration, unless kube-apiserver is already configured with a
+/// different path.
 pub(crate) const ENCRYPTION_CONFIG: &str = "/etc/kubernetes/encryption/config.yaml";
 
 /// The directory from which kubelet starts kubeadm's static pods.
 pub(crate) const MANIFESTS: &str = "/etc/kubernetes/manifests";
 
-/// kubeadm's manifest of kube-apiserver.
+/// The kube-apiserver manifest that kubeadm generates.
 pub(crate) const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 
-/// RKE2's manifest of kube-apiserver, which RKE2 regenerates at each start.
+/// The kube-apiserver manifest that RKE2 regenerates on every start.
 pub(crate) const RKE2_MANIFEST: &str =
     "/var/lib/rancher/rke2/agent/pod-manifests/kube-apiserver.yaml";

@@ -1,4 +1,4 @@
-//! Progress messages of a long-running command.
+//! Progress reporting for long-running commands.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::text::one_line;
 
-/// Passes messages to the command line, which decides how to show them.
+/// Passes progress messages to a callback from [`crate::cli`], which displays them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     start: Instant,
@@ -15,13 +15,14 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// `sink` receives the time since this call, and one line of text.
+    /// Creates a reporter. `sink` receives the time elapsed since this call, and one line of text.
     pub(crate) fn new(sink: fn(Duration, &str)) -> Self {
         Self { start: Instant::now(), sink }
     }
 
+    /// Reports `message` as a single line.
     pub(crate) fn report(&self, message: impl fmt::Display) {
-        // Names in etcd and error messages may contain line breaks.
+        // Object names and error messages may contain line breaks. Replace those with spaces.
         (self.sink)(self.start.elapsed(), &one_line(&message.to_string()));
     }
 }

@@ -1,4 +1,4 @@
-//! Reads all objects once, at one revision of etcd.
+//! Scans the objects in etcd page by page, at a single revision.
 
 use std::time::Duration;
 
@@ -7,36 +7,39 @@ use tokio::time::Instant;
 use super::inventory::Inventory;
 use crate::etcd::{Etcd, EtcdError, Header, Page, Range, Revision};
 
-/// Objects in the first page.
-const FIRST_LIMIT: u32 = 500;
+/// The number of objects to request in the first page.
+const INITIAL_PAGE_LIMIT: u32 = 500;
 
-/// The most objects in a page.
-const MAX_LIMIT: u32 = 1_000;
+/// The maximum number of objects in a page.
+const MAX_PAGE_LIMIT: u32 = 1_000;
 
-/// The target size of a page. Divided by the average object size in the last page, it gives the
-/// number of objects in the next page.
-const PAGE_BYTES: u64 = 4 << 20;
+/// The target size of a page. The number of objects to request next is this size divided by the
+/// average object size in the previous page.
+const TARGET_PAGE_BYTES: u64 = 4 << 20;
 
-/// The most objects per second, so that etcd has time for kube-apiserver.
-const RATE: u32 = 10_000;
+/// The maximum scan rate, which leaves etcd enough capacity to serve kube-apiserver.
+const MAX_OBJECTS_PER_SECOND: u32 = 10_000;
 
-/// How many times to start, if etcd compacts the revision before all of it is read.
-const ATTEMPTS: u32 = 4;
+/// How many times to attempt a scan. The scan starts over if etcd compacts the revision that is
+/// being read.
+const MAX_ATTEMPTS: u32 = 4;
 
-/// The prefix of every key that kube-apiserver writes, whatever its `--etcd-prefix`.
+/// The prefix for a full scan of kine, the k3s datastore that serves etcd's API from an SQL
+/// database. Every key that kube-apiserver writes has this prefix, whatever its `--etcd-prefix`.
 ///
-/// kine cannot page through a range that has no end: it treats etcd's marker for "no end" as the lowest possible key, and
-/// so returns nothing after the first page. Outside this prefix, kine has only its own records of compactions.
+/// A prefix is required because kine cannot page through an unbounded range. It treats etcd's
+/// marker for "no end" as the lowest possible key, and so returns nothing after the first page. The
+/// only kine keys outside this prefix are its own compaction records.
 const KINE_ROOT: &str = "/";
 
-/// Reads all keys with a prefix, page by page.
+/// Reads all etcd keys with a prefix, page by page.
 pub(crate) struct Pages {
     prefix: Vec<u8>,
-    /// The lowest key that may follow.
-    next: Vec<u8>,
+    /// The key at which the next page starts.
+    next_key: Vec<u8>,
     /// The number of keys to request.
     limit: u32,
-    is_last: bool,
+    is_done: bool,
 }
 
 /// A source of pages: etcd, or a fake in tests.
@@ -55,30 +58,30 @@ impl Source for Etcd {
     }
 }
 
-/// Reads all objects in etcd, and counts them in a copy of `empty`. Holds one page in memory at a time. Also
-/// returns the revision at which all objects were read.
+/// Reads all objects in etcd and counts them in a copy of `empty_inventory`. Returns that copy and
+/// the revision that was read. Only one page is held in memory at a time.
 ///
 /// # Errors
-/// When any object could not be read, or etcd is empty. A result is always complete.
+/// Fails if any object cannot be read, or if etcd is empty. A partial result is never returned.
 pub(crate) async fn scan(
     source: &mut impl Source,
-    empty: &Inventory,
+    empty_inventory: &Inventory,
 ) -> Result<(Inventory, Revision), EtcdError> {
-    let (inventory, revision) = scan_prefix(source, "", empty).await?;
+    let (inventory, revision) = scan_prefix(source, "", empty_inventory).await?;
     if inventory.total == 0 {
         return Err(EtcdError::Empty);
     }
     Ok((inventory, revision))
 }
 
-/// Like [`scan`], but reads only the keys with `prefix`, and adds them to a copy of `earlier`.
+/// Like [`scan`], but reads only the keys with `prefix`, and adds them to a copy of `base`.
 pub(crate) async fn scan_prefix(
     source: &mut impl Source,
     prefix: &str,
-    earlier: &Inventory,
+    base: &Inventory,
 ) -> Result<(Inventory, Revision), EtcdError> {
-    for _ in 0..ATTEMPTS {
-        match scan_revision(source, prefix, earlier.clone()).await {
+    for _ in 0..MAX_ATTEMPTS {
+        match scan_revision(source, prefix, base.clone()).await {
             Err(EtcdError::Compacted) => {}
             result => return result,
         }
@@ -94,7 +97,7 @@ async fn scan_revision(
 ) -> Result<(Inventory, Revision), EtcdError> {
     let start = Instant::now();
     let Header { revision, is_kine } = source.header().await?;
-    // The first page reports the number of all objects.
+    // The first page reports the total number of objects.
     let mut reported = None;
     let mut found = 0;
     let mut pages = Pages::new(if is_kine && prefix.is_empty() { KINE_ROOT } else { prefix });
@@ -102,9 +105,10 @@ async fn scan_revision(
         reported.get_or_insert(page.count);
         found += page.entries.len() as u64;
         page.entries.iter().for_each(|entry| inventory.add(&entry.key, &entry.value));
-        drop(page); // it may contain unencrypted Secrets
-        tokio::time::sleep_until(start + Duration::from_secs(found) / RATE).await;
+        drop(page); // do not hold unencrypted Secrets in memory while sleeping
+        tokio::time::sleep_until(start + Duration::from_secs(found) / MAX_OBJECTS_PER_SECOND).await;
     }
+
     let expected = reported.ok_or(EtcdError::Empty)?;
     if found != expected {
         return Err(EtcdError::Incomplete { expected, found });
@@ -115,41 +119,49 @@ async fn scan_revision(
 // === impl Pages ===
 
 impl Pages {
+    /// Starts at the first key with `prefix`.
     pub(crate) fn new(prefix: &str) -> Self {
         let prefix = prefix.as_bytes().to_vec();
-        Self { next: prefix.clone(), prefix, limit: FIRST_LIMIT, is_last: false }
+        Self { next_key: prefix.clone(), prefix, limit: INITIAL_PAGE_LIMIT, is_done: false }
     }
 
-    /// Reads the next page, at `revision` or else the latest one. Returns `None` after the last
-    /// page.
+    /// Reads the next page at `revision`, or at the latest revision if that is `None`. Returns
+    /// `None` after the last page.
     ///
     /// # Errors
-    /// When etcd returns an error.
+    /// Fails if etcd returns an error. A page that is too large is first retried with a lower
+    /// limit.
     pub(crate) async fn next(
         &mut self,
         source: &mut impl Source,
         revision: Option<Revision>,
     ) -> Result<Option<Page>, EtcdError> {
-        if self.is_last {
+        if self.is_done {
             return Ok(None);
         }
         let page = loop {
-            let (prefix, from) = (&self.prefix[..], Some(&self.next[..]));
-            match source.page(Range { prefix, from, limit: self.limit, revision }).await {
+            let range = Range {
+                prefix: &self.prefix,
+                from: Some(&self.next_key),
+                limit: self.limit,
+                revision,
+            };
+            match source.page(range).await {
                 Err(EtcdError::TooLarge) if self.limit > 1 => {
                     self.limit = (self.limit / 4).max(1);
                 }
                 other => break other?,
             }
         };
+
         if let Some(last) = page.entries.last() {
-            self.next = [&last.key[..], b"\0"].concat();
+            self.next_key = [&last.key[..], b"\0"].concat();
         }
         let bytes: u64 = page.entries.iter().map(|entry| entry.value.len() as u64).sum();
         let average = bytes / (page.entries.len() as u64).max(1);
-        let fitting = PAGE_BYTES / average.max(1);
-        self.limit = u32::try_from(fitting).unwrap_or(u32::MAX).clamp(1, MAX_LIMIT);
-        self.is_last = !page.more || page.entries.is_empty();
+        let objects_per_page = TARGET_PAGE_BYTES / average.max(1);
+        self.limit = u32::try_from(objects_per_page).unwrap_or(u32::MAX).clamp(1, MAX_PAGE_LIMIT);
+        self.is_done = !page.more || page.entries.is_empty();
         Ok(Some(page))
     }
 }

@@ -1,16 +1,17 @@
-//! The admin HTTP endpoint, by default on a loopback address:
+//! The admin HTTP server, which listens on a loopback address by default:
 //!
-//! - `/livez`: whether the process runs. Does not depend on Vault.
-//! - `/readyz`: the state of each part, one per line.
+//! - `/livez`: whether the process is running. Does not depend on Vault.
+//! - `/readyz`: the health of each component, one per line.
 //! - `/metrics`: all metrics in Prometheus text format.
-//! - `/configz`: the running configuration without secrets and the result of the last reload, as
-//!   JSON.
-//! - `/statusz`: the state of the keys, the clusters and their endpoints, as JSON.
+//! - `/configz`: the running configuration (with secrets redacted) and the result of the last
+//!   reload, as JSON.
+//! - `/statusz`: the state of the key encryption keys (KEKs), the Vault clusters and their
+//!   endpoints, as JSON.
 //!
-//! Other machines cannot read `/configz` and `/statusz`, whatever the address is.
+//! `/configz` and `/statusz` are served only to loopback clients, regardless of the listen address.
 //!
-//! The number of connections, their duration and the size of a request are limited, so that admin
-//! requests cannot slow down the calls of kube-apiserver. Every connection serves one request.
+//! Connection count, connection lifetime and request size are all limited, so that admin requests
+//! cannot slow down calls from kube-apiserver. Each connection serves one request.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -30,107 +31,126 @@ use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::current::Current;
+use super::shared::SharedState;
 use super::statusz::ClusterStatus;
 use crate::clock::{Deadline, node_time};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{Metric, render, set};
 use crate::telemetry::scan_report::ScanReport;
 
-/// The most connections at the same time. A further one closes the oldest, so that clients which
-/// send nothing cannot delay a health check.
+/// The maximum number of concurrent connections. At the limit, a new connection evicts the oldest
+/// one, so that idle clients cannot delay a health check.
 const MAX_CONNECTIONS: usize = 128;
-/// The most bytes in the request line and headers. hyper allows no lower limit.
-const MAX_HEAD_BYTES: usize = 8_192;
+/// The maximum size of the request line and headers. This is the lowest limit that hyper allows.
+const MAX_HEADER_BYTES: usize = 8_192;
 /// How long the request line and headers may take to arrive.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection may last.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `/statusz` waits for the current state of the keys in Vault.
+/// How long `/statusz` waits for fresh key metadata from Vault.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between two attempts to bind the address.
-const BIND_RETRY: Duration = Duration::from_secs(5);
-/// The pause after a failed accept. The usual cause is that file descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// The delay between attempts to bind the address.
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The delay after a failed accept, which usually means that file descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Binds `address` and serves the endpoints until the task is dropped. `held` is the listener if
-/// systemd has bound it. If the address cannot be bound, this tries again and does not stop the
-/// daemon, because kube-apiserver does not need the endpoints.
-pub(super) async fn serve(
-    mut address: SocketAddr,
-    mut held: Option<std::net::TcpListener>,
-    current: Arc<Current>,
-) {
-    let mut is_reported = false;
-    let listener = loop {
-        let listener = match held.take() {
-            Some(held) => held.set_nonblocking(true).and_then(|()| TcpListener::from_std(held)),
-            None => TcpListener::bind(address).await,
-        };
-        match listener {
-            Ok(listener) => break listener,
-            // `[::]` means all addresses. Without IPv6, bind `0.0.0.0` instead.
-            Err(error)
-                if address.ip() == Ipv6Addr::UNSPECIFIED
-                    && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) =>
-            {
-                address.set_ip(Ipv4Addr::UNSPECIFIED.into());
-                continue;
-            }
-            Err(error) if !std::mem::replace(&mut is_reported, true) => tracing::error!(
-                %address, %error,
-                "The admin port cannot be bound; /livez, /readyz and /metrics are not served until \
-                 it can. Free it, or write another one in admin.listen and restart the daemon."
-            ),
-            Err(_) => {}
-        }
-        tokio::time::sleep(BIND_RETRY).await;
-    };
-    let address = listener.local_addr().unwrap_or(address);
-    tracing::info!(%address, "Serving /livez, /readyz and /metrics.");
-    accept(listener, current, HEAD_TIMEOUT, CONNECTION_TIMEOUT).await;
+/// Where a client connects from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClientOrigin {
+    Loopback,
+    Remote,
 }
 
-/// Serves the endpoints on `listener` until the task is dropped.
+/// Serves the admin endpoints on `address` until the task is dropped. `inherited` is the listener
+/// for that address, if systemd has already bound it.
+///
+/// If binding fails, this function keeps retrying. The daemon continues to run, because
+/// kube-apiserver does not need these endpoints.
+pub(super) async fn serve(
+    mut address: SocketAddr,
+    mut inherited: Option<std::net::TcpListener>,
+    shared: Arc<SharedState>,
+) {
+    let mut has_logged_error = false;
+    let listener = loop {
+        let result = match inherited.take() {
+            Some(listener) => {
+                listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener))
+            }
+            None => TcpListener::bind(address).await,
+        };
+        let error = match result {
+            Ok(listener) => break listener,
+            Err(error) => error,
+        };
+
+        // `[::]` means all addresses. On a host without IPv6, bind `0.0.0.0` instead.
+        if address.ip() == Ipv6Addr::UNSPECIFIED
+            && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT)
+        {
+            address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+            continue;
+        }
+        if !has_logged_error {
+            has_logged_error = true;
+            tracing::error!(
+                %address, %error,
+                "Failed to bind the admin port; /livez, /readyz and /metrics are unavailable until \
+                 a retry succeeds. Free the port, or set a different one in admin.listen and \
+                 restart the daemon."
+            );
+        }
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
+    };
+
+    let address = listener.local_addr().unwrap_or(address);
+    tracing::info!(%address, "Serving /livez, /readyz and /metrics.");
+    accept(listener, shared, HEADER_TIMEOUT, CONNECTION_TIMEOUT).await;
+}
+
+/// Serves the admin endpoints on `listener` until the task is dropped.
 async fn accept(
     listener: TcpListener,
-    current: Arc<Current>,
-    head_timeout: Duration,
+    shared: Arc<SharedState>,
+    header_timeout: Duration,
     connection_timeout: Duration,
 ) {
-    let for_others = router(Arc::clone(&current), false);
-    let for_us = router(current, true);
+    let remote_router = router(Arc::clone(&shared), ClientOrigin::Remote);
+    let loopback_router = router(shared, ClientOrigin::Loopback);
     let mut connections = VecDeque::<AbortOnDropHandle<_>>::new();
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
                 connections.retain(|connection| !connection.is_finished());
                 if connections.len() == MAX_CONNECTIONS {
-                    drop(connections.pop_front()); // closes it
+                    drop(connections.pop_front()); // closes the oldest connection
                 }
-                // The canonical form, because `[::]` also accepts IPv4.
-                let is_local = client.ip().to_canonical().is_loopback();
-                let router = if is_local { &for_us } else { &for_others };
-                let answer = answer(stream, router.clone(), head_timeout);
-                let answer = tokio::spawn(tokio::time::timeout(connection_timeout, answer));
-                connections.push_back(AbortOnDropHandle::new(answer));
-                // Answer this client before accepting others, which could close its connection.
+
+                // On a `[::]` listener, an IPv4 client has an IPv4-mapped address, which counts as
+                // loopback only in its canonical form.
+                let is_loopback = client.ip().to_canonical().is_loopback();
+                let router = if is_loopback { &loopback_router } else { &remote_router };
+                let connection = serve_connection(stream, router.clone(), header_timeout);
+                let task = tokio::spawn(tokio::time::timeout(connection_timeout, connection));
+                connections.push_back(AbortOnDropHandle::new(task));
+                // Let this task run before accepting more connections. Otherwise, a burst of new
+                // connections could evict this one before it is served.
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                tracing::debug!(%error, "The admin endpoints cannot accept a connection.");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::debug!(%error, "Failed to accept an admin connection.");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Serves one request on a connection.
-async fn answer(stream: TcpStream, router: Router, head_timeout: Duration) {
+async fn serve_connection(stream: TcpStream, router: Router, header_timeout: Duration) {
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(head_timeout)
-        .max_buf_size(MAX_HEAD_BYTES)
+        .header_read_timeout(header_timeout)
+        .max_buf_size(MAX_HEADER_BYTES)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     if let Err(error) = connection.await {
@@ -138,91 +158,109 @@ async fn answer(stream: TcpStream, router: Router, head_timeout: Duration) {
     }
 }
 
-/// The endpoints for clients on this machine (`is_local`), or on other ones.
-fn router(current: Arc<Current>, is_local: bool) -> Router {
-    let mut router = Router::<Arc<Current>>::new()
-        .route("/livez", get(live))
-        .route("/healthz", get(live)) // OpenShift's liveness probe of a Vault KMS plugin
-        .route("/readyz", get(async |State(now): State<Arc<Current>>| ready(&now.findings())))
-        .route("/metrics", get(async |State(now): State<Arc<Current>>| metrics(&now)));
-    if is_local {
-        let running = get(async |State(now): State<Arc<Current>>| json(&now.running()));
-        let status = get(async |State(now): State<Arc<Current>>| {
-            // Without this, the key list would be up to `rotation.refresh` old.
-            if let Some(running) = now.generation() {
-                running.keyring.refresh(Deadline::after(REFRESH_TIMEOUT)).await;
-            }
-            json(&now.status())
-        });
-        router = router.route("/configz", running).route("/statusz", status);
+/// Builds the router for clients from `origin`. Only loopback clients get `/configz` and
+/// `/statusz`.
+fn router(shared: Arc<SharedState>, origin: ClientOrigin) -> Router {
+    let mut router = Router::<Arc<SharedState>>::new()
+        .route("/livez", get(livez))
+        .route("/healthz", get(livez)) // OpenShift's liveness probe for a Vault KMS plugin
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics));
+    if origin == ClientOrigin::Loopback {
+        router = router.route("/configz", get(configz)).route("/statusz", get(statusz));
     }
     router
         .method_not_allowed_fallback(async || {
-            (StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET is served here.\n")
+            (StatusCode::METHOD_NOT_ALLOWED, TEXT_HEADERS, "Only GET is supported.\n")
         })
         .fallback(async || {
-            let paths = "Served here: /livez, /readyz, /metrics. \
-                Through a loopback address also: /configz, /statusz.\n";
-            (StatusCode::NOT_FOUND, TEXT, paths)
+            let paths = "Available paths: /livez, /readyz, /metrics. \
+                Loopback clients can also use /configz and /statusz.\n";
+            (StatusCode::NOT_FOUND, TEXT_HEADERS, paths)
         })
-        .with_state(current)
+        .with_state(shared)
 }
 
-/// Always succeeds. If the result depended on Vault, the liveness probe would restart the daemon in
-/// an outage.
-async fn live() -> impl IntoResponse {
-    (TEXT, "ok\n")
+/// Always succeeds. If the result depended on Vault, the liveness probe would restart the daemon
+/// during an outage.
+async fn livez() -> impl IntoResponse {
+    (TEXT_HEADERS, "ok\n")
 }
 
-/// Answers 503 if the daemon is not ready, and 200 otherwise. Each finding is one line.
-fn ready(findings: &[Finding]) -> Response {
+async fn readyz(State(shared): State<Arc<SharedState>>) -> Response {
+    readiness_response(&shared.findings())
+}
+
+async fn configz(State(shared): State<Arc<SharedState>>) -> Response {
+    json_response(&shared.running_config())
+}
+
+async fn statusz(State(shared): State<Arc<SharedState>>) -> Response {
+    // Fetch the key metadata now. The cached copy can be as old as the `rotation.refresh` interval.
+    if let Some(generation) = shared.generation() {
+        generation.keyring.refresh(Deadline::after(REFRESH_TIMEOUT)).await;
+    }
+    json_response(&shared.status())
+}
+
+/// Responds with 200 if the daemon is ready and 503 otherwise. The body has one line per
+/// [`Finding`], which describes the health of one component.
+fn readiness_response(findings: &[Finding]) -> Response {
     let status = if is_ready(findings) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let lines: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
-    (status, TEXT, lines).into_response()
+    (status, TEXT_HEADERS, lines).into_response()
 }
 
+/// Whether the daemon is ready. Only the first finding counts. It reflects the result of the KMS v2
+/// Status call.
 fn is_ready(findings: &[Finding]) -> bool {
     findings.first().is_some_and(|first| first.level == Level::Ok)
 }
 
-fn metrics(current: &Current) -> Response {
-    let parts = measure(current);
+async fn metrics(State(shared): State<Arc<SharedState>>) -> Response {
+    let components = update_metrics(&shared);
+    let body = render(|component| components.contains(component));
     let media_type = "text/plain; version=0.0.4; charset=utf-8";
-    ([(header::CONTENT_TYPE, media_type)], render(|part| parts.contains(part))).into_response()
+    ([(header::CONTENT_TYPE, media_type)], body).into_response()
 }
 
-/// Sets the metrics of the current state. Returns the labels of all current findings, KEKs, clusters
-/// and endpoints, so that [`render`] can leave out the metrics of removed ones.
-fn measure(current: &Current) -> HashSet<String> {
-    let (findings, status) = (current.findings(), current.status());
+/// Updates the gauges that reflect the current state. Returns the labels of every component that
+/// currently exists, such as a KEK or a Vault endpoint, so that [`render`] can omit the series of
+/// removed components.
+fn update_metrics(shared: &SharedState) -> HashSet<String> {
+    let findings = shared.findings();
+    let status = shared.status();
     set(Metric::Ready, f64::from(is_ready(&findings)), &[]);
-    ScanReport::read(&current.state_dir).measure(node_time());
-    let mut parts = HashSet::new();
+    ScanReport::read(&shared.state_dir).update_metrics(node_time());
+
+    let mut components = HashSet::new();
     for Finding { subject, level, .. } in findings {
-        parts.insert(format!("check={subject}"));
+        components.insert(format!("check={subject}"));
         let is_ok = f64::from(level == Level::Ok);
         set(Metric::CheckOk, is_ok, &[KeyValue::new("check", subject)]);
     }
     if let Some(key_id) = status.key_id {
-        parts.insert(format!("key_id={key_id}"));
+        components.insert(format!("key_id={key_id}"));
         set(Metric::KeyInfo, 1.0, &[KeyValue::new("key_id", key_id)]);
     }
-    parts.extend(status.keks.iter().map(|kek| format!("kek={}", kek.name)));
+    components.extend(status.keks.iter().map(|kek| format!("kek={}", kek.name)));
     for ClusterStatus { name: cluster, endpoints, .. } in &status.clusters {
-        parts.insert(format!("cluster={cluster}"));
-        parts.extend(endpoints.iter().map(|it| format!("cluster={cluster},endpoint={}", it.name)));
+        components.insert(format!("cluster={cluster}"));
+        for endpoint in endpoints {
+            components.insert(format!("cluster={cluster},endpoint={}", endpoint.name));
+        }
     }
-    parts
+    components
 }
 
-fn json(value: &impl Serialize) -> Response {
-    let json = serde_json::to_string_pretty(value).expect("the keys of all its maps are texts");
+fn json_response(value: &impl Serialize) -> Response {
+    let json = serde_json::to_string_pretty(value).expect("all map keys are strings");
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     (headers, json + "\n").into_response()
 }
 
-/// The headers of plain text answers.
-const TEXT: [(header::HeaderName, &str); 2] =
+/// The headers of plain text responses.
+const TEXT_HEADERS: [(header::HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-store")];
 
 #[cfg(test)]

@@ -1,111 +1,144 @@
-//! Collects the findings of all modules in one list, and logs them.
+//! Collects the findings of all modules into one list, and logs changes to that list. A [`Finding`]
+//! describes the health of one component, such as a key encryption key (KEK) or a Vault cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::current::Current;
+use super::shared::{Diagnostics, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
 use crate::file;
 use crate::keyring::recent_calls;
-use crate::server::layers;
+use crate::server::middleware::activity;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
 use crate::telemetry::scan_report::ScanReport;
 
-/// The time between two looks at the findings, which send no requests.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the findings are checked for changes. This is cheap, because collecting them sends no
+/// requests to Vault.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// It is a problem if kube-apiserver has not called for this long. Its health checks normally call
-/// more often: Status with KMS v2, and Encrypt with KMS v1.
-const UNUSED_SECONDS: u64 = 600;
+/// The socket is reported as unused after this many seconds without a call. kube-apiserver's health
+/// checks normally call the daemon more often than that. Those checks use the Status method (KMS
+/// v2) or the Encrypt method (KMS v1).
+const UNUSED_AFTER_SECONDS: u64 = 600;
 
-const CONFIGURATION: &str = "configuration";
+/// The [`Finding::subject`] (the component name) of the finding about the configuration.
+const CONFIGURATION_SUBJECT: &str = "configuration";
 
-/// Logs when problems begin and end, until the task is dropped.
-pub(super) async fn log_problems(state: Arc<StateFile>, current: Arc<Current>) {
+/// Logs problems as they appear and are resolved. Runs until the task is dropped.
+pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedState>) {
     let mut log = ProblemLog::default();
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        current.reported.lock().state_dir = state.finding();
-        let state_dir = current.state_dir.clone();
-        if let Ok(report) = file::on_thread(move || ScanReport::read(&state_dir)).await {
-            current.note_scan_report(&report);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        shared.diagnostics.lock().state_dir = state_file.finding();
+        let state_dir = shared.state_dir.clone();
+        if let Ok(report) = file::run_blocking(move || ScanReport::read(&state_dir)).await {
+            shared.apply_scan_report(&report);
         }
-        let mut findings = current.findings();
-        // Each reload logs its own result, and so do failed calls.
+
+        let mut findings = shared.findings();
+        // Reload results and failed calls are logged where they occur, so do not log them again.
         let is_logged_elsewhere =
-            |subject: &str| matches!(subject, CONFIGURATION | recent_calls::SUBJECT);
+            |subject: &str| matches!(subject, CONFIGURATION_SUBJECT | recent_calls::SUBJECT);
         findings.retain(|finding| !is_logged_elsewhere(&finding.subject));
         log.update(&findings);
     }
 }
 
-// === impl Current ===
+// === impl SharedState ===
 
-impl Current {
-    fn note_scan_report(&self, report: &ScanReport) {
-        self.reported.lock().encryption = report.finding(node_time());
+impl SharedState {
+    /// Updates the encryption finding from the report of the hourly `reencrypt` run. If its last
+    /// scan of etcd found every object encrypted with the current key, passes the time of that scan
+    /// to each KEK. Any object that only Vault could decrypt before the scan has since been
+    /// re-encrypted or deleted, so the KEK stops reporting it.
+    fn apply_scan_report(&self, report: &ScanReport) {
+        self.diagnostics.lock().encryption = report.finding(node_time());
         let clean_scan = report.last_scan.filter(|scan| scan.all_on_current_key);
         if let Some((scan, generation)) = clean_scan.zip(self.generation()) {
-            generation.keyring.keks.iter().for_each(|kek| kek.note_clean_scan(scan.time));
+            for kek in &generation.keyring.keks {
+                kek.record_clean_scan(scan.time);
+            }
         }
     }
 
-    /// The state of everything. The first finding decides whether the daemon is ready: it is the KMS
-    /// v2 Status, because one unreachable cluster must not take a control-plane node out of service.
-    /// This sends no request to Vault, because every request of `/readyz` calls it.
+    /// Returns the findings of all components.
+    ///
+    /// The first finding determines whether the daemon is ready. It reflects only the result of KMS
+    /// v2 Status, so that other problems, such as one of several Vault clusters being unreachable,
+    /// cannot take a control plane node out of service.
+    ///
+    /// This runs on every `/readyz` request, so it never contacts Vault.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let Some(generation) = self.generation() else {
-            let error = self.reported.lock().start_error.clone();
-            return vec![Finding::new(CONFIGURATION, Level::Error, error)];
+            let error = self.diagnostics.lock().start_error.clone();
+            return vec![Finding::new(CONFIGURATION_SUBJECT, Level::Error, error)];
         };
         let mut findings = generation.keyring.findings();
         findings.extend(generation.clusters().flat_map(|cluster| cluster.findings()));
 
-        let reported = self.reported.lock();
-        let number = generation.number;
-        let refused = reported.last_reload.as_ref().and_then(|last| last.refused.as_ref());
-        findings.push(match refused {
-            _ if reported.is_reloading => {
-                let text = format!(
-                    "generation {number}. A reload is running; `vault-kms-proxy status --wait` \
-                     shows its result"
-                );
-                Finding::new(CONFIGURATION, Level::Pending, text)
-            }
-            None => Finding::new(CONFIGURATION, Level::Ok, format!("generation {number}")),
-            Some(why) => {
-                let text = format!(
-                    "generation {number}. The last reload was rejected, and a restart would load \
-                     the rejected file: {why}"
-                );
-                Finding::new(CONFIGURATION, Level::Warning, text)
-            }
-        });
-        if !reported.missing_keks.is_empty() {
-            let text = format!(
-                "this node has used {} before, but it is no longer configured, so objects encrypted \
-                 with it cannot be read. Add it to the end of keyNames, or to `retired` if no object \
-                 needs it",
-                reported.missing_keks.join(", ")
-            );
-            findings.push(Finding::new("missing keys", Level::Error, text));
-        }
-        findings.extend(reported.state_dir.clone());
-        findings.extend(reported.encryption.clone());
+        let diagnostics = self.diagnostics.lock();
+        findings.push(configuration_finding(generation.number, &diagnostics));
+        findings.extend(missing_keks_finding(&diagnostics.missing_keks));
+        findings.extend(diagnostics.state_dir.clone());
+        findings.extend(diagnostics.encryption.clone());
         let has_error = findings.iter().any(|finding| finding.level == Level::Error);
         findings.extend(generation.keyring.recent_calls.finding(has_error));
 
-        let quiet = layers::seconds_since_last_call().min(self.started.elapsed().as_secs());
-        if quiet >= UNUSED_SECONDS {
-            let text = format!(
-                "kube-apiserver has not called for {quiet} s, so it may store new Secrets in plain \
-                 text. Check its --encryption-provider-config, and that its user may use the socket"
-            );
-            findings.push(Finding::new("socket", Level::Warning, text));
-        }
+        let uptime_seconds = self.started.elapsed().as_secs();
+        let idle_seconds = activity::seconds_since_last_call().min(uptime_seconds);
+        findings.extend(unused_socket_finding(idle_seconds));
         findings
     }
+}
+
+/// Reports the result of the last reload, and the generation number, which increases with each
+/// successful reload.
+fn configuration_finding(generation: u64, diagnostics: &Diagnostics) -> Finding {
+    if diagnostics.is_reloading {
+        let text = format!(
+            "generation {generation}. A reload is in progress; to see the result, run \
+             `vault-kms-proxy status --wait`"
+        );
+        return Finding::new(CONFIGURATION_SUBJECT, Level::Pending, text);
+    }
+    match diagnostics.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
+        None => Finding::new(CONFIGURATION_SUBJECT, Level::Ok, format!("generation {generation}")),
+        Some(reason) => {
+            let text = format!(
+                "generation {generation}. The last reload was rejected, and a restart would load \
+                 the rejected file: {reason}"
+            );
+            Finding::new(CONFIGURATION_SUBJECT, Level::Warning, text)
+        }
+    }
+}
+
+/// Reports KEKs that this control plane node has used but that are no longer configured.
+fn missing_keks_finding(names: &[String]) -> Option<Finding> {
+    if names.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "this node has used {} before, but the key is no longer configured, so objects encrypted \
+         with it cannot be read. Add it to the end of keyNames, or to `retired` if no object needs \
+         it",
+        names.join(", ")
+    );
+    Some(Finding::new("missing keys", Level::Error, text))
+}
+
+/// Warns if kube-apiserver does not appear to be using the daemon.
+fn unused_socket_finding(idle_seconds: u64) -> Option<Finding> {
+    if idle_seconds < UNUSED_AFTER_SECONDS {
+        return None;
+    }
+    let text = format!(
+        "kube-apiserver has not called the daemon for {idle_seconds} s, so it may be storing new \
+         Secrets unencrypted. Check kube-apiserver's --encryption-provider-config flag, and that \
+         its user has permission to use the socket"
+    );
+    Some(Finding::new("socket", Level::Warning, text))
 }
 
 #[cfg(test)]
@@ -113,10 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_generation_the_reason_is_the_only_finding() {
-        let current = Current::default();
-        current.report_start_error("ca.pem: no such file".into());
-        let findings = current.findings();
+    fn the_start_error_is_the_only_finding_before_the_first_generation() {
+        let shared = SharedState::default();
+        shared.report_start_error("ca.pem: no such file".into());
+        let findings = shared.findings();
         assert_eq!(findings.len(), 1);
         assert_eq!(findings[0].to_string(), "[-] configuration: ca.pem: no such file");
     }

@@ -1,9 +1,10 @@
-//! The clusters and KEKs that run with one configuration.
+//! A generation: the Vault clients and key encryption keys (KEKs) built from one version of the
+//! configuration.
 //!
-//! A reload builds a new generation beside the running one. It reuses the parts whose settings did
-//! not change: clusters keep their connections and tokens, and KEKs keep their state. A changed KEK
-//! still knows the key versions that it has used. The background tasks of a cluster or KEK end when
-//! no generation and no call in flight uses it.
+//! A reload builds a new generation alongside the running one, and reuses every component whose
+//! settings have not changed. Vault clusters keep their connections and tokens, and KEKs keep their
+//! state. Even a changed KEK inherits the history of the key versions it has used. The background
+//! tasks of a cluster or KEK stop once no generation or in-flight call refers to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,34 +12,38 @@ use std::time::Duration;
 
 use futures_util::future;
 
-use super::state::Records;
+use super::state::StoredState;
 use crate::clock::{Deadline, node_timestamp_after};
-use crate::config::outline::Outline;
+use crate::config::redacted::RedactedConfig;
 use crate::config::settings::{ClusterName, KekName, Settings};
 use crate::keyring::kek::Kek;
-use crate::keyring::outage::Outage;
+use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
 use crate::tls::{LoadedTls, TlsError};
 use crate::transit::HttpTransitKey;
 use crate::vault::{CallError, Cluster};
 
-/// A KEK can be removed when it has not decrypted a request for this long.
-const UNUSED_FOR: Duration = Duration::from_secs(600);
+/// A reload may remove a KEK only if at least this much time has passed since the KEK was last used
+/// for decryption. More recent use suggests that objects still need the KEK.
+const MIN_IDLE_BEFORE_REMOVAL: Duration = Duration::from_secs(600);
 
-/// The clusters and KEKs that run with one configuration.
+/// The client for each Vault cluster, along with the contents of the TLS files that the client was
+/// built from.
+type Clusters = BTreeMap<ClusterName, (Arc<Cluster>, LoadedTls)>;
+
+/// The Vault clients and KEKs built from one version of the configuration.
 pub(super) struct Generation {
-    /// The number of the generation, counted from 1.
+    /// The sequence number, starting at 1.
     pub(super) number: u64,
     /// The configuration without secrets.
-    pub(super) outline: Outline,
-    /// How long calls in flight may take when the process stops.
+    pub(super) redacted: RedactedConfig,
+    /// How long in-flight calls are given to finish at shutdown.
     pub(super) shutdown_grace: Duration,
     pub(super) keyring: Arc<Keyring>,
-    /// Each cluster with the TLS files that it was built with.
-    clusters: BTreeMap<ClusterName, (Arc<Cluster>, LoadedTls)>,
+    clusters: Clusters,
 }
 
-/// A generation cannot be built, because a TLS file cannot be used.
+/// A generation could not be built because one of a Vault cluster's TLS files is unusable.
 #[derive(Debug, thiserror::Error)]
 #[error("cluster {cluster}: {source}")]
 pub(super) struct BuildError {
@@ -48,9 +53,11 @@ pub(super) struct BuildError {
 
 /// Why a new generation cannot replace the running one.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotReady {
+pub(super) enum ReadinessError {
+    /// The primary KEK's Vault cluster does not work.
     #[error("{0}")]
     Cluster(CallError),
+    /// The primary KEK does not work, or a KEK's Transit key was replaced or has lost a version.
     #[error("{error}")]
     Kek { kek: KekName, error: KeyringError },
 }
@@ -58,65 +65,68 @@ pub(super) enum NotReady {
 // === impl Generation ===
 
 impl Generation {
-    /// Builds the generation `number` from `settings`, and reuses the unchanged parts of `running`.
-    /// `records` is the content of the state file. A new KEK starts with its record from there.
-    /// This function does not wait for Vault, but the tasks that it starts send requests at once.
+    /// Builds generation `number` from `settings`, reusing the unchanged components of `running`.
+    /// New KEKs are initialized from `stored_state`, the contents of the state file.
+    ///
+    /// This does not wait for Vault, but the background tasks that it starts begin sending requests
+    /// immediately.
     ///
     /// # Errors
-    /// When a TLS file cannot be used.
+    /// Fails if a TLS file is unusable.
     pub(super) fn build(
         number: u64,
         settings: &Settings,
-        outline: Outline,
+        redacted: RedactedConfig,
         running: Option<&Self>,
-        records: &Records,
+        stored_state: &StoredState,
     ) -> Result<Self, BuildError> {
-        let mut clusters = BTreeMap::new();
-        for wanted in &settings.clusters {
-            let name = &wanted.name;
-            let tls = LoadedTls::read(&wanted.tls)
-                .map_err(|source| BuildError { cluster: name.clone(), source })?;
-            // The settings contain only the paths of files, so the content of TLS files is compared
-            // too. Files with secrets are not compared, because they are read again at each use.
-            let same = running
-                .and_then(|running| running.clusters.get(name))
-                .filter(|(cluster, files)| cluster.settings == *wanted && *files == tls);
-            let cluster = match same {
-                Some(same) => same.clone(),
-                None => (Cluster::connect(Arc::clone(wanted), &tls), tls),
-            };
-            clusters.insert(name.clone(), cluster);
-        }
+        let clusters = build_clusters(settings, running)?;
 
         let rotation = &settings.keyring.rotation;
-        let outage = settings.keyring.outage.as_ref().map(Outage::new);
-        let keks = settings.keyring.keks.iter().map(|wanted| {
-            let (cluster, _) = &clusters[&wanted.cluster]; // a valid configuration has it
-            let before = running.and_then(|running| running.keyring.kek(&wanted.name));
-            let same = before.filter(|before| {
-                *before.settings == **wanted
-                    && before.rotation == *rotation
-                    && running.is_some_and(|running| running.has(cluster))
-            });
-            if let Some(same) = same {
-                return Arc::clone(same);
-            }
-            let stored = match before {
-                Some(before) if before.settings.epoch == wanted.epoch => before.stored(),
-                _ => records.of(wanted),
-            };
-            let transit = Arc::new(HttpTransitKey::new(Arc::clone(cluster), wanted));
-            let kek =
-                Kek::new(Arc::clone(wanted), rotation.clone(), outage.clone(), transit, stored);
-            if let Some(before) = before {
-                kek.take_over(before);
-            }
-            Arc::new(kek)
-        });
-        let keks = keks.collect();
+        let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
+        let keks = settings
+            .keyring
+            .keks
+            .iter()
+            .map(|kek_settings| {
+                let (cluster, _) = &clusters[&kek_settings.cluster]; // guaranteed by validation
+                let previous = running.and_then(|running| running.keyring.kek(&kek_settings.name));
+                let unchanged = previous.filter(|previous| {
+                    *previous.settings == **kek_settings
+                        && previous.rotation == *rotation
+                        && running.is_some_and(|running| running.contains_cluster(cluster))
+                });
+                if let Some(unchanged) = unchanged {
+                    return Arc::clone(unchanged);
+                }
+
+                // The operator changes a KEK's `epoch` setting to accept a replaced Transit key and
+                // start a new version history, so the previous history carries over only if the
+                // epoch is unchanged.
+                let stored = match previous {
+                    Some(previous) if previous.settings.epoch == kek_settings.epoch => {
+                        previous.to_stored()
+                    }
+                    _ => stored_state.entry(kek_settings),
+                };
+                let transit = Arc::new(HttpTransitKey::new(Arc::clone(cluster), kek_settings));
+                let kek = Kek::new(
+                    Arc::clone(kek_settings),
+                    rotation.clone(),
+                    outage.clone(),
+                    transit,
+                    stored,
+                );
+                if let Some(previous) = previous {
+                    kek.inherit_from(previous);
+                }
+                Arc::new(kek)
+            })
+            .collect();
+
         Ok(Self {
             number,
-            outline,
+            redacted,
             shutdown_grace: settings.shutdown_grace,
             keyring: Keyring::new(settings.keyring.clone(), keks),
             clusters,
@@ -127,69 +137,105 @@ impl Generation {
         self.clusters.values().map(|(cluster, _)| cluster)
     }
 
-    fn has(&self, cluster: &Arc<Cluster>) -> bool {
-        self.clusters().any(|own| Arc::ptr_eq(own, cluster))
+    /// Whether this generation uses the same client instance as `cluster`.
+    fn contains_cluster(&self, cluster: &Arc<Cluster>) -> bool {
+        self.clusters().any(|existing| Arc::ptr_eq(existing, cluster))
     }
 
-    /// Tests the clusters and KEKs that are new or changed since `running`. A KEK that becomes the
-    /// first one counts as changed. Returns an error for each required part that does not work.
+    /// Tests the Vault clusters and KEKs that are new or have changed since `running`, and returns
+    /// the errors that must block the reload. A KEK that becomes the primary KEK (the first in
+    /// `keyNames`) counts as changed.
     ///
-    /// The first KEK and its cluster must work, and Vault must not have replaced a KEK or lost one
-    /// of its versions. Other failures only cause a warning, so that one dead cluster cannot block
-    /// every reload.
-    pub(super) async fn not_ready(&self, running: &Self, deadline: Deadline) -> Vec<NotReady> {
-        let clusters = self
+    /// The reload is blocked if the primary KEK or its Vault cluster does not work. It is also
+    /// blocked if the Transit key of a new or changed KEK was replaced, or is missing a version
+    /// that this control plane node has used. Any other failure is only logged as a warning, so
+    /// that one unavailable cluster cannot block every reload.
+    pub(super) async fn check_readiness(
+        &self,
+        running: &Self,
+        deadline: Deadline,
+    ) -> Vec<ReadinessError> {
+        let cluster_checks = self
             .clusters()
-            .filter(|cluster| !running.has(cluster))
+            .filter(|cluster| !running.contains_cluster(cluster))
             .map(|cluster| async move { (cluster.name(), cluster.ready(deadline).await) });
-        let (first, old_first) = (&self.keyring.keks[0], &running.keyring.keks[0]);
-        let is_new = |name: &KekName| {
-            let (kek, before) = (self.keyring.kek(name), running.keyring.kek(name));
-            let is_same = kek.zip(before).is_some_and(|(kek, before)| Arc::ptr_eq(kek, before));
-            !is_same || (name == first.name() && name != old_first.name())
+        let primary = &self.keyring.keks[0];
+        let old_primary = &running.keyring.keks[0];
+        let needs_check = |name: &KekName| {
+            let kek = self.keyring.kek(name);
+            let previous = running.keyring.kek(name);
+            let is_reused =
+                kek.zip(previous).is_some_and(|(kek, previous)| Arc::ptr_eq(kek, previous));
+            !is_reused || (name == primary.name() && name != old_primary.name())
         };
-        let keks = self.keyring.ready(is_new, deadline);
-        let (clusters, keks) = future::join(future::join_all(clusters), keks).await;
+        let kek_checks = self.keyring.wait_until_ready(needs_check, deadline);
+        let (cluster_results, kek_results) =
+            future::join(future::join_all(cluster_checks), kek_checks).await;
 
         let mut errors = Vec::new();
-        for (name, result) in clusters {
+        for (name, result) in cluster_results {
             let Err(error) = result else { continue };
-            if *name == first.settings.cluster {
-                errors.push(NotReady::Cluster(error));
+            if *name == primary.settings.cluster {
+                errors.push(ReadinessError::Cluster(error));
             } else {
                 tracing::warn!(
                     cluster = %name,
-                    "A new cluster does not answer; its keys cannot decrypt yet: {error}."
+                    "A new cluster is unavailable, so its keys cannot decrypt yet: {error}."
                 );
             }
         }
-        for (kek, result) in keks {
+        for (kek, result) in kek_results {
             let Err(error) = result else { continue };
-            if kek.settings.cluster == first.settings.cluster
-                && matches!(errors.first(), Some(NotReady::Cluster(_)))
+            if kek.settings.cluster == primary.settings.cluster
+                && matches!(errors.first(), Some(ReadinessError::Cluster(_)))
             {
-                continue; // the error of the cluster is already reported
+                continue; // the cluster's error already covers this KEK
             }
-            let is_loss = matches!(
+            let is_key_lost = matches!(
                 error,
                 KeyringError::Replaced { .. } | KeyringError::VersionMissing { .. }
             );
-            if Arc::ptr_eq(kek, first) || is_loss {
-                errors.push(NotReady::Kek { kek: kek.name().clone(), error });
+            if Arc::ptr_eq(kek, primary) || is_key_lost {
+                errors.push(ReadinessError::Kek { kek: kek.name().clone(), error });
             } else {
-                tracing::warn!("A new KEK, which only decrypts, cannot be used yet: {error}.");
+                tracing::warn!("A new decrypt-only KEK is not usable yet: {error}.");
             }
         }
         errors
     }
 
-    /// The KEKs that decrypted a request recently, each with the time from which a reload may
-    /// remove it.
-    pub(super) fn in_use(&self) -> BTreeMap<String, String> {
+    /// Returns the KEKs that were recently used for decryption, each mapped to the earliest time at
+    /// which a reload may remove it.
+    pub(super) fn keks_in_use(&self) -> BTreeMap<String, String> {
         let keks = self.keyring.keks.iter().filter_map(|kek| {
-            let wait = UNUSED_FOR.checked_sub(kek.last_decrypt()?)?;
+            let wait = MIN_IDLE_BEFORE_REMOVAL.checked_sub(kek.time_since_last_decrypt()?)?;
             Some((kek.name().to_string(), node_timestamp_after(wait)))
         });
         keks.collect()
     }
+}
+
+/// Creates a client for each configured Vault cluster, or reuses the client in `running` if the
+/// settings and TLS files are unchanged.
+fn build_clusters(
+    settings: &Settings,
+    running: Option<&Generation>,
+) -> Result<Clusters, BuildError> {
+    let mut clusters = BTreeMap::new();
+    for cluster_settings in &settings.clusters {
+        let name = &cluster_settings.name;
+        let tls = LoadedTls::read(&cluster_settings.tls)
+            .map_err(|source| BuildError { cluster: name.clone(), source })?;
+        // The settings contain only the paths of files, so compare the contents of the TLS files as
+        // well. Credential files need no comparison, because they are reread on every use.
+        let unchanged = running
+            .and_then(|running| running.clusters.get(name))
+            .filter(|(cluster, files)| cluster.settings == *cluster_settings && *files == tls);
+        let cluster = match unchanged {
+            Some(unchanged) => unchanged.clone(),
+            None => (Cluster::connect(Arc::clone(cluster_settings), &tls), tls),
+        };
+        clusters.insert(name.clone(), cluster);
+    }
+    Ok(clusters)
 }

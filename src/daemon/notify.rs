@@ -1,48 +1,56 @@
-//! Messages to systemd (sd_notify(3)): ready, reloading, stopping, status, watchdog.
+//! Notifies systemd of the daemon's state, and pings its watchdog. See sd_notify(3).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use super::current::Current;
+use super::shared::SharedState;
 use crate::telemetry::findings::problems;
 use crate::text::{one_line, shorten};
 
-/// The time between two updates of the status. A short watchdog timeout reduces it.
-const STATUS_PERIOD: Duration = Duration::from_secs(1);
-/// The most characters of the status; systemd shows one line.
-const MAX_STATUS: usize = 512;
+/// How often the status line in `systemctl status` is updated, unless the watchdog timeout requires
+/// a shorter interval.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum number of pings per watchdog timeout.
+const PINGS_PER_WATCHDOG_TIMEOUT: u32 = 4;
+/// The maximum length of the status text. The limit is low because systemd displays the text on a
+/// single line.
+const MAX_STATUS_CHARS: usize = 512;
 
-/// Sends one message with these states, if systemd started this process. Blocks while systemd does
-/// not read.
+/// Sends `states` in one notification, if this process was started by systemd. This can block if
+/// systemd is not reading notifications.
 pub(super) fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "A message could not be sent to systemd.");
+        tracing::debug!(%error, "Failed to notify systemd.");
     }
 }
 
-/// Sends the status and the watchdog messages. If the async runtime hangs, these messages stop, and
-/// systemd restarts the daemon.
-pub(super) async fn report_status(current: Arc<Current>) {
+/// Periodically sends the status line and a watchdog ping. If the async runtime hangs, the pings
+/// stop and systemd restarts the daemon.
+pub(super) async fn report_status(shared: Arc<SharedState>) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
     let watchdog = sd_notify::watchdog_enabled();
-    let period = watchdog.map_or(STATUS_PERIOD, |limit| STATUS_PERIOD.min(limit / 4));
+    let interval = watchdog.map_or(STATUS_INTERVAL, |timeout| {
+        STATUS_INTERVAL.min(timeout / PINGS_PER_WATCHDOG_TIMEOUT)
+    });
     loop {
-        let status = status(&current);
+        let status = status_line(&shared);
         let send = move || notify(&[NotifyState::Status(&status), NotifyState::Watchdog]);
         let _ = tokio::task::spawn_blocking(send).await;
-        tokio::time::sleep(period).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
-/// Everything that needs attention, in one line.
-fn status(current: &Current) -> String {
-    let findings = current.findings();
-    let bad: Vec<String> =
-        problems(&findings).map(|it| format!("{}: {}", it.subject, it.text)).collect();
-    let bad = if bad.is_empty() { "Vault: ok".to_owned() } else { bad.join("; ") };
-    one_line(&shorten(bad, MAX_STATUS)).into_owned()
+/// Summarizes all current problems in one line.
+fn status_line(shared: &SharedState) -> String {
+    let findings = shared.findings();
+    let descriptions: Vec<String> = problems(&findings)
+        .map(|problem| format!("{}: {}", problem.subject, problem.text))
+        .collect();
+    let summary =
+        if descriptions.is_empty() { "Vault: ok".to_owned() } else { descriptions.join("; ") };
+    one_line(&shorten(summary, MAX_STATUS_CHARS)).into_owned()
 }

@@ -1,4 +1,4 @@
-//! Signals, and the limits that the process sets for itself.
+//! Signal handling and process hardening.
 
 use std::io;
 
@@ -14,35 +14,41 @@ pub struct Signals {
     pub(super) stop: StopSignals,
 }
 
-/// SIGTERM and SIGINT: stop.
+/// SIGTERM and SIGINT: shut down.
 #[derive(Debug)]
 pub(super) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-/// Disables core dumps and debugging by other processes of the same user, because memory holds
-/// plaintexts and tokens. Raises the limit of open files to the maximum. A failure is only logged.
+/// Disables core dumps, and prevents other processes of the same user from attaching a debugger,
+/// because the daemon's memory holds plaintext keys and Vault tokens. Also restricts the umask, and
+/// raises the open file limit to the maximum. Failures are logged but are not fatal.
 pub fn harden() {
-    // So only this user can connect to the socket until it has its final mode.
+    // The umask keeps other users from connecting to the KMS socket before its final mode is set.
     rustix::process::umask(Mode::from_raw_mode(0o077));
+
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "Core dumps and debugging could not be disabled; both show secrets.");
+        tracing::warn!(
+            %error,
+            "Failed to disable core dumps and debugging; both can expose secrets."
+        );
     }
-    let files = rustix::process::getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: files.maximum, ..files };
+
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = rustix::process::setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "The limit of open files could not be raised.");
+        tracing::warn!(%error, "Failed to raise the open file limit.");
     }
 }
 
 // === impl Signals ===
 
 impl Signals {
-    /// Installs the handlers. From now on, SIGHUP does not end the process.
+    /// Installs the handlers. After this, SIGHUP no longer terminates the process.
     ///
     /// # Errors
-    /// When a handler cannot be installed.
+    /// Fails if a handler cannot be installed.
     pub fn install() -> io::Result<Self> {
         let stop = StopSignals {
             terminate: signal(SignalKind::terminate())?,
@@ -71,8 +77,8 @@ mod tests {
     #[test]
     fn hardening_disables_core_dumps_and_raises_the_file_limit() {
         harden();
-        let files = rustix::process::getrlimit(Resource::Nofile);
-        assert_eq!(files.current, files.maximum);
+        let limit = rustix::process::getrlimit(Resource::Nofile);
+        assert_eq!(limit.current, limit.maximum);
         let dumpable = rustix::process::dumpable_behavior().unwrap();
         assert_eq!(dumpable, DumpableBehavior::NotDumpable);
     }

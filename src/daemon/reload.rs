@@ -1,10 +1,12 @@
-//! Builds the first generation, and replaces it on SIGHUP or when the configuration file changes.
+//! Builds the first generation, and replaces it on SIGHUP or when the configuration file changes. A
+//! [`Generation`] holds the Vault clients and key encryption keys (KEKs) built from one version of
+//! the configuration.
 //!
-//! A new generation is built and tested beside the running one. If any step fails, the running one
-//! stays unchanged. A single task does all reloads, so two never run at the same time.
+//! A new generation is built and tested alongside the running one. If any step fails, the running
+//! generation is left untouched. A single task performs all reloads, so they never overlap.
 //!
-//! If the primary KEK (the first one) is new or changed, it must encrypt before the new generation
-//! takes over, so a typo cannot break encryption.
+//! If the primary KEK (the first in `keyNames`) is new or has changed, it must pass a test
+//! encryption before the new generation takes over. This way, a typo cannot break encryption.
 
 use std::future;
 use std::sync::Arc;
@@ -14,56 +16,57 @@ use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
 use tokio::signal::unix::Signal;
 
-use super::current::{Current, LastReload};
-use super::generation::{Generation, NotReady};
+use super::generation::{Generation, ReadinessError};
 use super::notify::notify;
+use super::shared::{LastReload, SharedState};
 use super::state::StateFile;
 use super::watch::FileWatch;
 use crate::clock::{Deadline, node_time};
 use crate::config::change;
 use crate::config::diagnostics::{Problem, Problems};
-use crate::config::load::{self, Loaded, Sources};
+use crate::config::load::{self, LoadedConfig, Sources};
 use crate::config::settings::{ClusterName, Settings};
-use crate::keyring::outage::Outage;
+use crate::keyring::outage::OutageProtection;
 use crate::keyring::{KeyLoss, KeyringError};
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::{self, Metric};
 
-/// The pause before the next attempt to build the first generation.
-const FIRST_BUILD_RETRY: Duration = Duration::from_secs(5);
+/// The delay between attempts to build the first generation.
+const FIRST_BUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Builds generations and replaces the running one.
 pub(super) struct Reloader {
-    /// SIGHUP. Any number of signals during a reload cause one more reload.
+    /// SIGHUP. Signals that arrive during a reload are coalesced into one more reload.
     pub(super) hangup: Signal,
     /// Where to read the configuration.
     pub(super) sources: Sources,
-    /// The settings of the running generation. Before the first one, the settings of the start.
+    /// The settings of the running generation. Until the first generation is built, these are the
+    /// settings that were read at startup.
     pub(super) settings: Settings,
     pub(super) watch: Option<FileWatch>,
     /// Holds the running generation.
-    pub(super) current: Arc<Current>,
-    /// What this node knows about its KEKs.
-    pub(super) state: Arc<StateFile>,
-    /// Applies new settings of logs.
+    pub(super) shared: Arc<SharedState>,
+    /// The persisted version history of the KEKs that this control plane node has used.
+    pub(super) state_file: Arc<StateFile>,
+    /// Used to apply new log settings.
     pub(super) telemetry: Telemetry,
 }
 
 // === impl Reloader ===
 
 impl Reloader {
-    /// Builds the first generation at once, and reloads whenever it is requested.
+    /// Builds the first generation, and then reloads on every SIGHUP or file change.
     pub(super) async fn run(mut self) {
         self.build_first().await;
         loop {
-            self.requested().await;
+            self.wait_for_trigger().await;
             self.reload().await;
         }
     }
 
-    /// Waits until a signal requests a reload or the file changes.
-    async fn requested(&mut self) {
+    /// Waits for SIGHUP or, if `reload.watch` is enabled, for a change to the configuration file.
+    async fn wait_for_trigger(&mut self) {
         let watch = self.watch.as_ref().filter(|_| self.settings.reload.watch);
         let changed = async {
             match watch {
@@ -77,160 +80,187 @@ impl Reloader {
         }
     }
 
-    /// Builds the first generation. If this fails, for example because a file is missing, tries
-    /// again until this or a reload succeeds.
+    /// Builds the first generation. If that fails, for example because a file is missing, keeps
+    /// retrying until either a retry or a reload succeeds.
     async fn build_first(&mut self) {
-        while self.current.generation().is_none() {
-            let outline = self.current.started_with.clone();
-            let records = self.state.records.lock().clone();
-            match Generation::build(1, &self.settings, outline, None, &records) {
+        while self.shared.generation().is_none() {
+            let redacted = self.shared.started_with.clone();
+            let stored_state = self.state_file.contents.lock().clone();
+            match Generation::build(1, &self.settings, redacted, None, &stored_state) {
                 Ok(generation) => {
                     self.activate(generation, &self.settings);
-                    tracing::info!(generation = 1, "The configuration is in force.");
+                    tracing::info!(generation = 1, "The configuration is in effect.");
                     return;
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    if self.current.reported.lock().start_error != error {
+                    if self.shared.diagnostics.lock().start_error != error {
                         tracing::error!("The configuration cannot be used yet: {error}.");
                     }
-                    self.current.report_start_error(error);
+                    self.shared.report_start_error(error);
                 }
             }
-            if tokio::time::timeout(FIRST_BUILD_RETRY, self.requested()).await.is_ok() {
+            if tokio::time::timeout(FIRST_BUILD_RETRY_DELAY, self.wait_for_trigger()).await.is_ok()
+            {
                 self.reload().await;
             }
         }
     }
 
+    /// Performs one reload, and reports the result to systemd, the admin endpoints and the log.
     async fn reload(&mut self) {
-        self.current.reported.lock().is_reloading = true;
-        // systemd needs the time of the message.
+        self.shared.diagnostics.lock().is_reloading = true;
+        // systemd requires a timestamp with this notification.
         if let Ok(now) = NotifyState::monotonic_usec_now() {
             notify(&[NotifyState::Reloading, now]);
         }
         let error = match catch_panic(self.try_reload()).await {
             Ok(Ok(())) => None,
-            Ok(Err(problems)) => Some(one_line(&problems)),
+            Ok(Err(problems)) => Some(format_errors(&problems)),
             Err(()) => {
-                report_panic("reload", "the running configuration stays in use");
-                Some("the attempt panicked; please report this bug".to_owned())
+                report_panic("reload", "keeping the current configuration");
+                Some("the reload panicked; please report this bug".to_owned())
             }
         };
         if let Some(error) = error {
-            self.report(Some(error.clone()));
-            tracing::error!("Reload failed; the running configuration stays in use: {error}");
+            self.record_result(Some(error.clone()));
+            tracing::error!("Reload failed; keeping the current configuration: {error}");
         }
         notify(&[NotifyState::Ready]);
     }
 
-    /// Reports the result of a reload in `/readyz` and the metrics. Call this before logging the
-    /// result, so that both are up to date when the log line appears.
-    fn report(&self, error: Option<String>) {
+    /// Records the result of a reload for `/readyz` and the metrics. Call this before logging the
+    /// result, so that `/readyz` and the metrics are up to date when the log line appears.
+    fn record_result(&self, error: Option<String>) {
         let result = if error.is_none() { "ok" } else { "failed" };
         metrics::add(Metric::Reloads, 1, &[KeyValue::new("result", result)]);
         metrics::set(Metric::LastReloadOk, f64::from(error.is_none()), &[]);
-        let mut reported = self.current.reported.lock();
-        reported.is_reloading = false;
-        reported.last_reload = Some(LastReload { time: node_time().0, refused: error });
+        let mut diagnostics = self.shared.diagnostics.lock();
+        diagnostics.is_reloading = false;
+        diagnostics.last_reload = Some(LastReload { time: node_time().0, rejection: error });
     }
 
     /// Replaces the running generation, or returns why the new configuration is rejected.
     async fn try_reload(&mut self) -> Result<(), Problems> {
         if let Some(watch) = &mut self.watch {
-            watch.mark_read().await;
+            watch.reset_baseline().await;
         }
         let new = load::load(&self.sources)?;
-        let Loaded { settings, outline, .. } = &new;
+        let LoadedConfig { settings, redacted, .. } = &new;
         for warning in &new.warnings {
             tracing::warn!("{}", warning.one_line());
         }
-        let running = self.current.generation();
-        let old = running.as_deref();
-        let (before, in_use) = (old.map(|old| &old.outline), old.map(Generation::in_use));
-        let started = &self.current.started_with;
-        reject_if_any(change::forbidden(&new, started, before, &in_use.unwrap_or_default()))?;
+
+        let running = self.shared.generation();
+        let running_config = running.as_ref().map(|running| &running.redacted);
+        let in_use = running.as_deref().map(Generation::keks_in_use).unwrap_or_default();
+        let started_with = &self.shared.started_with;
+        reject_if_any(change::rejected_changes(&new, started_with, running_config, &in_use))?;
 
         if running.is_some() {
             tracing::info!(
-                "Testing the new configuration; until it works, the running one stays in use."
+                "Testing the new configuration; the current one remains active until it passes."
             );
         }
         let number = running.as_ref().map_or(1, |running| running.number + 1);
-        let records = self.state.records.lock().clone();
-        let next = Generation::build(number, settings, outline.clone(), old, &records);
-        let next = next.map_err(|e| reject(cluster_problem(&new, &e.cluster, &e)))?;
+        let stored_state = self.state_file.contents.lock().clone();
+        let next = Generation::build(
+            number,
+            settings,
+            redacted.clone(),
+            running.as_deref(),
+            &stored_state,
+        )
+        .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
         if let Some(running) = &running {
-            let errors = next.not_ready(running, Deadline::after(settings.reload.timeout)).await;
-            reject_if_any(errors.iter().map(|error| not_ready(&new, error)).collect())?;
+            let deadline = Deadline::after(settings.reload.timeout);
+            let errors = next.check_readiness(running, deadline).await;
+            reject_if_any(errors.iter().map(|error| readiness_problem(&new, error)).collect())?;
         }
-        // This cannot fail, because `load` has checked the filter.
-        let logs = self.telemetry.logs.apply(&settings.log);
-        logs.map_err(|e| reject(problem(&new, "log.level", e, "correct it")))?;
-        let changes = before.map(|before| change::differences(before, outline)).unwrap_or_default();
-        let changes = if changes.is_empty() { "none".to_owned() } else { changes.join("; ") };
+
+        // This cannot fail, because `load` has already validated the filter.
+        self.telemetry.logs.apply(&settings.log).map_err(|error| {
+            reject(setting_problem(&new, "log.level", error, "correct the filter"))
+        })?;
+
+        let differences = running_config
+            .map(|running_config| change::differences(running_config, redacted))
+            .unwrap_or_default();
+        let changes =
+            if differences.is_empty() { "none".to_owned() } else { differences.join("; ") };
         self.activate(next, settings);
         self.settings = new.settings;
-        self.report(None);
+        self.record_result(None);
         tracing::info!(
             generation = number,
             changes,
-            "Reloaded; the new configuration is in force."
+            "Reloaded; the new configuration is in effect."
         );
         Ok(())
     }
 
     /// Makes `next` the running generation.
     fn activate(&self, next: Generation, settings: &Settings) {
-        let outage = settings.keyring.outage.as_ref().map(Outage::new);
+        let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
         for kek in &next.keyring.keks {
-            kek.protect(outage.as_ref());
+            kek.set_outage_protection(outage.as_ref());
             kek.retire(&settings.reload.retired);
         }
-        self.current.swap(next, self.state.apply(settings));
+        self.shared.swap(next, self.state_file.reconcile_keks(settings));
     }
 }
 
-/// An error of Vault, a file or a setting, in the form of a validation error.
-fn problem(new: &Loaded, key: &str, what: impl ToString, advice: &str) -> Problem {
-    Problem::error(key, new.places.of_key(key), what.to_string(), advice)
+/// Presents a runtime error as a validation error for `setting`, a dotted path such as `log.level`.
+fn setting_problem(
+    new: &LoadedConfig,
+    setting: &str,
+    error: impl ToString,
+    advice: &str,
+) -> Problem {
+    Problem::error(setting, new.locations.find(setting), error.to_string(), advice)
 }
 
-/// The problem of a cluster. It names the line of the cluster's addresses. `error` says whether the
-/// token, a certificate or Vault is wrong.
-fn cluster_problem(new: &Loaded, cluster: &ClusterName, error: impl ToString) -> Problem {
-    // Without `clusters`, the keys are at the top level.
-    let key = match new.places.has("clusters") {
-        true => format!("clusters.{cluster}.addr"),
-        false => "addr".to_owned(),
+/// Presents a Vault cluster's error as a validation error. The validation error always points to
+/// the cluster's `addr` setting, even if `error` shows that the cause is the token, a certificate
+/// or Vault itself.
+fn cluster_problem(new: &LoadedConfig, cluster: &ClusterName, error: impl ToString) -> Problem {
+    // If the file has no `clusters` section, the Vault cluster's settings are at the top level.
+    let setting = if new.locations.is_explicitly_set("clusters") {
+        format!("clusters.{cluster}.addr")
+    } else {
+        "addr".to_owned()
     };
-    let advice = "correct the settings of this cluster, or repair it; `check --online` shows more";
-    problem(new, &key, error, advice)
+    let advice = "correct this cluster's settings or repair the cluster; for details, run \
+                  `check --online`";
+    setting_problem(new, &setting, error, advice)
 }
 
-fn not_ready(new: &Loaded, error: &NotReady) -> Problem {
+/// Presents an error from [`Generation::check_readiness`] as a validation error, with advice on how
+/// to fix it.
+fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
     let (kek, error) = match error {
-        NotReady::Cluster(error) => return cluster_problem(new, &error.cluster, error),
-        NotReady::Kek { kek, error } => (kek, error),
+        ReadinessError::Cluster(error) => return cluster_problem(new, &error.cluster, error),
+        ReadinessError::Kek { kek, error } => (kek, error),
     };
     let advice = match error {
         KeyringError::Replaced { loss: KeyLoss::Mount, .. } => "check transitPath and namespace",
         KeyringError::Replaced { .. } => {
-            "a new key needs a name of its own (`name`, with Vault's name in `transitKey`); add it \
-             behind the old one"
+            "a new key needs its own name (set `name`, and set `transitKey` to the key's name in \
+             Vault); add it after the old key"
         }
         KeyringError::VersionMissing { .. } => {
-            "restore the newest backup of the key there, or keep the running key"
+            "restore the latest backup of the key in that Vault, or keep the current key"
         }
         _ => {
-            "the first key must encrypt before it takes over; find the cause with `check \
-             --online`, or leave the running key first"
+            "the first key must be able to encrypt before it takes over; run `check --online` to \
+             find the cause, or keep the current key first in the list"
         }
     };
-    let index = new.settings.keyring.keks.iter().position(|it| it.name == *kek);
-    problem(new, &format!("keyNames[{}]", index.unwrap_or_default()), error, advice)
+    let index = new.settings.keyring.keks.iter().position(|candidate| candidate.name == *kek);
+    setting_problem(new, &format!("keyNames[{}]", index.unwrap_or_default()), error, advice)
 }
 
+/// Wraps `problem` as the only reason for rejecting a reload.
 fn reject(problem: Problem) -> Problems {
     Problems::new(vec![problem])
 }
@@ -239,8 +269,8 @@ fn reject_if_any(problems: Vec<Problem>) -> Result<(), Problems> {
     if problems.is_empty() { Ok(()) } else { Err(Problems::new(problems)) }
 }
 
-/// The errors among `problems`, in one line.
-fn one_line(problems: &Problems) -> String {
+/// Formats the errors among `problems` as one line. Warnings are omitted.
+fn format_errors(problems: &Problems) -> String {
     let errors = problems.iter().filter(|problem| problem.is_error);
     errors.map(Problem::one_line).collect::<Vec<_>>().join(" ")
 }

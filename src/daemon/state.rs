@@ -1,10 +1,13 @@
-//! `state.json` in `stateDir`: what each KEK knows about its key versions. This survives restarts.
+//! Persists the version history of each key encryption key (KEK) across restarts, in `state.json`
+//! under `stateDir`.
 //!
-//! With this file, a restarted daemon detects a key that was replaced or restored in the meantime.
-//! Its Status stays `ok` if Vault is away, and it does not return to an older key version.
+//! With this file, a restarted daemon can detect that a Transit key was replaced, or restored from
+//! a backup, while the daemon was down. The file also allows the daemon to keep reporting itself
+//! healthy in KMS v2 Status if Vault is unavailable at startup, and prevents the daemon from
+//! reverting to an older key version.
 //!
-//! The daemon also works without the file. But if the file is deleted after a key was replaced, the
-//! next start accepts the new key.
+//! The daemon works without the file. However, if the file is deleted after a Transit key was
+//! replaced, the restarted daemon cannot detect the replacement, and accepts the new key.
 
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
@@ -25,76 +28,82 @@ use crate::keyring::kek::StoredKek;
 use crate::server::CurrentKeyring;
 use crate::telemetry::findings::{Finding, Level};
 
-const FILE: &str = "state.json";
-const LOCK: &str = "state.lock";
-/// The format that this version reads and writes.
-const FORMAT: u32 = 2;
-const MACHINE_ID: &str = "/etc/machine-id";
-/// The type of a tmpfs in statfs(2).
-const TMPFS: rustix::fs::FsWord = 0x0102_1994;
-/// The largest file that is read.
+const STATE_FILE: &str = "state.json";
+const LOCK_FILE: &str = "state.lock";
+/// The file format version that this release reads and writes.
+const FORMAT_VERSION: u32 = 2;
+const MACHINE_ID_FILE: &str = "/etc/machine-id";
+/// The file system type that statfs(2) reports for tmpfs.
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+/// The maximum size of the state file.
 const MAX_BYTES: u64 = 8 << 20;
 
-/// How often the task checks for changes to write. If a new daemon is killed before the first one, it
-/// cannot notice that its key was replaced.
-const POLL: Duration = Duration::from_millis(200);
-/// The time of the last success is recorded at most once in this many seconds, so that the file is
-/// not written after every success.
-const SUCCESS_INTERVAL: i64 = 30;
-/// How long a start waits for the lock. The previous process may still be writing the file.
-const HANDOVER: Duration = Duration::from_secs(2);
-/// The pause after a failed write or a failed attempt to take the lock.
-const RETRY: Duration = Duration::from_secs(30);
+/// How often to check for changes that need to be written. The interval is short because a new
+/// daemon that is killed before its first write cannot detect later that a Transit key was
+/// replaced.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The stored time of a KEK's last successful operation (`last_success`) is updated at most this
+/// often, so that the file is not rewritten after every successful call.
+const SUCCESS_INTERVAL_SECONDS: i64 = 30;
+/// How long to wait for the lock at startup. The previous process may still be writing the file.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a failed write or a failed attempt to take the lock.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The content of the file.
+/// The contents of the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Records {
+pub(super) struct StoredState {
     format: u32,
-    /// A hash of `/etc/machine-id`. `None` if the machine has no id.
+    /// A hash of `/etc/machine-id`. `None` if the machine has no stable ID.
     machine: Option<String>,
     keks: Vec<StoredKek>,
 }
 
-/// The records, and the file that a task writes them to.
+/// The state file, and an in-memory copy of its contents. [`write_changes`] saves the copy whenever
+/// it changes.
 #[derive(Debug)]
 pub(super) struct StateFile {
-    folder: PathBuf,
-    pub(super) records: Mutex<Records>,
-    /// Only the process that holds this lock reads and writes the file. `None` if this process
-    /// does not hold it.
+    directory: PathBuf,
+    pub(super) contents: Mutex<StoredState>,
+    /// The lock file. Only the process that holds the lock reads or writes the state file. `None`
+    /// if this process does not hold the lock.
     lock: Mutex<Option<File>>,
     /// Why the lock could not be taken, or why the last write failed.
     error: Mutex<Option<String>>,
-    /// Whether the folder is configured or has worked.
-    is_needed: AtomicBool,
+    /// Whether the directory is expected to work, because it was configured explicitly or has
+    /// worked before. If not, an unusable directory is not reported as a problem.
+    is_expected_to_work: AtomicBool,
 }
 
-// === impl Records ===
+// === impl StoredState ===
 
-impl Records {
+impl StoredState {
     fn new(machine: Option<String>) -> Self {
-        Self { format: FORMAT, machine, keks: Vec::new() }
+        Self { format: FORMAT_VERSION, machine, keks: Vec::new() }
     }
 
-    /// The entry of `kek`, or an empty one.
-    pub(super) fn of(&self, kek: &KekSettings) -> StoredKek {
-        let is_it =
+    /// Returns the entry for `kek`, or an empty entry if `kek` has not been recorded. An entry
+    /// matches only if it has the same `epoch` setting as `kek`, because the operator changes the
+    /// epoch to accept a replaced Transit key.
+    pub(super) fn entry(&self, kek: &KekSettings) -> StoredKek {
+        let matches_kek =
             |entry: &&StoredKek| entry.name == kek.name.as_str() && entry.epoch == kek.epoch;
-        self.keks.iter().find(is_it).cloned().unwrap_or_default()
+        self.keks.iter().find(matches_kek).cloned().unwrap_or_default()
     }
 
-    /// Copies the records of the running KEKs. A success is ignored if it is less than `interval`
-    /// seconds newer than the recorded one.
+    /// Updates the entries from the running KEKs. To avoid needless writes, an entry's
+    /// `last_success` is updated only once it is at least `interval` seconds out of date, or if the
+    /// clock has moved backward.
     fn update(&mut self, keyring: &dyn CurrentKeyring, interval: i64) {
         let Ok(keyring) = keyring.current() else { return };
         for kek in &keyring.keks {
-            let mut entry = kek.stored();
+            let mut entry = kek.to_stored();
             if entry.record == Default::default() {
                 continue;
             }
-            let recorded = self.of(&kek.settings).record.last_success;
-            if let (Some(now), Some(recorded)) = (entry.record.last_success, recorded)
-                && (0..interval).contains(&(now.0 - recorded.0))
+            let recorded = self.entry(&kek.settings).record.last_success;
+            if let (Some(latest), Some(recorded)) = (entry.record.last_success, recorded)
+                && (0..interval).contains(&(latest.0 - recorded.0))
             {
                 entry.record.last_success = Some(recorded);
             }
@@ -104,227 +113,286 @@ impl Records {
         self.keks.sort_by(|a, b| a.name.cmp(&b.name));
     }
 
-    /// Reads the file. A file that cannot be used is renamed, not deleted.
-    fn read(folder: &Path, machine: Option<String>) -> io::Result<Self> {
-        let path = folder.join(FILE);
-        let why = match read_file(&path, machine.as_ref()) {
-            Ok(records) => return Ok(Self { machine, ..records }),
+    /// Reads the state file. An unusable file is renamed rather than deleted.
+    fn read(directory: &Path, machine: Option<String>) -> io::Result<Self> {
+        let path = directory.join(STATE_FILE);
+        let reason = match read_file(&path, machine.as_ref()) {
+            Ok(stored) => return Ok(Self { machine, ..stored }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::new(machine)),
             Err(error) => error,
         };
-        let unused = folder.join(format!("{FILE}.unused"));
-        // If the file stayed here, the next write would replace it.
+
+        let unused = directory.join(format!("{STATE_FILE}.unused"));
+        // Move the file aside, or the next write would overwrite it.
         std::fs::rename(&path, &unused).map_err(|error| {
             let unused = unused.display();
-            io::Error::other(format!("{FILE}: {why}; it cannot be renamed to {unused}: {error}"))
+            io::Error::other(format!(
+                "{STATE_FILE}: {reason}; it cannot be renamed to {unused}: {error}"
+            ))
         })?;
         tracing::warn!(
             file = %path.display(),
-            "The state file is not used: {why}; renamed it to {}. The daemon cannot detect a \
-             replaced key until Vault has answered once.",
+            "Ignoring the state file: {reason}; renamed it to {}. The daemon cannot detect \
+             a replaced key until it has received a response from Vault.",
             unused.display()
         );
         Ok(Self::new(machine))
     }
 
-    fn write(&self, folder: &Path) -> io::Result<()> {
-        file::replace(&folder.join(FILE), &serde_json::to_vec_pretty(self)?, Access::PRIVATE)
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        file::replace(
+            &directory.join(STATE_FILE),
+            &serde_json::to_vec_pretty(self)?,
+            Access::PRIVATE,
+        )
     }
 }
 
-/// Reads the file. Rejects it if another user can write to it, or if another machine wrote it.
-fn read_file(path: &Path, machine: Option<&String>) -> io::Result<Records> {
+/// Reads and validates the state file. Rejects the file if another user can write to it, or if it
+/// was written on another machine.
+fn read_file(path: &Path, machine: Option<&String>) -> io::Result<StoredState> {
     let (text, metadata) = file::read(path, MAX_BYTES)?;
-    let is_private = is_own(&metadata) && metadata.mode() & 0o022 == 0;
+    let is_private = is_owned_by_daemon(&metadata) && metadata.mode() & 0o022 == 0;
     if !is_private || path.is_symlink() {
-        let why = "it is not a regular file that only the daemon's user can write";
-        return Err(io::Error::other(why));
+        let reason = "it is not a regular file that only the daemon's user can write";
+        return Err(io::Error::other(reason));
     }
-    let records: Records = serde_json::from_slice(&text)?;
-    if records.format != FORMAT {
-        let why = format!("it has format {}, this version uses {FORMAT}", records.format);
-        return Err(io::Error::other(why));
+
+    let stored: StoredState = serde_json::from_slice(&text)?;
+    if stored.format != FORMAT_VERSION {
+        let reason =
+            format!("it has format {}, but this release uses {FORMAT_VERSION}", stored.format);
+        return Err(io::Error::other(reason));
     }
-    if records.machine.as_ref().zip(machine).is_some_and(|(wrote, here)| wrote != here) {
+    if stored.machine.as_ref().zip(machine).is_some_and(|(recorded, local)| recorded != local) {
         return Err(io::Error::other("another machine wrote it"));
     }
-    Ok(records)
+    Ok(stored)
 }
 
-fn is_own(metadata: &Metadata) -> bool {
+fn is_owned_by_daemon(metadata: &Metadata) -> bool {
     metadata.uid() == rustix::process::geteuid().as_raw()
 }
 
-/// Takes the lock and reads the file. Rejects a folder in which another user could replace the
-/// file.
-fn take(folder: &Path) -> io::Result<(File, Records)> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let metadata = std::fs::metadata(folder)?;
-    if !is_own(&metadata) || file::is_shared(&metadata) {
+/// Takes the lock and reads the state file, creating the directory if necessary. Rejects a
+/// directory in which another user could replace the file.
+fn lock_and_read(directory: &Path) -> io::Result<(File, StoredState)> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let metadata = std::fs::metadata(directory)?;
+    if !is_owned_by_daemon(&metadata) || file::is_writable_by_others(&metadata) {
         return Err(io::Error::other("another user can write to it"));
     }
+
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
-    // If root has started the daemon by hand, it owns this file.
-    let file = options.open(folder.join(LOCK))?;
+    // Opening fails if the lock file belongs to root, as it does after root has run the daemon
+    // manually.
+    let file = options.open(directory.join(LOCK_FILE))?;
     match file.try_lock() {
-        Ok(()) => Ok((file, Records::read(folder, machine(MACHINE_ID))?)),
+        Ok(()) => Ok((file, StoredState::read(directory, machine_hash(MACHINE_ID_FILE))?)),
         Err(TryLockError::WouldBlock) => Err(io::Error::new(
             io::ErrorKind::WouldBlock,
-            "another process uses it; give each daemon its own stateDir",
+            "another process is using it; give each daemon its own stateDir",
         )),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// A hash that identifies this machine without revealing the id in `file`. `None` if there is no id, or
-/// another one at each boot: then systemd mounts it from memory.
-fn machine(file: &str) -> Option<String> {
-    let id = std::fs::read_to_string(file).ok().filter(|_| !is_in_memory(Path::new(file)))?;
-    let id = id.trim();
+/// Returns a hash that identifies this machine without revealing the machine ID in `file`.
+///
+/// Returns `None` if there is no ID, or if `file` is on tmpfs. systemd mounts the file from tmpfs
+/// when the ID changes on every boot.
+fn machine_hash(file: &str) -> Option<String> {
+    let text = std::fs::read_to_string(file).ok().filter(|_| !is_on_tmpfs(Path::new(file)))?;
+    let id = text.trim();
+    if matches!(id, "" | "uninitialized") {
+        return None;
+    }
     let hash = Sha256::new_with_prefix(b"vault-kms-proxy/machine/").chain_update(id).finalize();
-    (!matches!(id, "" | "uninitialized")).then(|| hex::encode(&hash[..8]))
+    Some(hex::encode(&hash[..8]))
 }
 
-/// Whether the file at `path` is lost in a reboot.
-fn is_in_memory(path: &Path) -> bool {
-    rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == TMPFS)
+/// Whether `path` is on tmpfs, and therefore does not survive a reboot.
+fn is_on_tmpfs(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == TMPFS_MAGIC)
 }
 
 // === impl StateFile ===
 
 impl StateFile {
-    /// Reads the file in `folder`.
-    pub(super) async fn open(folder: PathBuf, is_configured: bool) -> Self {
-        let began = Instant::now();
-        let mut taken = take(&folder);
-        while taken.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-            && began.elapsed() < HANDOVER
+    /// Locks and reads the state file in `directory`. On failure, starts with an empty state and
+    /// reports the error through [`Self::finding`].
+    ///
+    /// `is_configured` is true if the operator set `stateDir` explicitly.
+    pub(super) async fn open(directory: PathBuf, is_configured: bool) -> Self {
+        let started = Instant::now();
+        let mut result = lock_and_read(&directory);
+        while result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            && started.elapsed() < LOCK_TIMEOUT
         {
-            tokio::time::sleep(POLL).await;
-            taken = take(&folder);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            result = lock_and_read(&directory);
         }
-        let (lock, records, error) = match taken {
-            Ok((lock, records)) => (Some(lock), records, None),
-            Err(error) => (None, Records::new(machine(MACHINE_ID)), Some(error.to_string())),
+        let (lock, stored, error) = match result {
+            Ok((lock, stored)) => (Some(lock), stored, None),
+            Err(error) => {
+                (None, StoredState::new(machine_hash(MACHINE_ID_FILE)), Some(error.to_string()))
+            }
         };
-        let (records, lock, error) = (Mutex::new(records), Mutex::new(lock), Mutex::new(error));
-        let is_needed = AtomicBool::new(is_configured || lock.lock().is_some());
-        Self { folder, records, lock, error, is_needed }
+        let is_expected_to_work = AtomicBool::new(is_configured || lock.is_some());
+        Self {
+            directory,
+            contents: Mutex::new(stored),
+            lock: Mutex::new(lock),
+            error: Mutex::new(error),
+            is_expected_to_work,
+        }
     }
 
-    /// Deletes the records of retired KEKs. Returns the KEKs that this node has used and that
-    /// `settings` no longer list.
-    pub(super) fn apply(&self, settings: &Settings) -> Vec<String> {
-        let is_listed = |entry: &StoredKek| {
+    /// Removes the entries of KEKs that are listed in the `retired` setting and are no longer
+    /// configured. Returns the names of the KEKs that this control plane node has used but that
+    /// `settings` no longer lists.
+    pub(super) fn reconcile_keks(&self, settings: &Settings) -> Vec<String> {
+        let is_configured = |entry: &StoredKek| {
             settings.keyring.keks.iter().any(|kek| kek.name.as_str() == entry.name)
         };
         let is_retired = |entry: &StoredKek| {
             settings.reload.retired.iter().any(|name| name.as_str() == entry.name)
         };
-        let mut records = self.records.lock();
-        records.keks.retain(|entry| is_listed(entry) || !is_retired(entry));
-        let used = records.keks.iter().filter(|entry| !entry.record.versions.is_empty());
-        used.filter(|entry| !is_listed(entry)).map(|entry| entry.name.clone()).collect()
+        let mut stored = self.contents.lock();
+        stored.keks.retain(|entry| is_configured(entry) || !is_retired(entry));
+        let used = stored.keks.iter().filter(|entry| !entry.record.versions.is_empty());
+        used.filter(|entry| !is_configured(entry)).map(|entry| entry.name.clone()).collect()
     }
 
-    /// The problem of the folder, if there is one.
+    /// Returns a [`Finding`] (a health report) for the state directory if it cannot be used, and
+    /// `None` otherwise.
     pub(super) fn finding(&self) -> Option<Finding> {
         let error = self.error.lock().clone()?;
-        let error = format!("{}: {error}", self.folder.display());
-        // A container may have no writable folder on purpose.
-        if !self.is_needed.load(Ordering::Relaxed) {
-            return Some(Finding::new("stateDir", Level::Ok, format!("not used: {error}")));
+        let reason = format!("{}: {error}", self.directory.display());
+        // A container may deliberately have no writable directory, so do not warn in that case.
+        if !self.is_expected_to_work.load(Ordering::Relaxed) {
+            return Some(Finding::new("stateDir", Level::Ok, format!("not used: {reason}")));
         }
         let text = format!(
-            "cannot be used: {error}. The daemon works without it and keeps trying, but after a \
-             restart it could not detect a replaced key. Free space, or let only the daemon's user \
-             write to this folder"
+            "cannot be used: {reason}. The daemon works without it and keeps retrying, but would \
+             not detect a replaced key after a restart. Free up disk space, or make this directory \
+             writable by the daemon's user only"
         );
         Some(Finding::new("stateDir", Level::Warning, text))
     }
 
-    /// Writes the records, unless the file contains them: `written` is its content. Returns the new
-    /// content, which was read back. `None` if this call has only taken the lock.
+    /// Writes the current state to the file, unless it equals `written`, the state saved by the
+    /// previous call. Each write is verified by reading the file back.
+    ///
+    /// Returns the state that the file now contains, or `None` if this call only acquired the lock.
     fn save(
         &self,
         keyring: &dyn CurrentKeyring,
-        written: Option<Records>,
-    ) -> io::Result<Option<Records>> {
-        let now = {
-            let mut records = self.records.lock();
-            records.update(keyring, SUCCESS_INTERVAL);
-            records.clone()
+        written: Option<StoredState>,
+    ) -> io::Result<Option<StoredState>> {
+        let snapshot = {
+            let mut stored = self.contents.lock();
+            stored.update(keyring, SUCCESS_INTERVAL_SECONDS);
+            stored.clone()
         };
-        let mut held = self.lock.lock();
-        if held.is_none() {
-            let (lock, earlier) = take(&self.folder)?;
-            *held = Some(lock);
-            recall(&mut self.records.lock(), keyring, earlier);
+
+        let mut lock_file = self.lock.lock();
+        if lock_file.is_none() {
+            let (lock, from_file) = lock_and_read(&self.directory)?;
+            *lock_file = Some(lock);
+            merge_file_contents(&mut self.contents.lock(), keyring, from_file);
             return Ok(None);
         }
-        if written.as_ref() != Some(&now) {
-            now.write(&self.folder)?;
-            if read_file(&self.folder.join(FILE), machine(MACHINE_ID).as_ref())? != now {
-                return Err(io::Error::other(format!("{FILE} differs from what was written")));
+
+        if written.as_ref() != Some(&snapshot) {
+            snapshot.write(&self.directory)?;
+            if read_file(&self.directory.join(STATE_FILE), machine_hash(MACHINE_ID_FILE).as_ref())?
+                != snapshot
+            {
+                return Err(io::Error::other(format!(
+                    "{STATE_FILE} differs from what was written"
+                )));
             }
         }
-        Ok(Some(now))
+        Ok(Some(snapshot))
     }
 
-    /// Writes the file a last time, before the process ends.
-    pub(super) fn finish(&self, keyring: &dyn CurrentKeyring) {
-        self.records.lock().update(keyring, 0);
+    /// Calls [`Self::save`], and then passes the saved entry to each KEK, so that the KEK can check
+    /// which of its local keys (for outage protection) would survive a reboot. If saving failed or
+    /// the file is on tmpfs, each KEK receives an empty entry.
+    fn save_and_check_durability(
+        &self,
+        keyring: &dyn CurrentKeyring,
+        written: Option<StoredState>,
+    ) -> io::Result<Option<StoredState>> {
+        let result = self.save(keyring, written);
+        let is_durable = !is_on_tmpfs(&self.directory.join(STATE_FILE));
+        let durable = match &result {
+            Ok(Some(saved)) if is_durable => Some(saved),
+            _ => None,
+        };
+        for kek in keyring.current().iter().flat_map(|keyring| &keyring.keks) {
+            kek.check_saved(durable.map(|saved| saved.entry(&kek.settings)).unwrap_or_default());
+        }
+        result
+    }
+
+    /// Writes the file one last time before the process exits.
+    pub(super) fn save_final(&self, keyring: &dyn CurrentKeyring) {
+        self.contents.lock().update(keyring, 0);
         if self.lock.lock().is_some()
-            && let Err(error) = self.records.lock().write(&self.folder)
+            && let Err(error) = self.contents.lock().write(&self.directory)
         {
-            let folder = self.folder.display();
-            tracing::warn!(%folder, "The state file cannot be written: {error}.");
+            let directory = self.directory.display();
+            tracing::warn!(folder = %directory, "Failed to write the state file: {error}.");
         }
     }
 }
 
-/// Adds the records of a state file that became readable only after the start. With them, the
-/// daemon can detect that a key was replaced.
-fn recall(records: &mut Records, keyring: &dyn CurrentKeyring, earlier: Records) {
+/// Merges in the contents of a state file that became readable only after startup, so that the
+/// daemon can still detect a replaced Transit key.
+fn merge_file_contents(
+    stored: &mut StoredState,
+    keyring: &dyn CurrentKeyring,
+    from_file: StoredState,
+) {
     if let Ok(keyring) = keyring.current() {
         for kek in &keyring.keks {
-            kek.recall(earlier.of(&kek.settings));
+            kek.restore(from_file.entry(&kek.settings));
         }
     }
-    let is_new = |entry: &StoredKek| !records.keks.iter().any(|known| known.name == entry.name);
-    let others: Vec<_> = earlier.keks.into_iter().filter(is_new).collect();
-    records.keks.extend(others);
+    let is_new =
+        |entry: &StoredKek| !stored.keks.iter().any(|existing| existing.name == entry.name);
+    let others: Vec<_> = from_file.keks.into_iter().filter(is_new).collect();
+    stored.keks.extend(others);
 }
 
-/// Writes the records to the file whenever they change. While Vault answers, the time of the last
-/// success changes every minute, so a full or read-only file system is noticed soon.
+/// Saves the state whenever it changes. While Vault is available, `last_success` changes every
+/// minute. The resulting writes ensure that a full or read-only file system is detected quickly.
 pub(super) async fn write_changes(state: Arc<StateFile>, keyring: Arc<dyn CurrentKeyring>) {
-    let mut written: Option<Records> = None;
+    let mut written: Option<StoredState> = None;
     loop {
-        tokio::time::sleep(POLL).await;
-        let (shared, current, before) = (Arc::clone(&state), Arc::clone(&keyring), written.take());
-        // A file system that hangs must not block any call.
-        let result = tokio::task::spawn_blocking(move || {
-            let result = shared.save(&*current, before);
-            let is_kept = !is_in_memory(&shared.folder.join(FILE));
-            let kept = result.as_ref().ok().and_then(Option::as_ref).filter(|_| is_kept);
-            for kek in current.current().iter().flat_map(|keyring| &keyring.keks) {
-                kek.check_saved(kept.map(|it| it.of(&kek.settings)).unwrap_or_default());
-            }
-            result
+        tokio::time::sleep(POLL_INTERVAL).await;
+
+        // Use a blocking thread, so that a hung file system cannot block KMS calls.
+        let save = tokio::task::spawn_blocking({
+            let state = Arc::clone(&state);
+            let keyring = Arc::clone(&keyring);
+            let previous = written.take();
+            move || state.save_and_check_durability(&*keyring, previous)
         });
-        match result.await {
-            Ok(Ok(now)) => {
+        match save.await {
+            Ok(Ok(saved)) => {
                 *state.error.lock() = None;
-                state.is_needed.store(true, Ordering::Relaxed);
-                written = now;
+                state.is_expected_to_work.store(true, Ordering::Relaxed);
+                written = saved;
             }
             Ok(Err(error)) => {
                 *state.error.lock() = Some(error.to_string());
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            // This task is started again after a panic.
+            // Propagate the panic, so that this task is restarted.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => return, // the runtime is shutting down
         }
@@ -337,37 +405,42 @@ mod tests {
 
     use super::*;
     use crate::clock::UnixSeconds;
-    use crate::daemon::current::Current;
+    use crate::daemon::shared::SharedState;
 
-    const KUBE: &str = r#"{"name":"kube","epoch":null,"record":{"versions":{"1":1767225600},"active":1,
+    /// The state file entry of a KEK named `kube`.
+    const KEK_ENTRY: &str = r#"{"name":"kube","epoch":null,"record":{"versions":{"1":1767225600},"active":1,
         "lastSuccess":1767225700,"fault":null}}"#;
 
-    fn folder_with(machine: &str) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        let text = format!(r#"{{"format":2,"machine":{machine},"keks":[{KUBE}]}}"#);
-        std::fs::write(folder.path().join(FILE), text).unwrap();
-        std::fs::set_permissions(folder.path().join(FILE), PermissionsExt::from_mode(0o600))
-            .unwrap();
-        folder
+    /// Creates a directory with a state file whose `machine` field is the JSON value `machine`.
+    fn directory_with_state(machine: &str) -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let text = format!(r#"{{"format":2,"machine":{machine},"keks":[{KEK_ENTRY}]}}"#);
+        std::fs::write(directory.path().join(STATE_FILE), text).unwrap();
+        std::fs::set_permissions(
+            directory.path().join(STATE_FILE),
+            PermissionsExt::from_mode(0o600),
+        )
+        .unwrap();
+        directory
     }
 
-    fn names(records: &Records) -> Vec<&str> {
-        records.keks.iter().map(|entry| entry.name.as_str()).collect()
+    fn kek_names(stored: &StoredState) -> Vec<&str> {
+        stored.keks.iter().map(|entry| entry.name.as_str()).collect()
     }
 
     #[test]
-    fn records_survive_a_write_and_a_read() {
-        let folder = folder_with("null");
-        let records = Records::read(folder.path(), None).unwrap();
-        assert_eq!(records.keks[0].record.versions[&1], UnixSeconds(1_767_225_600));
-        records.write(folder.path()).unwrap();
-        assert_eq!(Records::read(folder.path(), None).unwrap(), records);
-        let mode = std::fs::metadata(folder.path().join(FILE)).unwrap().mode();
+    fn state_survives_a_write_and_a_read() {
+        let directory = directory_with_state("null");
+        let stored = StoredState::read(directory.path(), None).unwrap();
+        assert_eq!(stored.keks[0].record.versions[&1], UnixSeconds(1_767_225_600));
+        stored.write(directory.path()).unwrap();
+        assert_eq!(StoredState::read(directory.path(), None).unwrap(), stored);
+        let mode = std::fs::metadata(directory.path().join(STATE_FILE)).unwrap().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
-    fn a_file_of_another_machine_is_renamed() {
+    fn a_file_from_another_machine_is_renamed() {
         let here = Some("here".to_owned());
         for (written, machine, is_used) in [
             ("\"here\"", here.clone(), true),
@@ -375,44 +448,50 @@ mod tests {
             ("null", here, true),
             ("\"there\"", None, true), // a container without /etc/machine-id
         ] {
-            let folder = folder_with(written);
-            let records = Records::read(folder.path(), machine).unwrap();
-            assert_eq!(names(&records) == ["kube"], is_used, "{written}");
-            assert_eq!(folder.path().join("state.json.unused").exists(), !is_used);
+            let directory = directory_with_state(written);
+            let stored = StoredState::read(directory.path(), machine).unwrap();
+            assert_eq!(kek_names(&stored) == ["kube"], is_used, "{written}");
+            assert_eq!(directory.path().join("state.json.unused").exists(), !is_used);
         }
     }
 
-    /// As when systemd mounts an id from memory, because it cannot write to `/etc`.
+    /// systemd mounts a temporary machine ID from tmpfs if it cannot write to `/etc`.
     #[test]
-    fn an_id_that_changes_at_each_boot_is_not_used() {
-        for (folder, id, is_used) in [
+    fn a_machine_id_that_changes_on_every_boot_is_ignored() {
+        for (directory, id, is_used) in [
             ("/var/tmp", "3d1219c7c4c5404aaa1f6d2a48adfda4\n", true),
             ("/var/tmp", "uninitialized\n", false),
             ("/var/tmp", "\n", false),
             ("/dev/shm", "3d1219c7c4c5404aaa1f6d2a48adfda4\n", false),
         ] {
-            let file = tempfile::NamedTempFile::new_in(folder).unwrap();
+            let file = tempfile::NamedTempFile::new_in(directory).unwrap();
             std::fs::write(&file, id).unwrap();
-            assert_eq!(machine(file.path().to_str().unwrap()).is_some(), is_used, "{folder} {id}");
+            assert_eq!(
+                machine_hash(file.path().to_str().unwrap()).is_some(),
+                is_used,
+                "{directory} {id}"
+            );
         }
     }
 
     #[test]
-    fn a_file_that_cannot_be_renamed_makes_the_folder_unusable() {
-        let folder = folder_with("\"there\"");
-        std::fs::create_dir(folder.path().join("state.json.unused")).unwrap();
-        let error = Records::read(folder.path(), Some("here".to_owned())).unwrap_err().to_string();
+    fn a_file_that_cannot_be_renamed_makes_the_directory_unusable() {
+        let directory = directory_with_state("\"there\"");
+        // A directory at the destination makes the rename fail.
+        std::fs::create_dir(directory.path().join("state.json.unused")).unwrap();
+        let error =
+            StoredState::read(directory.path(), Some("here".to_owned())).unwrap_err().to_string();
         assert!(error.contains("another machine wrote it"), "{error}");
-        assert!(folder.path().join(FILE).exists());
+        assert!(directory.path().join(STATE_FILE).exists());
     }
 
     #[test]
     fn files_that_others_can_write_are_not_read() {
-        let folder = folder_with("null");
-        let path = folder.path().join(FILE);
+        let directory = directory_with_state("null");
+        let path = directory.path().join(STATE_FILE);
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o666)).unwrap();
-        assert!(names(&Records::read(folder.path(), None).unwrap()).is_empty());
-        // A named pipe must not block the start.
+        assert!(kek_names(&StoredState::read(directory.path(), None).unwrap()).is_empty());
+        // A named pipe must not block startup.
         rustix::fs::mknodat(
             rustix::fs::CWD,
             &path,
@@ -421,25 +500,27 @@ mod tests {
             0,
         )
         .unwrap();
-        assert!(names(&Records::read(folder.path(), None).unwrap()).is_empty());
+        assert!(kek_names(&StoredState::read(directory.path(), None).unwrap()).is_empty());
     }
 
-    /// Whether `directory` is rejected as writable by others when it has this mode.
+    /// Sets the permissions of `directory` to `mode`, and returns whether the directory is then
+    /// rejected as writable by others.
     fn is_rejected(directory: &Path, mode: u32) -> bool {
         std::fs::set_permissions(directory, PermissionsExt::from_mode(mode)).unwrap();
-        take(directory).is_err_and(|error| error.to_string() == "another user can write to it")
+        lock_and_read(directory)
+            .is_err_and(|error| error.to_string() == "another user can write to it")
     }
 
     #[test]
-    fn a_folder_that_others_can_write_is_not_used() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(is_rejected(folder.path(), 0o777) && is_rejected(folder.path(), 0o1777));
-        assert!(!is_rejected(folder.path(), 0o775), "the daemon's own group");
+    fn a_directory_that_others_can_write_is_not_used() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(is_rejected(directory.path(), 0o777) && is_rejected(directory.path(), 0o1777));
+        assert!(!is_rejected(directory.path(), 0o775), "the daemon's own group");
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn a_directory_of_another_user_or_group_is_not_used() {
+    fn a_directory_owned_by_another_user_or_group_is_not_used() {
         let directory = tempfile::tempdir().unwrap();
         chown(directory.path(), None, Some(65_534)).unwrap();
         assert!(is_rejected(directory.path(), 0o775), "another group");
@@ -449,25 +530,27 @@ mod tests {
     }
 
     #[test]
-    fn only_one_process_can_use_the_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = take(folder.path()).unwrap();
-        let error = take(folder.path()).unwrap_err().to_string();
-        assert!(error.contains("another process uses it"), "{error}");
-        drop(held);
-        take(folder.path()).unwrap();
+    fn only_one_process_can_use_the_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock_file = lock_and_read(directory.path()).unwrap();
+        let error = lock_and_read(directory.path()).unwrap_err().to_string();
+        assert!(error.contains("another process is using it"), "{error}");
+        drop(lock_file);
+        lock_and_read(directory.path()).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_file_that_becomes_usable_later_keeps_its_records() {
-        let folder = folder_with("null");
-        let held = take(folder.path()).unwrap();
-        let state = Arc::new(StateFile::open(folder.path().to_owned(), true).await);
+    async fn a_file_that_becomes_usable_later_keeps_its_contents() {
+        let directory = directory_with_state("null");
+        // Hold the lock, as another daemon would.
+        let lock_file = lock_and_read(directory.path()).unwrap();
+        let is_configured = true;
+        let state = Arc::new(StateFile::open(directory.path().to_owned(), is_configured).await);
         assert_eq!(state.finding().unwrap().level, Level::Warning);
-        drop(held);
-        let writes = write_changes(Arc::clone(&state), Arc::new(Current::default()));
-        let _ = tokio::time::timeout(10 * POLL, writes).await;
+        drop(lock_file);
+        let writes = write_changes(Arc::clone(&state), Arc::new(SharedState::default()));
+        let _ = tokio::time::timeout(10 * POLL_INTERVAL, writes).await;
         assert_eq!(state.finding(), None);
-        assert_eq!(names(&Records::read(folder.path(), None).unwrap()), ["kube"]);
+        assert_eq!(kek_names(&StoredState::read(directory.path(), None).unwrap()), ["kube"]);
     }
 }

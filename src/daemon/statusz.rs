@@ -1,12 +1,15 @@
-//! The answers of `/configz` and `/statusz`. They contain no secrets.
+//! The JSON responses of the `/configz` and `/statusz` endpoints. Neither contains secrets.
+//!
+//! A *generation* is the set of Vault clients and key encryption keys (KEKs) built from one version
+//! of the configuration. Each successful reload creates a new one.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::current::Current;
+use super::shared::SharedState;
 use crate::config::load::Flags;
-use crate::config::outline::Outline;
+use crate::config::redacted::RedactedConfig;
 use crate::keyring::kek::Kek;
 use crate::telemetry::findings::{Finding, Level, problems};
 use crate::vault::Cluster;
@@ -14,102 +17,113 @@ use crate::vault::endpoints::Endpoint;
 use crate::vault::role::Role;
 use crate::vault::token::Lease;
 
-pub use super::current::LastReload;
+pub use super::shared::LastReload;
 
-/// The answer of `/configz`.
+/// The `/configz` response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Running {
+pub struct RunningConfig {
     /// The version of vault-kms-proxy.
     pub version: String,
     pub pid: u32,
+    /// The absolute path of the configuration file.
     pub file: Option<String>,
     /// The command-line flags, which override the file.
     pub flags: Flags,
     /// The number of the running generation. `None` until the first one is built.
     pub generation: Option<u64>,
     /// The running configuration.
-    pub configuration: Option<Outline>,
-    /// The configuration at the start of the process. Settings that only a restart can change still
-    /// have these values.
-    pub started_with: Outline,
-    /// The KEKs that decrypted a request in the last ten minutes, each with the time from which a
-    /// reload may remove it.
-    #[serde(default)] // for a daemon of an older version
+    pub configuration: Option<RedactedConfig>,
+    /// The configuration that the process started with. Settings that require a restart still have
+    /// these values.
+    pub started_with: RedactedConfig,
+    /// The KEKs that were used for decryption in the last ten minutes, each mapped to the earliest
+    /// time at which a reload may remove it.
+    #[serde(default)] // older daemons omit this field
     pub in_use: BTreeMap<String, String>,
-    /// The lost key versions, by key_id, until `retired` names them.
+    /// The key IDs of Transit key versions that Vault has lost, or has archived even though
+    /// kube-apiserver needs them. Versions that the operator has listed in the `retired` setting
+    /// are omitted.
     #[serde(default)]
     pub lost: Vec<String>,
-    /// The result of the last reload. `None` if there was none.
+    /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
-    /// The key_id that KMS v2 Status reports. `None` if Status is an error.
+    /// The key ID that KMS v2 Status reports. `None` if Status returns an error.
     pub key_id: Option<String>,
 }
 
-/// The answer of `/statusz`.
+/// The `/statusz` response.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DaemonStatus {
-    /// What is wrong, and what to do. Empty if everything works.
+    /// What is wrong and how to fix it. Empty if everything works.
     pub problems: Vec<String>,
-    /// What should be changed, although it does not make calls fail.
-    #[serde(default)] // for a daemon of an older version
+    /// Recommended changes. Unlike `problems`, these are only advice, and do not cause calls to
+    /// fail.
+    #[serde(default)] // older daemons omit this field
     pub warnings: Vec<String>,
-    /// What KMS v2 Status reports to kube-apiserver: `ok`, or what is wrong.
+    /// What KMS v2 Status reports to kube-apiserver: `ok`, or a description of the problem.
     pub status: String,
-    /// The key_id that KMS v2 Status reports. `None` if Status is an error.
+    /// The key ID that KMS v2 Status reports. `None` if Status returns an error.
     pub key_id: Option<String>,
     /// The version of vault-kms-proxy.
     pub version: String,
-    /// The configuration file.
+    /// The absolute path of the configuration file.
     pub file: Option<String>,
-    /// The name of this machine.
+    /// The host name of this control plane node.
     pub host: String,
     pub pid: u32,
     pub uptime_seconds: u64,
     /// The number of the running generation. `None` until the first one is built.
     pub generation: Option<u64>,
-    /// Whether a reload is running.
+    /// Whether a reload is in progress.
     #[serde(default)]
     pub is_reloading: bool,
-    /// The result of the last reload. `None` if there was none.
+    /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
-    /// The KEKs, in order. The first one encrypts.
+    /// The KEKs, in order. The first one is the primary KEK, which is used for encryption.
     pub keks: Vec<KekStatus>,
     pub clusters: Vec<ClusterStatus>,
 }
 
+/// The state of a KEK.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KekStatus {
     pub name: String,
-    /// The Vault cluster that holds the key.
+    /// The Vault cluster that holds the Transit key.
     pub cluster: String,
-    /// The key version with which this KEK encrypts. `None` if no version may encrypt.
+    /// The key version used for encryption. `None` if no version is usable.
     pub version: Option<u32>,
-    /// The key_id of `version`.
+    /// The key ID of `version`.
     pub key_id: Option<String>,
-    /// The time since this KEK last encrypted a value and decrypted it again. `None` if this never
-    /// happened, for example because the KEK only decrypts.
+    /// The time since this KEK last completed an encrypt and decrypt round trip. `None` if it never
+    /// has, for example because it is only used for decryption.
     pub last_success_seconds: Option<u64>,
+    /// What is wrong with this KEK, if anything.
     pub problem: Option<String>,
-    /// The versions that no longer decrypt, and what is still possible.
+    /// A notice about archived or trimmed versions that no Decrypt call from kube-apiserver has
+    /// needed.
     pub archived: Option<String>,
-    /// The state of the outage protection. `None` if it is off, or if it has a problem.
+    /// The state of outage protection, which uses derived *local keys* to keep working while Vault
+    /// is unavailable. `None` if outage protection is disabled or has a problem.
     pub outage: Option<String>,
-    /// Whether Vault has supplied all local keys, so that replacing the seal key would lose none.
+    /// Whether the seal key can safely be replaced. The seal key encrypts the copies of the local
+    /// keys that are saved on disk, and is unrelated to Vault's seal. Replacing the seal key makes
+    /// those copies unreadable, which is safe only if Vault can supply every local key again.
     #[serde(default)]
     pub can_replace_seal_key: bool,
-    /// A newer version, after a rotation. `None` if the newest one encrypts.
+    /// A newer version that is waiting to become active after a rotation. `None` if the newest
+    /// version is already active.
     pub next_version: Option<NextVersion>,
 }
 
-/// A key version that does not encrypt yet.
+/// A key version that is not used for encryption yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NextVersion {
     pub version: u32,
-    /// The time until it encrypts.
+    /// The time until the version becomes active.
     pub seconds: u64,
 }
 
@@ -118,32 +132,32 @@ pub struct NextVersion {
 #[serde(rename_all = "camelCase")]
 pub struct ClusterStatus {
     pub name: String,
-    /// Whether there is a token that has not expired.
+    /// Whether the daemon has an unexpired token for this cluster.
     pub has_token: bool,
     /// The time until the token expires if it is not renewed. `None` if the token never expires, or
     /// if the time is unknown.
     pub token_ttl_seconds: Option<u64>,
-    /// Why the next login was not tested, or how long its secret ID works. `None` if it works for
-    /// ever, or if there is none.
+    /// A caveat about the next login: why it could not be tested, or how long the AppRole secret ID
+    /// remains valid. `None` if the credentials do not expire, or if the daemon does not log in.
     pub next_login: Option<String>,
-    /// The endpoints, and the host names that cannot be resolved.
+    /// The endpoints, followed by any host names that cannot be resolved.
     pub endpoints: Vec<EndpointStatus>,
 }
 
-/// The state of an endpoint of Vault.
+/// The state of a Vault endpoint: one IP address of a configured URL.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EndpointStatus {
     /// The URL, followed by the IP address if the host is a DNS name.
     pub name: String,
-    /// The role of the node, such as `active`, `standby`, `sealed` or `unknown`.
+    /// The role of the Vault node, such as `active`, `standby`, `sealed` or `unknown`.
     pub role: String,
     /// The state of the circuit breaker: `closed` or `open`.
     pub circuit: String,
-    /// The time since the first failure. `None` if the endpoint works.
+    /// How long the endpoint has been failing. `None` if the endpoint works.
     pub open_seconds: Option<u64>,
-    /// How long the next request is expected to take. `None` while the endpoint fails, or before
-    /// its first answer.
+    /// The expected latency of the next request. `None` while the endpoint is failing, or before
+    /// its first response.
     pub latency_seconds: Option<f64>,
     /// The number of requests since the endpoint was added. Health checks do not count.
     pub requests: u64,
@@ -151,43 +165,57 @@ pub struct EndpointStatus {
     pub last_error: Option<String>,
 }
 
-// === impl Current ===
+// === impl SharedState ===
 
-impl Current {
-    pub(super) fn running(&self) -> Running {
+impl SharedState {
+    /// Builds the `/configz` response.
+    pub(super) fn running_config(&self) -> RunningConfig {
         let generation = self.generation();
-        Running {
+        RunningConfig {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
             file: self.file.clone(),
             flags: self.flags.clone(),
-            generation: generation.as_ref().map(|g| g.number),
-            configuration: generation.as_ref().map(|g| g.outline.clone()),
+            generation: generation.as_ref().map(|generation| generation.number),
+            configuration: generation.as_ref().map(|generation| generation.redacted.clone()),
             started_with: self.started_with.clone(),
-            in_use: generation.as_ref().map(|g| g.in_use()).unwrap_or_default(),
+            in_use: generation
+                .as_ref()
+                .map(|generation| generation.keks_in_use())
+                .unwrap_or_default(),
             lost: generation
                 .iter()
-                .flat_map(|g| &g.keyring.keks)
-                .flat_map(|kek| kek.lost())
+                .flat_map(|generation| &generation.keyring.keks)
+                .flat_map(|kek| kek.lost_key_ids())
                 .collect(),
-            last_reload: self.reported.lock().last_reload.clone(),
+            last_reload: self.diagnostics.lock().last_reload.clone(),
             key_id: generation
-                .and_then(|g| g.keyring.status().ok())
+                .and_then(|generation| generation.keyring.status().ok())
                 .map(|status| status.key_id.as_str().to_owned()),
         }
     }
 
+    /// Builds the `/statusz` response.
     pub(super) fn status(&self) -> DaemonStatus {
-        // Read this first, so that the rest already shows the result of a reload that ends now.
-        let is_reloading = self.reported.lock().is_reloading;
-        let Running { version, file, pid, generation, last_reload, key_id, .. } = self.running();
+        // Read `is_reloading` first. That way, if it is `false`, the other fields are guaranteed to
+        // include the result of a reload that has just finished.
+        let is_reloading = self.diagnostics.lock().is_reloading;
+        let RunningConfig { version, file, pid, generation, last_reload, key_id, .. } =
+            self.running_config();
         let findings = self.findings();
+
         let running = self.generation();
-        let keyrings = running.iter().map(|running| &running.keyring);
-        let keks = keyrings.flat_map(|keyring| &keyring.keks);
-        let keks = keks.map(|kek| kek_status(kek, &findings)).collect();
-        let clusters = running.iter().flat_map(|running| running.clusters());
-        let clusters = clusters.map(|cluster| cluster_status(cluster)).collect();
+        let keks = running
+            .iter()
+            .flat_map(|running| &running.keyring.keks)
+            .map(|kek| kek_status(kek, &findings))
+            .collect();
+        let clusters = running
+            .iter()
+            .flat_map(|running| running.clusters())
+            .map(|cluster| cluster_status(cluster))
+            .collect();
+
         let describe = |finding: &Finding| format!("{}: {}", finding.subject, finding.text);
         let notices = findings.iter().filter(|finding| finding.level == Level::Notice);
         DaemonStatus {
@@ -210,21 +238,22 @@ impl Current {
 }
 
 fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
-    let text = |part: &str, is_ok: bool| {
-        let subject = format!("{part} {}", kek.name());
-        let finding = findings.iter().find(|finding| finding.subject == subject);
-        finding.filter(|it| (it.level == Level::Ok) == is_ok).map(|it| it.text.clone())
+    let finding_for = |component: &str| {
+        let subject = format!("{component} {}", kek.name());
+        findings.iter().find(|finding| finding.subject == subject)
     };
-    let (version, key_id) = kek.active().unzip();
+    let problem = finding_for("kek").filter(|finding| finding.level != Level::Ok);
+    let protection = finding_for("outage protection").filter(|finding| finding.level == Level::Ok);
+    let (version, key_id) = kek.active_version_and_key_id().unzip();
     KekStatus {
         name: kek.name().to_string(),
         cluster: kek.settings.cluster.to_string(),
         version,
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),
-        last_success_seconds: kek.last_success().map(|ago| ago.as_secs()),
-        problem: text("kek", false),
-        archived: kek.archived(),
-        outage: text("outage protection", true),
+        last_success_seconds: kek.time_since_last_success().map(|elapsed| elapsed.as_secs()),
+        problem: problem.map(|finding| finding.text.clone()),
+        archived: kek.archived_notice(),
+        outage: protection.map(|finding| finding.text.clone()),
         can_replace_seal_key: kek.can_replace_seal_key(),
         next_version: kek
             .next_version()
@@ -235,21 +264,21 @@ fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
 fn cluster_status(cluster: &Cluster) -> ClusterStatus {
     let token = cluster.token_state();
     let endpoints = cluster.endpoints.current();
-    let endpoints = endpoints.iter().map(|endpoint| endpoint_status(endpoint));
-    let unresolved = cluster.endpoints.unresolved();
-    let unresolved = unresolved.into_iter().map(|error| EndpointStatus {
-        name: error.endpoint.to_string(),
-        role: Role::Unknown.to_string(),
-        circuit: "open".to_owned(),
-        last_error: Some(error.fault.to_string()),
-        ..EndpointStatus::default()
-    });
+    let resolved = endpoints.iter().map(|endpoint| endpoint_status(endpoint));
+    let unresolved =
+        cluster.endpoints.unresolved_host_errors().into_iter().map(|error| EndpointStatus {
+            name: error.endpoint.to_string(),
+            role: Role::Unknown.to_string(),
+            circuit: "open".to_owned(),
+            last_error: Some(error.fault.to_string()),
+            ..EndpointStatus::default()
+        });
     ClusterStatus {
         name: cluster.name().to_string(),
         has_token: token.has_token(),
         token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
-        next_login: token.doubt().map(str::to_owned),
-        endpoints: endpoints.chain(unresolved).collect(),
+        next_login: token.next_login_warning().map(str::to_owned),
+        endpoints: resolved.chain(unresolved).collect(),
     }
 }
 
@@ -258,8 +287,8 @@ fn endpoint_status(endpoint: &Endpoint) -> EndpointStatus {
     EndpointStatus {
         name: endpoint.name.to_string(),
         role: state.role.to_string(),
-        circuit: if state.is_open() { "open" } else { "closed" }.to_owned(),
-        open_seconds: state.outage().map(|(since, _)| since.as_secs()),
+        circuit: if state.is_circuit_open() { "open" } else { "closed" }.to_owned(),
+        open_seconds: state.outage().map(|(duration, _)| duration.as_secs()),
         latency_seconds: state
             .cost()
             .filter(|_| state.last_error.is_none())

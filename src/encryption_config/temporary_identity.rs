@@ -1,19 +1,23 @@
-//! Adds `identity` to a file that lacks it, until unencrypted objects have been re-encrypted.
+//! Temporarily adds the `identity` provider to an EncryptionConfiguration, so that unencrypted
+//! objects can be read and re-encrypted.
 //!
-//! The original file may be under version control, so it must come back byte for byte. The temporary file carries it
-//! in its last comment, and no other state is needed.
+//! The original file may be under version control, so it must be restored byte for byte. The
+//! modified file embeds the original in a trailing comment, so no other state has to be stored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{EncryptionConfig, Provider};
 
+// The next two strings are written into the file, so they affect its hash. Do not reword them:
+// control plane nodes running different releases must generate the same bytes.
 const FIRST_LINE: &str = "# Temporary: `vault-kms-proxy enable` added `identity` so that \
                           unencrypted objects can be re-encrypted.\n";
 
-const ORIGINAL: &str = "# The file that it restores afterwards, in Base64: ";
+const ORIGINAL_PREFIX: &str = "# The file that it restores afterwards, in Base64: ";
 
-/// Appends `identity` to every entry that lacks it. `None` if there is no such entry, or the file is invalid.
+/// Appends `identity` to every entry that lacks it. Returns `None` if there is no such entry or the
+/// file is invalid.
 pub(crate) fn add(original: &str) -> Option<String> {
     let mut config = EncryptionConfig::parse(original).ok()?;
     if config.entries.iter().all(|entry| entry.has_identity()) {
@@ -22,12 +26,16 @@ pub(crate) fn add(original: &str) -> Option<String> {
     for entry in config.entries.iter_mut().filter(|entry| !entry.has_identity()) {
         entry.providers.push(Provider::identity());
     }
-    Some(format!("{FIRST_LINE}{}{ORIGINAL}{}\n", config.to_yaml(), STANDARD.encode(original)))
+    Some(format!(
+        "{FIRST_LINE}{}{ORIGINAL_PREFIX}{}\n",
+        config.to_yaml(),
+        STANDARD.encode(original)
+    ))
 }
 
-/// Reverses [`add`]. `None` if `text` is any other file, including a temporary one that somebody has edited.
+/// Reverses [`add`]. Returns `None` if `text` was not produced by [`add`] or has been edited since.
 pub(crate) fn remove(text: &str) -> Option<String> {
-    let (_, encoded) = text.rsplit_once(ORIGINAL)?;
+    let (_, encoded) = text.rsplit_once(ORIGINAL_PREFIX)?;
     let original = String::from_utf8(STANDARD.decode(encoded.trim_end()).ok()?).ok()?;
     (add(&original)? == text).then_some(original)
 }
@@ -35,16 +43,18 @@ pub(crate) fn remove(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::encryption_config::tests::{config, text};
+    use crate::encryption_config::tests::{config_from_shorthand, yaml_from_shorthand};
 
     #[test]
-    fn the_original_bytes_come_back() {
-        let original = format!("# mine\r\n{}  ", text("secrets: V2 | configmaps: PLAIN, AES"));
+    fn restores_the_original_bytes() {
+        // The comment, the CRLF and the trailing spaces would all be lost by reformatting.
+        let original =
+            format!("# mine\r\n{}  ", yaml_from_shorthand("secrets: V2 | configmaps: PLAIN, AES"));
         let temporary = add(&original).unwrap();
-        let expected = config("secrets: V2, PLAIN | configmaps: PLAIN, AES");
+        let expected = config_from_shorthand("secrets: V2, PLAIN | configmaps: PLAIN, AES");
         assert_eq!(EncryptionConfig::parse(&temporary), Ok(expected));
         assert_eq!(remove(&temporary), Some(original));
         assert_eq!(remove(&temporary.replace("configmaps", "pods")), None);
-        assert_eq!(add(&text("secrets: V2, PLAIN")), None);
+        assert_eq!(add(&yaml_from_shorthand("secrets: V2, PLAIN")), None);
     }
 }

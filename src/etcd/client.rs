@@ -1,4 +1,4 @@
-//! Sends requests to the members of an etcd cluster, one after the other.
+//! The etcd client, which fails over between the members of a cluster.
 
 use std::time::Duration;
 
@@ -12,38 +12,49 @@ use tonic::Request;
 use tonic::body::Body;
 
 use super::connector::Connector;
-use super::error::explain;
+use super::error::classify_status;
 use super::{Endpoint, Entry, EtcdError, EtcdSettings, Header, Page, Range, Revision, range_end};
 use crate::proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcd::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
 use crate::tls::LoadedTls;
 
-/// The timeout of one request to one member, including the time to connect.
+/// The timeout for one request to one member, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The largest answer. By default, etcd limits a value to 1.5 MiB. A caller that reads many keys
-/// must set [`Range::limit`] so that the page fits.
-const MAX_RESPONSE: usize = 32 << 20;
+/// The timeout for fetching a member's metrics.
+const METRICS_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The pauses between attempts when no member answers. An election takes a second or two.
-const PAUSES: [Duration; 3] =
+/// The maximum size of a response. By default, etcd limits a value to 1.5 MiB. A caller that reads
+/// many keys must set [`Range::limit`] so that the page fits.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
+
+/// The delays between retries when no member responds. A leader election takes a second or two.
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(250), Duration::from_millis(750), Duration::from_millis(1500)];
 
-/// The key to read when only the header of the response matters. It need not exist in etcd. kine always has it, which
-/// matters because kine before v0.17 may report an outdated revision with an empty result.
+/// The key to read when only the response header matters.
+///
+/// With etcd, any key would work. But before v0.17, kine (the SQL-backed datastore of k3s) may
+/// report an outdated revision if the key does not exist. This key always exists in kine.
 const PROBE_KEY: &[u8] = b"/registry/health";
 
 type Http = Client<HttpsConnector<Connector>, Body>;
 
-/// A client of one etcd cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HttpVersion {
+    Http1,
+    Http2,
+}
+
+/// A client for one etcd cluster.
 #[derive(Clone, Debug)]
 pub struct Etcd {
     members: Vec<Member>,
-    /// The index of the member that answered last.
+    /// The index of the member that responded most recently.
     current: usize,
     tls: LoadedTls,
-    /// The ID of the etcd cluster, and the member that reported it.
+    /// The etcd cluster ID, and the URL of the first member that reported it.
     cluster: Option<(u64, String)>,
 }
 
@@ -54,17 +65,18 @@ struct Member {
     origin: Uri,
     kv: KvClient<Http>,
     cluster: ClusterClient<Http>,
-    /// For the metrics. Without TLS, etcd serves only gRPC with HTTP/2.
-    http1: Http,
+    /// A separate HTTP/1.1 client for `/metrics`. The HTTP/2 client cannot be reused, because on a
+    /// port without TLS, etcd treats every HTTP/2 request as gRPC.
+    metrics_client: Http,
 }
 
 // === impl Etcd ===
 
 impl Etcd {
-    /// Reads the certificates. The first request opens the connection.
+    /// Loads the certificates. The connection is opened by the first request.
     ///
     /// # Errors
-    /// When a certificate cannot be used.
+    /// Fails if a certificate cannot be used.
     pub fn try_new(settings: &EtcdSettings) -> Result<Self, EtcdError> {
         let tls = if settings.endpoints.iter().any(Endpoint::uses_tls) {
             LoadedTls::read(&settings.tls)?
@@ -76,17 +88,17 @@ impl Etcd {
         Ok(Self { members, current: 0, tls, cluster: None })
     }
 
-    /// The URLs of the members, for messages.
-    pub fn name(&self) -> String {
+    /// The members' URLs as a comma-separated list, for messages.
+    pub fn member_urls(&self) -> String {
         self.members.iter().map(|member| member.url.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Reads one page. If a member does not answer, the next one is tried. If none answers, all are
-    /// tried again after a pause.
+    /// Reads one page. If a member does not respond, the next one is tried. If none responds, all
+    /// of them are retried after a delay.
     ///
     /// # Errors
-    /// When no member answers, or one rejects the request, for example because the revision was
-    /// compacted or the answer is too large.
+    /// Fails if no member responds or a member rejects the request, for example because the
+    /// revision was compacted or the response is too large.
     pub async fn range(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
         let request = RangeRequest {
             key: first_key(range.from.unwrap_or(range.prefix)),
@@ -100,7 +112,7 @@ impl Etcd {
     /// Reads one key. Returns `None` when it does not exist.
     ///
     /// # Errors
-    /// Like [`Self::range`].
+    /// See [`Self::range`].
     pub async fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, EtcdError> {
         Ok(Page::from(self.send(single_key(key)).await?).entries.pop())
     }
@@ -108,55 +120,44 @@ impl Etcd {
     /// Reads the latest revision, and whether the server is kine.
     ///
     /// # Errors
-    /// Like [`Self::range`].
+    /// See [`Self::range`].
     pub async fn header(&mut self) -> Result<Header, EtcdError> {
         let header = self.send(single_key(PROBE_KEY)).await?.header.unwrap_or_default();
         Ok(Header { revision: Revision(header.revision), is_kine: header.cluster_id == 0 })
     }
 
-    /// The least free space of a member, in bytes: how far its file may still grow until it reaches
-    /// the quota, and the same with the free pages inside the file. `None` if no member shows this in
-    /// its metrics, or if there is no quota, as with kine.
+    /// Returns the free space of the member that is closest to its quota, as two sizes in bytes.
+    ///
+    /// The first size is how much the database file can still grow. The second size also includes
+    /// the free pages inside the file.
+    ///
+    /// Returns `None` if no member exposes these metrics, or if there is no quota, as with kine.
     pub async fn free_space(&self) -> Option<(u64, u64)> {
-        let all = self.members.iter().map(async |member| {
-            let uri: Uri = format!("{}metrics", member.origin).parse().ok()?;
-            let answer = tokio::time::timeout(TIMEOUT / 4, async {
-                Some(member.http1.get(uri).await.ok()?.into_body().collect().await.ok()?.to_bytes())
-            });
-            let metrics = String::from_utf8(answer.await.ok()??.to_vec()).ok()?;
-            let value = |name: &str| {
-                let line = metrics.lines().find_map(|line| line.strip_prefix(name));
-                Some(line?.trim().parse::<f64>().ok()? as u64)
-            };
-            let quota = value("etcd_server_quota_backend_bytes ").filter(|quota| *quota > 0)?;
-            let size = value("etcd_mvcc_db_total_size_in_bytes ")?;
-            let in_use = value("etcd_mvcc_db_total_size_in_use_in_bytes ")?;
-            Some((quota.saturating_sub(size), quota.saturating_sub(in_use)))
-        });
-        join_all(all).await.into_iter().flatten().min()
+        let per_member = join_all(self.members.iter().map(Member::free_space)).await;
+        per_member.into_iter().flatten().min()
     }
 
-    /// Checks that all members belong to the same etcd cluster. With members of several clusters,
-    /// only the objects of one would be read. A member that does not answer is skipped.
+    /// Checks that all members belong to the same etcd cluster. If they did not, a scan would read
+    /// one cluster and miss the objects in the other. Members that do not respond are skipped.
     ///
     /// # Errors
-    /// When two members belong to different clusters.
-    pub async fn check_members(&mut self) -> Result<(), EtcdError> {
+    /// Fails if two members belong to different clusters.
+    pub async fn check_single_cluster(&mut self) -> Result<(), EtcdError> {
         for index in 0..self.members.len() {
             let request = single_key(PROBE_KEY);
             let member = &mut self.members[index];
             if let Ok(response) = member.send(request).await {
-                self.check_cluster(index, &response)?;
+                self.check_cluster_id(index, &response)?;
             }
         }
         Ok(())
     }
 
-    /// Checks that every member serves a read, which needs a leader. If only one member is configured, asks it for the
-    /// others.
+    /// Checks that every member can serve a read, which requires a leader. If only one member is
+    /// configured, the others are discovered through its member list.
     ///
     /// # Errors
-    /// [`EtcdError::Unhealthy`], for the first member that does not.
+    /// Returns [`EtcdError::Unhealthy`] for the first member that fails the check.
     pub async fn check_health(&self) -> Result<(), EtcdError> {
         let mut members = self.members.clone();
         if let [only] = &self.members[..] {
@@ -169,15 +170,17 @@ impl Etcd {
         Ok(())
     }
 
-    /// The members that `known` reports. Empty if it is the only one, because a single member may advertise an address
-    /// that only other machines can reach.
-    async fn list_members(&self, known: &Member) -> Result<Vec<Member>, EtcdError> {
-        let url = &known.url;
-        let mut cluster = known.cluster.clone();
+    /// Asks `known_member` for the cluster's member list. Returns an empty list for a single-member
+    /// cluster, because that member is already known, and may advertise an address that only other
+    /// machines can reach.
+    async fn list_members(&self, known_member: &Member) -> Result<Vec<Member>, EtcdError> {
+        let url = &known_member.url;
+        let mut cluster = known_member.cluster.clone();
         let response = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}))
             .await
             .map_err(|elapsed| unhealthy(url, &elapsed))?
-            .map_err(|status| unhealthy(url, &explain(url, &status)))?;
+            .map_err(|status| unhealthy(url, &classify_status(url, &status)))?;
+
         let listed = response.into_inner().members;
         if listed.len() == 1 {
             return Ok(Vec::new());
@@ -191,9 +194,13 @@ impl Etcd {
         members.collect()
     }
 
-    /// Checks that the member at `index` has the same cluster ID as the members that answered
-    /// before. An answer without a cluster ID is accepted, because kine has none.
-    fn check_cluster(&mut self, index: usize, response: &RangeResponse) -> Result<(), EtcdError> {
+    /// Checks that the member at `index` has the same cluster ID as the members that responded
+    /// earlier. A response without a cluster ID is accepted, because kine has none.
+    fn check_cluster_id(
+        &mut self,
+        index: usize,
+        response: &RangeResponse,
+    ) -> Result<(), EtcdError> {
         let member = self.members[index].url.clone();
         let id = response.header.map_or(0, |header| header.cluster_id);
         match &self.cluster {
@@ -207,28 +214,30 @@ impl Etcd {
         }
     }
 
+    /// Sends `request` to one member at a time until one responds, starting with the member that
+    /// served the previous request.
     async fn send(&mut self, request: RangeRequest) -> Result<RangeResponse, EtcdError> {
-        let mut pauses = PAUSES.iter();
+        let mut delays = RETRY_DELAYS.iter();
         loop {
             let mut failures = Vec::new();
-            for n in 0..self.members.len() {
-                let index = (self.current + n) % self.members.len();
+            for offset in 0..self.members.len() {
+                let index = (self.current + offset) % self.members.len();
                 let member = &mut self.members[index];
                 match member.send(request.clone()).await {
                     Ok(response) => {
-                        self.check_cluster(index, &response)?;
+                        self.check_cluster_id(index, &response)?;
                         self.current = index;
                         return Ok(response);
                     }
-                    Err(EtcdError::NoAnswer(why)) => {
-                        failures.push(format!("{}: {why}", member.url));
+                    Err(EtcdError::Unavailable(reason)) => {
+                        failures.push(format!("{}: {reason}", member.url));
                     }
                     Err(error) => return Err(error),
                 }
             }
-            match pauses.next() {
-                Some(pause) => tokio::time::sleep(*pause).await,
-                None => return Err(EtcdError::NoAnswer(failures.join("; "))),
+            match delays.next() {
+                Some(delay) => tokio::time::sleep(*delay).await,
+                None => return Err(EtcdError::Unavailable(failures.join("; "))),
             }
         }
     }
@@ -238,23 +247,27 @@ fn unhealthy(member: &str, cause: &dyn std::fmt::Display) -> EtcdError {
     EtcdError::Unhealthy { member: member.to_owned(), cause: cause.to_string() }
 }
 
+/// A request that reads exactly one key.
 fn single_key(key: &[u8]) -> RangeRequest {
     RangeRequest { key: key.to_vec(), limit: 1, ..Default::default() }
 }
 
-/// The first key of a range. etcd rejects an empty key, so the lowest key is a single zero byte.
+/// Returns the `key` field for a range that starts at `key`. etcd rejects an empty key, so a range
+/// that starts at the very beginning uses a single zero byte instead.
 fn first_key(key: &[u8]) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key.to_vec() }
 }
 
-fn client(endpoint: &Endpoint, tls: &LoadedTls, is_http2: bool) -> Http {
+fn http_client(endpoint: &Endpoint, tls: &LoadedTls, version: HttpVersion) -> Http {
+    let is_http2 = version == HttpVersion::Http2;
     let transport = Connector::new(endpoint, TIMEOUT);
-    let connector = HttpsConnectorBuilder::new()
+    let builder = HttpsConnectorBuilder::new()
         .with_tls_config(tls.snapshot().config.as_ref().clone())
         .https_or_http();
-    let connector = match is_http2 {
-        true => connector.enable_http2().wrap_connector(transport),
-        false => connector.enable_http1().wrap_connector(transport),
+    let connector = if is_http2 {
+        builder.enable_http2().wrap_connector(transport)
+    } else {
+        builder.enable_http1().wrap_connector(transport)
     };
     Client::builder(TokioExecutor::new()).http2_only(is_http2).build(connector)
 }
@@ -263,16 +276,40 @@ fn client(endpoint: &Endpoint, tls: &LoadedTls, is_http2: bool) -> Http {
 
 impl Member {
     fn new(endpoint: &Endpoint, tls: &LoadedTls) -> Self {
-        let http = client(endpoint, tls, true);
+        let http = http_client(endpoint, tls, HttpVersion::Http2);
         let origin = endpoint.origin.clone();
         let kv = KvClient::with_origin(http.clone(), origin.clone());
         Self {
             url: endpoint.to_string(),
-            kv: kv.max_decoding_message_size(MAX_RESPONSE),
+            kv: kv.max_decoding_message_size(MAX_RESPONSE_BYTES),
             cluster: ClusterClient::with_origin(http, origin.clone()),
-            http1: client(endpoint, tls, false),
+            metrics_client: http_client(endpoint, tls, HttpVersion::Http1),
             origin,
         }
+    }
+
+    /// Reads this member's free space from its metrics. See [`Etcd::free_space`].
+    async fn free_space(&self) -> Option<(u64, u64)> {
+        let metrics = self.metrics().await?;
+        let gauge = |name: &str| {
+            let value = metrics.lines().find_map(|line| line.strip_prefix(name))?;
+            Some(value.trim().parse::<f64>().ok()? as u64)
+        };
+        let quota = gauge("etcd_server_quota_backend_bytes ").filter(|quota| *quota > 0)?;
+        let size = gauge("etcd_mvcc_db_total_size_in_bytes ")?;
+        let in_use = gauge("etcd_mvcc_db_total_size_in_use_in_bytes ")?;
+        Some((quota.saturating_sub(size), quota.saturating_sub(in_use)))
+    }
+
+    /// Fetches the metrics in the Prometheus text format. Returns `None` on any failure.
+    async fn metrics(&self) -> Option<String> {
+        let uri: Uri = format!("{}metrics", self.origin).parse().ok()?;
+        let fetch = async {
+            let response = self.metrics_client.get(uri).await.ok()?;
+            Some(response.into_body().collect().await.ok()?.to_bytes())
+        };
+        let body = tokio::time::timeout(METRICS_TIMEOUT, fetch).await.ok()??;
+        String::from_utf8(body.to_vec()).ok()
     }
 
     async fn send(&mut self, request: RangeRequest) -> Result<RangeResponse, EtcdError> {
@@ -280,8 +317,8 @@ impl Member {
         request.set_timeout(TIMEOUT);
         match tokio::time::timeout(TIMEOUT, self.kv.range(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(explain(&self.url, &status)),
-            Err(_) => Err(EtcdError::NoAnswer(format!("no answer within {TIMEOUT:?}"))),
+            Ok(Err(status)) => Err(classify_status(&self.url, &status)),
+            Err(_) => Err(EtcdError::Unavailable(format!("no response within {TIMEOUT:?}"))),
         }
     }
 }
@@ -293,7 +330,7 @@ impl From<RangeResponse> for Page {
         let entries = response.kvs.into_iter().map(|kv| Entry {
             key: kv.key,
             value: kv.value,
-            changed: Revision(kv.mod_revision),
+            mod_revision: Revision(kv.mod_revision),
         });
         Self {
             entries: entries.collect(),

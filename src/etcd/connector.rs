@@ -14,7 +14,7 @@ use tower::{BoxError, Service, ServiceExt as _};
 
 use super::Endpoint;
 
-/// The layer below TLS.
+/// The transport underneath TLS.
 #[derive(Clone, Debug)]
 pub(super) enum Connector {
     Tcp(HttpConnector),

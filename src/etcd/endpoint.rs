@@ -1,4 +1,5 @@
-//! The address of an etcd member, or of kine, which provides etcd's API on top of an SQL database.
+//! The address of an etcd member or of kine, the k3s datastore that serves etcd's API from an SQL
+//! database.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,8 +9,9 @@ use http::Uri;
 
 /// An HTTP or HTTPS URL, or a Unix socket.
 ///
-/// It is parsed like kube-apiserver's `--etcd-servers`: `https://127.0.0.1:2379`, `unix://kine.sock` for a relative path,
-/// or `unixs:///run/kine.sock` for TLS over a socket. As with etcdctl, the default scheme is `https`.
+/// It is parsed like kube-apiserver's `--etcd-servers`: `https://127.0.0.1:2379`,
+/// `unix://kine.sock` for a relative path, or `unixs:///run/kine.sock` for TLS over a socket. As
+/// with etcdctl, the default scheme is `https`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The scheme and authority of each request.
@@ -18,11 +20,12 @@ pub struct Endpoint {
     pub(super) socket: Option<PathBuf>,
 }
 
-/// The message does not repeat the text, which may contain a password.
+/// An endpoint that cannot be parsed. The message does not repeat the input, which may contain a
+/// password.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "write only scheme, host and port, such as https://127.0.0.1:2379 or https://[::1]:2379, or a \
-     socket, such as unix:///var/lib/rancher/k3s/server/kine.sock"
+    "expected a URL with only a scheme, host and port, such as https://127.0.0.1:2379 or \
+     https://[::1]:2379, or a socket, such as unix:///var/lib/rancher/k3s/server/kine.sock"
 )]
 pub struct InvalidEndpoint;
 
@@ -34,10 +37,10 @@ impl Endpoint {
         Self { origin: Uri::from_static("http://localhost"), socket: Some(socket) }
     }
 
-    /// Replaces the path of the socket, if this endpoint is one.
+    /// Applies `map_path` to the socket path, if this endpoint is a Unix socket.
     #[must_use]
-    pub fn map_socket(self, locate: impl FnOnce(PathBuf) -> PathBuf) -> Self {
-        Self { origin: self.origin, socket: self.socket.map(locate) }
+    pub fn map_socket(self, map_path: impl FnOnce(PathBuf) -> PathBuf) -> Self {
+        Self { origin: self.origin, socket: self.socket.map(map_path) }
     }
 
     pub(super) fn uses_tls(&self) -> bool {
@@ -54,7 +57,7 @@ impl FromStr for Endpoint {
             (_, "") => Err(InvalidEndpoint),
             ("unix", path) => Ok(Self::unix(path.into())),
             ("unixs", path) => {
-                // Like etcd's own client, expect the socket's file name in the server's certificate.
+                // Use the socket's file name as the TLS server name, as etcd's own client does.
                 let file_name = path.rsplit('/').next().unwrap_or(path);
                 Ok(Self { origin: parse_origin("https", file_name)?, socket: Some(path.into()) })
             }
@@ -73,6 +76,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Builds an HTTP or HTTPS URL. Rejects an `address` that includes a path or credentials.
 fn parse_origin(scheme: &str, address: &str) -> Result<Uri, InvalidEndpoint> {
     let uri: Uri = format!("{scheme}://{address}").parse().map_err(|_| InvalidEndpoint)?;
     let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
@@ -87,13 +91,13 @@ mod tests {
 
     #[test]
     fn an_endpoint_is_a_url_or_a_socket() {
-        for (text, shown) in [
+        for (text, displayed) in [
             (" http://127.0.0.1:1/", "http://127.0.0.1:1"),
             ("etcd.example:2379", "https://etcd.example:2379"),
             ("unix://kine.sock", "unix://kine.sock"),
             ("unixs:///run/kine.sock", "unixs:///run/kine.sock"),
         ] {
-            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), displayed);
         }
     }
 

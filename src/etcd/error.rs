@@ -1,60 +1,65 @@
-//! Errors of etcd, with what an operator can do about them.
+//! Classifies etcd errors, and explains what the operator can do about them.
 
 use std::error::Error as _;
 use std::io;
 
 use tonic::{Code, Status};
 
-use crate::causes::{explain_io, find, innermost};
+use crate::error_chain::{explain_io, find_cause, root_cause};
 use crate::tls::{self, TlsError};
 
-/// Why etcd could not be read.
+/// An error that occurred while reading from etcd.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
-    #[error("cannot use the certificates for etcd: {0}")]
+    #[error("cannot use the etcd certificates: {0}")]
     Tls(#[from] TlsError),
-    /// Another member may answer, or the same one later. All other errors are final.
-    #[error("no etcd member answers: {0}")]
-    NoAnswer(String),
-    #[error("etcd compacted the revision while it was read; try again when it is less busy")]
+    /// The request may succeed on another member, or later. This is the only error on which the
+    /// client fails over.
+    #[error("no etcd member is available: {0}")]
+    Unavailable(String),
+    #[error(
+        "etcd compacted the revision while it was being read; try again when etcd is less busy"
+    )]
     Compacted,
     #[error("etcd is empty: is this kube-apiserver's etcd?")]
     Empty,
     #[error("etcd reported {expected} objects but returned {found}; try again")]
     Incomplete { expected: u64, found: u64 },
-    #[error("the answer of etcd is too large")]
+    #[error("the response from etcd is too large")]
     TooLarge,
     #[error(
-        "{member} belongs to another etcd cluster than {other}; run the command once for each \
-         cluster, with only its members in --endpoints"
+        "{member} belongs to a different etcd cluster than {other}; run the command once for each \
+         cluster, with only that cluster's members in --endpoints"
     )]
     TwoClusters {
-        /// The URL of the member that answered last.
+        /// The member whose cluster ID differs.
         member: String,
-        /// The URL of a member that answered before.
+        /// A member that responded earlier.
         other: String,
     },
     #[error(
-        "{member} rejected the request: {message}. Is this the client port of etcd (usually 2379), \
-         and may the user of the client certificate (--cert, --key) read all keys?"
+        "{member} rejected the request: {message}. Check that this is etcd's client port (usually \
+         2379), and that the client certificate (--cert, --key) has permission to read all keys"
     )]
     Rejected { member: String, message: String },
     #[error(
-        "the etcd member {member} is not healthy ({cause}); if this node reaches it at another \
-         address, name all members with --endpoints"
+        "the etcd member {member} is not healthy ({cause}); if this node reaches it at a different \
+         address, list all members with --endpoints"
     )]
     Unhealthy { member: String, cause: String },
 }
 
-/// Explains the error that `member` returned.
-pub(super) fn explain(member: &str, status: &Status) -> EtcdError {
+/// Converts the gRPC status from `member` to an [`EtcdError`].
+pub(super) fn classify_status(member: &str, status: &Status) -> EtcdError {
     let text = status.message();
+    // A status with a source comes from a transport error, not from etcd.
     if status.source().is_some() {
-        return EtcdError::NoAnswer(explain_connection(status));
+        return EtcdError::Unavailable(explain_connection(status));
     }
     match status.code() {
         Code::OutOfRange if text.contains("compacted") => EtcdError::Compacted,
-        // The first error comes from our gRPC client, the second one from etcd's server.
+        // A response can exceed the size limit of this gRPC client (first case) or of the etcd
+        // server (second case).
         Code::OutOfRange if text.contains("message length too large") => EtcdError::TooLarge,
         Code::ResourceExhausted if text.contains("larger than max") => EtcdError::TooLarge,
         Code::InvalidArgument
@@ -66,19 +71,22 @@ pub(super) fn explain(member: &str, status: &Status) -> EtcdError {
         | Code::Unauthenticated => {
             EtcdError::Rejected { member: member.to_owned(), message: text.to_owned() }
         }
-        _ => EtcdError::NoAnswer(text.to_owned()),
+        _ => EtcdError::Unavailable(text.to_owned()),
     }
 }
 
-/// Says why the connection failed, and which option to change.
+/// Explains why the connection to an etcd member failed, and which flag to change. The text is
+/// shown after the member's URL, so "it" refers to the member.
 fn explain_connection(status: &Status) -> String {
-    use rustls::{AlertDescription as Alert, CertificateError as Bad, Error as Tls};
-    match find::<Tls>(status) {
-        Some(Tls::InvalidCertificate(Bad::UnknownIssuer)) => {
+    use rustls::{AlertDescription as Alert, CertificateError, Error as Tls};
+    match find_cause::<Tls>(status) {
+        Some(Tls::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             return "its certificate is not signed by the CA in --cacert".to_owned();
         }
-        Some(Tls::InvalidCertificate(Bad::NotValidForNameContext { .. })) => {
-            return "its certificate has other names; use one of them in --endpoints".to_owned();
+        Some(Tls::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
+            return "its certificate is not valid for this address; in --endpoints, use a name \
+                    from the certificate"
+                .to_owned();
         }
         Some(Tls::AlertReceived(Alert::CertificateExpired)) => {
             return "the client certificate has expired; renew it, for example with `kubeadm certs \
@@ -86,18 +94,19 @@ fn explain_connection(status: &Status) -> String {
                 .to_owned();
         }
         Some(Tls::AlertReceived(_)) => {
-            return "it requires another client certificate; give --cert and --key".to_owned();
+            return "it requires a different client certificate; pass --cert and --key".to_owned();
         }
         Some(other) => return tls::explain(other),
         None => {}
     }
-    let cause = find::<io::Error>(status);
-    let why = cause.map_or_else(|| innermost(status).to_string(), explain_io);
+    let cause = find_cause::<io::Error>(status);
+    let reason = cause.map_or_else(|| root_cause(status).to_string(), explain_io);
     match cause.map(io::Error::kind) {
-        Some(io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => why,
-        // With TLS 1.3, the client completes the handshake before the server checks the client
-        // certificate. The server's alert can get lost when the server closes the connection.
-        _ => format!("{why} (if it requires a client certificate, give --cert and --key)"),
+        Some(io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => reason,
+        // A rejected client certificate can look like a plain I/O error, so suggest it as a
+        // possible cause. With TLS 1.3, the client completes the handshake before the server checks
+        // the certificate, and the server's alert can get lost when the connection closes.
+        _ => format!("{reason} (if it requires a client certificate, pass --cert and --key)"),
     }
 }
 
@@ -106,19 +115,20 @@ mod tests {
     use super::*;
 
     fn error(code: Code, text: &str) -> EtcdError {
-        explain("https://a:2379", &Status::new(code, text))
+        classify_status("https://a:2379", &Status::new(code, text))
     }
 
     #[test]
-    fn an_error_that_every_member_returns_is_final() {
+    fn compaction_size_and_permission_errors_do_not_fail_over() {
         let compacted = "etcdserver: mvcc: required revision has been compacted";
         match error(Code::OutOfRange, compacted) {
             EtcdError::Compacted => {}
             other => panic!("{other:?}"),
         }
-        let ours = "Error, decoded message length too large: found 9 bytes, the limit is: 8 bytes";
+        let client_error =
+            "Error, decoded message length too large: found 9 bytes, the limit is: 8 bytes";
         for (code, text) in [
-            (Code::OutOfRange, ours),
+            (Code::OutOfRange, client_error),
             (Code::ResourceExhausted, "grpc: trying to send message larger than max (9 vs. 8)"),
         ] {
             match error(code, text) {
@@ -132,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn tls_errors_name_the_options_of_the_command() {
+    fn tls_errors_point_to_the_relevant_flags() {
         use rustls::{AlertDescription as Alert, Error as Tls};
         for (alert, advice) in [
             (Alert::CertificateExpired, "the client certificate has expired"),
-            (Alert::CertificateRequired, "give --cert and --key"),
+            (Alert::CertificateRequired, "pass --cert and --key"),
         ] {
             let status = Status::from_error(Box::new(Tls::AlertReceived(alert)));
-            let error = explain("https://a:2379", &status).to_string();
+            let error = classify_status("https://a:2379", &status).to_string();
             assert!(error.contains(advice), "{error}");
         }
     }
@@ -148,7 +158,7 @@ mod tests {
     fn an_unavailable_member_is_retryable() {
         for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Unknown] {
             match error(code, "etcdserver: no leader") {
-                EtcdError::NoAnswer(why) => assert_eq!(why, "etcdserver: no leader"),
+                EtcdError::Unavailable(reason) => assert_eq!(reason, "etcdserver: no leader"),
                 other => panic!("{other:?}"),
             }
         }

@@ -1,46 +1,46 @@
 //! Parses the values that kube-apiserver stores in etcd.
 //!
-//! [`Value::parse`] splits the bytes. [`Kms::origin`] returns which KEK encrypted the data key.
-//! Nothing is decrypted here.
+//! [`Value::parse`] splits a value into its parts. [`Kms::origin`] identifies the key encryption
+//! key (KEK) that encrypted the value's data encryption key (DEK). Nothing is decrypted here.
 //!
 //! | prefix | content |
 //! |---|---|
-//! | `k8s:enc:kms:v1:<provider>:` | length of the encrypted data key (2 bytes), data key, object |
-//! | `k8s:enc:kms:v2:<provider>:` | protobuf: data key, object, key_id and annotations |
+//! | `k8s:enc:kms:v1:<provider>:` | length of the encrypted DEK (2 bytes), DEK, object |
+//! | `k8s:enc:kms:v2:<provider>:` | protobuf: DEK, object, key ID and annotations |
 //! | `k8s:enc:aescbc:v1:<key>:` and similar | object; its key is in the EncryptionConfiguration |
-//! | none | an object in protobuf (`k8s` and a zero byte) or JSON, not encrypted |
+//! | none | an object in protobuf (`k8s` and a zero byte) or JSON, unencrypted |
 
 use std::collections::HashMap;
 
 use prost::Message as _;
 
 use crate::keyring::KEK_ANNOTATION;
-use crate::keyring::envelope::{BAO_ANNOTATION, Parts, Written};
+use crate::keyring::envelope::{BAO_ANNOTATION, Format, Parts};
 
 #[cfg(test)]
 mod tests;
 
 /// The prefix of all encrypted values.
-const ENCRYPTED: &[u8] = b"k8s:enc:";
+const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// How many bytes of a value are searched for the end of its prefix.
-const MAX_PREFIX: usize = 512;
+const MAX_PREFIX_LEN: usize = 512;
 
 /// A value in etcd, split into its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// Encrypted with a data key that a KMS plugin has encrypted.
+    /// Encrypted with a DEK that is in turn encrypted by a KMS plugin.
     Kms(Kms<'a>),
-    /// Encrypted with a key in the EncryptionConfiguration.
-    Local {
+    /// Encrypted with a static key from the EncryptionConfiguration.
+    StaticKey {
         /// The provider: `aescbc`, `aesgcm` or `secretbox`.
         provider: &'a str,
         /// The name of the key in the EncryptionConfiguration.
         key: &'a str,
     },
-    /// Without the prefix of encrypted values. The provider `identity` writes objects like this.
-    Plain,
-    /// It has the prefix of encrypted values, but no format that kube-apiserver writes.
+    /// Stored without the encryption prefix, as the `identity` provider writes it.
+    Unencrypted,
+    /// Has the encryption prefix, but is not in any format that kube-apiserver writes.
     Unknown,
 }
 
@@ -51,21 +51,22 @@ pub struct Kms<'a> {
     pub provider: &'a str,
     /// The version of the KMS API.
     pub api: Api,
-    /// The content after the prefix. `None` if it is damaged.
+    /// The content after the prefix. `None` if it is corrupt.
     pub body: Option<Body>,
 }
 
-/// What a KMS plugin needs to decrypt the data key. With KMS v2, these are fields of the protobuf
-/// message `EncryptedObject`.
+/// The input that a KMS plugin needs to decrypt the DEK. With KMS v2, these are fields of the
+/// protobuf message `EncryptedObject`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Body {
-    /// The key_id from the plugin. Empty for KMS v1.
+    /// The key ID from the plugin. Empty for KMS v1.
     #[prost(string, tag = "2")]
     pub key_id: String,
-    /// The encrypted data key or seed. The plugin can decrypt it.
+    /// The DEK, as encrypted by the plugin. With KMS v2, this is usually a seed from which
+    /// kube-apiserver derives the DEKs.
     #[prost(bytes = "vec", tag = "3")]
     pub ciphertext: Vec<u8>,
-    /// The annotations from the plugin. None for KMS v1.
+    /// The annotations from the plugin. Empty for KMS v1.
     #[prost(map = "string, bytes", tag = "4")]
     pub annotations: HashMap<String, Vec<u8>>,
 }
@@ -78,52 +79,76 @@ pub enum Api {
     V2,
 }
 
-/// Which key encrypted a data key.
+/// The KEK that was used to encrypt a DEK, either directly or through a local key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin<'a> {
     /// The name of the KEK, if the value contains it.
     pub kek: Option<&'a str>,
-    /// The version of the Transit key.
+    /// The version of the KEK, if the value contains it.
     pub version: Option<u32>,
-    /// Whether a local key made it.
-    pub is_local: bool,
+    /// Whether the DEK was encrypted with a local key (see outage protection in the [crate
+    /// documentation](crate)) instead of by Vault.
+    pub uses_local_key: bool,
 }
 
 // === impl Value ===
 
 impl<'a> Value<'a> {
-    /// Splits `stored` into its parts. `known` are the prefixes in the EncryptionConfiguration, if there is one.
-    pub fn parse(stored: &'a [u8], known: &[String]) -> Self {
-        if !stored.starts_with(ENCRYPTED) {
-            return Self::Plain;
+    /// Splits `stored` into its parts. `known_prefixes` are the prefixes of the providers in the
+    /// EncryptionConfiguration, and may be empty.
+    pub fn parse(stored: &'a [u8], known_prefixes: &[String]) -> Self {
+        if !stored.starts_with(ENCRYPTED_PREFIX) {
+            return Self::Unencrypted;
         }
-        // The format is `k8s:enc:<provider>:<version>:<name>:<content>`, but the name may contain colons.
-        let colons = (0..stored.len().min(MAX_PREFIX)).filter(|at| stored[*at] == b':').skip(4);
-        let mut ends = colons
-            .map_while(|at| Some((str::from_utf8(&stored[..at]).ok()?, &stored[at + 1..])))
-            .peekable();
-        let Some(&shortest) = ends.peek() else { return Self::Unknown };
-        let is_whole = |(prefix, body): &(&str, &[u8])| match prefix.starts_with("k8s:enc:kms:v1:")
-        {
-            true => body.first() < Some(&b' '), // the length of the data key follows
-            false => known.iter().any(|it| it == prefix) || ends_with_time(prefix),
+        let Some((prefix, body)) = split_prefix(stored, known_prefixes) else {
+            return Self::Unknown;
         };
-        let (prefix, body) = ends.find(is_whole).unwrap_or(shortest);
         let [_, _, kind, version, name] = prefix.splitn(5, ':').collect::<Vec<_>>()[..] else {
             return Self::Unknown;
         };
+
         let kms = |api| Self::Kms(Kms { provider: name, api, body: Body::parse(body, api) });
         match (kind, version) {
             ("kms", "v1") => kms(Api::V1),
             ("kms", "v2") => kms(Api::V2),
-            ("aescbc" | "aesgcm" | "secretbox", "v1") => Self::Local { provider: kind, key: name },
+            ("aescbc" | "aesgcm" | "secretbox", "v1") => {
+                Self::StaticKey { provider: kind, key: name }
+            }
             _ => Self::Unknown,
         }
     }
 }
 
-/// Whether it ends as the keys of k3s and RKE2 do: `aescbckey-2026-01-02T03:04:05+01:00`.
-fn ends_with_time(prefix: &str) -> bool {
+/// Splits an encrypted value into its prefix and its content.
+///
+/// The format is `k8s:enc:<provider>:<version>:<name>:<content>`, but the name may itself contain
+/// colons. For KMS v1, the name ends at the first colon that is not followed by printable text. For
+/// other providers, it ends at the first colon that follows one of the `known_prefixes` or a
+/// timestamp. If no colon qualifies, the name is assumed to contain no colons.
+fn split_prefix<'a>(stored: &'a [u8], known_prefixes: &[String]) -> Option<(&'a str, &'a [u8])> {
+    const COLONS_BEFORE_NAME: usize = 4;
+
+    let mut candidates = (0..stored.len().min(MAX_PREFIX_LEN))
+        .filter(|index| stored[*index] == b':')
+        .skip(COLONS_BEFORE_NAME)
+        .map_while(|colon| Some((str::from_utf8(&stored[..colon]).ok()?, &stored[colon + 1..])))
+        .peekable();
+    let shortest = *candidates.peek()?;
+
+    let is_end_of_name = |(prefix, body): &(&str, &[u8])| {
+        if prefix.starts_with("k8s:enc:kms:v1:") {
+            // The content starts with the high byte of the DEK's length, which is not printable.
+            body.first() < Some(&b' ')
+        } else {
+            known_prefixes.iter().any(|known| known == prefix) || ends_with_timestamp(prefix)
+        }
+    };
+    Some(candidates.find(is_end_of_name).unwrap_or(shortest))
+}
+
+/// Whether `prefix` ends with a timestamp. k3s and RKE2 put timestamps, and therefore colons, in
+/// their static key names: `aescbckey-2026-01-02T03:04:05+01:00`.
+fn ends_with_timestamp(prefix: &str) -> bool {
     let shape = prefix.replace(|c: char| c.is_ascii_digit(), "0").replace('+', "-");
     shape.ends_with("T00:00:00Z") || shape.ends_with("T00:00:00-00:00")
 }
@@ -131,21 +156,21 @@ fn ends_with_time(prefix: &str) -> bool {
 // === impl Kms ===
 
 impl Kms<'_> {
-    /// Which key encrypted the data key. `None` if the value is damaged, or if no known plugin
-    /// wrote it.
+    /// Identifies the key that encrypted the DEK. Returns `None` if the value is corrupt or was
+    /// written by an unknown plugin.
     pub fn origin(&self) -> Option<Origin<'_>> {
         let Body { key_id, ciphertext, annotations } = self.body.as_ref()?;
         let has_bao_annotation = annotations.contains_key(BAO_ANNOTATION);
-        let (kek, parts) = match Written::recognise(ciphertext, key_id, has_bao_annotation)? {
-            Written::Named { kek, parts } => (Some(kek), Some(parts)),
-            Written::Bare(parts) => {
+        let (kek, parts) = match Format::detect(ciphertext, key_id, has_bao_annotation)? {
+            Format::Named { kek, parts } => (Some(kek), Some(parts)),
+            Format::Bare(parts) => {
                 let annotated = annotations.get(KEK_ANNOTATION);
                 (annotated.and_then(|kek| std::str::from_utf8(kek).ok()), Some(parts))
             }
-            Written::BaoKmsProvider => (None, None),
+            Format::BaoKmsProvider => (None, None),
         };
-        let is_local = parts.is_some_and(Parts::is_local);
-        Some(Origin { kek, version: parts.and_then(Parts::number), is_local })
+        let uses_local_key = parts.is_some_and(Parts::is_local);
+        Some(Origin { kek, version: parts.and_then(Parts::version_number), uses_local_key })
     }
 }
 

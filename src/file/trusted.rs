@@ -1,52 +1,55 @@
-//! Resolves paths that no other user can redirect.
+//! Resolves a path, and verifies that no other user can redirect it.
 //!
-//! A user who can write to a directory can replace any entry in it with a symbolic link, at any moment. Checking
-//! the final target does not help, because the link can change between the check and the use. So before root
-//! writes to a path, every directory in which a name is looked up must be protected from other users.
+//! A user who can write to a directory can replace any entry in it with a symbolic link at any
+//! moment. Checking the final target does not help, because the link can change between the check
+//! and the use. So before root writes to a path, every directory that is traversed while resolving
+//! the path must be protected from other users.
 
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use super::{has_acl, is_shared};
+use super::{GROUP_WRITABLE, STICKY, has_acl, is_writable_by_others};
 
-/// The number of symbolic links that Linux follows in one path. See path_resolution(7).
+/// The maximum number of symbolic links that Linux follows in one path. See path_resolution(7).
 const MAX_LINKS: u32 = 40;
 
-const STICKY: u32 = 0o1000;
-
-/// kubeadm creates this file when it sets up kubelet, which then runs every pod in [`STATIC_PODS`].
+/// kubeadm creates this file when it sets up the kubelet. If the file exists, the kubelet is
+/// assumed to run every pod in [`STATIC_POD_DIRECTORY`].
 const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
-const STATIC_PODS: &str = "/etc/kubernetes/manifests";
+const STATIC_POD_DIRECTORY: &str = "/etc/kubernetes/manifests";
 const KUBERNETES_DIRECTORY: &str = "/etc/kubernetes";
 
-/// Returns the absolute path, without symbolic links, that `path` refers to. The path does not have to exist.
+/// Returns the absolute path, without symbolic links, that `path` refers to. The path does not have
+/// to exist.
 ///
-/// The file or directory at the end may belong to anyone. Use [`is_protected`] if its content matters.
+/// The owner and mode of the path's last component are not checked, except in a sticky directory.
+/// If you rely on the content of that file or directory, also call [`is_protected`].
 ///
 /// # Errors
-/// When another user could make the path refer to something else, or when it cannot be inspected.
+/// If another user could redirect the path, or if the path cannot be inspected.
 pub(crate) fn resolve_trusted(path: &Path) -> io::Result<PathBuf> {
     let mut links_left = MAX_LINKS;
     resolve(PathBuf::from("/"), &std::path::absolute(path)?, &mut links_left)
 }
 
-/// Whether only root and the user of this process can write to the file or directory at `path`. Below
-/// /etc/kubernetes, the owner of the static pods counts as root.
+/// Whether only root and the current user can write to the file or directory at `path`. Under
+/// `/etc/kubernetes`, the owner of the static pod directory is trusted like root.
 ///
 /// # Errors
-/// When the path cannot be inspected.
+/// If the path cannot be inspected.
 pub(crate) fn is_protected(path: &Path) -> io::Result<bool> {
     let metadata = path.metadata()?;
-    // With an access control list, the group bits are the upper limit for the users that it names.
-    let acl_may_grant_write = metadata.mode() & 0o020 != 0 && has_acl(path);
+    // With an access control list, the group bits are a mask that limits all named users. A named
+    // user can therefore write only if the group write bit is set.
+    let acl_may_grant_write = metadata.mode() & GROUP_WRITABLE != 0 && has_acl(path);
     let is_owner_trusted = has_trusted_owner(&metadata)
-        || belongs_to_installer(path, metadata.uid(), static_pod_owner());
-    Ok(is_owner_trusted && !is_shared(&metadata) && !acl_may_grant_write)
+        || belongs_to_static_pod_owner(path, metadata.uid(), static_pod_owner());
+    Ok(is_owner_trusted && !is_writable_by_others(&metadata) && !acl_may_grant_write)
 }
 
-/// Resolves `path` relative to the directory `current`, which contains no symbolic link.
+/// Resolves `path` relative to the directory `current`, whose path contains no symbolic links.
 fn resolve(mut current: PathBuf, path: &Path, links_left: &mut u32) -> io::Result<PathBuf> {
     for component in path.components() {
         match component {
@@ -71,11 +74,14 @@ fn resolve(mut current: PathBuf, path: &Path, links_left: &mut u32) -> io::Resul
     Ok(current)
 }
 
-/// Fails if another user can create, rename or replace `entry` in `directory`.
+/// Fails if another user can create, rename or replace `entry` in `directory`. `entry` is `None` if
+/// it does not exist yet.
 fn check_entry(directory: &Path, entry: Option<&Metadata>) -> io::Result<()> {
-    // If the directory is missing, the check of its parent has shown that no other user can create it.
+    // If the directory is missing, checking its parent has already shown that no other user can
+    // create it.
     let Some(metadata) = metadata_if_present(directory)? else { return Ok(()) };
-    // In a directory such as /tmp, only the owners of the entry and of the directory can replace an entry.
+    // In a sticky directory such as /tmp, an entry can be replaced only by its own owner or by the
+    // directory's owner.
     let sticky_bit_protects = metadata.mode() & STICKY != 0
         && has_trusted_owner(&metadata)
         && entry.is_some_and(has_trusted_owner);
@@ -83,8 +89,8 @@ fn check_entry(directory: &Path, entry: Option<&Metadata>) -> io::Result<()> {
         return Ok(());
     }
     let message = format!(
-        "another user can write to {}, and could redirect this path to any file. Make root the owner of that \
-         directory, and remove write access for other users",
+        "another user can write to {}, and could redirect this path to any file. Make root the \
+         owner of that directory, and remove write access for other users",
         directory.display()
     );
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
@@ -98,8 +104,8 @@ fn metadata_if_present(path: &Path) -> io::Result<Option<Metadata>> {
     }
 }
 
-/// Whether root or the user of this process owns the file. In a user namespace, the real root has another ID, so
-/// it is recognized as the owner of `/`.
+/// Whether root or the current user owns the file. In a user namespace, the host's root has a
+/// different ID, so the owner of `/` is trusted as well.
 fn has_trusted_owner(metadata: &Metadata) -> bool {
     let owner = metadata.uid();
     owner == 0
@@ -107,15 +113,18 @@ fn has_trusted_owner(metadata: &Metadata) -> bool {
         || Path::new("/").metadata().is_ok_and(|root| root.uid() == owner)
 }
 
-/// The owner of the directory from which kubeadm's kubelet starts static pods. `None` on other machines.
+/// Returns the owner of the static pod directory, or `None` if kubeadm did not set up this machine.
 fn static_pod_owner() -> Option<u32> {
-    let directory = Path::new(STATIC_PODS).symlink_metadata().ok()?;
+    let directory = Path::new(STATIC_POD_DIRECTORY).symlink_metadata().ok()?;
     Path::new(KUBELET_CONFIG).exists().then_some(directory.uid())
 }
 
-/// Whether `path` is below /etc/kubernetes and belongs to the owner of the static pods. That user can start a privileged
-/// pod, and so gains nothing by redirecting root's writes. Kubespray gives the whole directory to the user `kube`.
-fn belongs_to_installer(path: &Path, owner: u32, static_pod_owner: Option<u32>) -> bool {
+/// Whether `path` is under `/etc/kubernetes` and belongs to the owner of the static pod directory.
+///
+/// That user can already start a privileged pod, and so gains nothing by redirecting root's writes.
+/// This exception is needed for installers such as Kubespray, which makes the user `kube` the owner
+/// of all of `/etc/kubernetes`.
+fn belongs_to_static_pod_owner(path: &Path, owner: u32, static_pod_owner: Option<u32>) -> bool {
     path.starts_with(KUBERNETES_DIRECTORY) && static_pod_owner == Some(owner)
 }
 
@@ -126,8 +135,9 @@ mod tests {
 
     use super::*;
 
-    /// A protected directory that contains the directories `safe` and `open`. Every user can write to `open`.
-    fn tree() -> (tempfile::TempDir, PathBuf) {
+    /// Creates a protected directory with two subdirectories: `safe`, and the world-writable
+    /// `open`.
+    fn create_tree() -> (tempfile::TempDir, PathBuf) {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().canonicalize().unwrap();
         create_dir(root.join("safe")).unwrap();
@@ -138,22 +148,22 @@ mod tests {
 
     #[test]
     fn follows_links_in_protected_directories() {
-        let (_directory, root) = tree();
+        let (_directory, root) = create_tree();
         symlink("../safe", root.join("safe/link")).unwrap();
         let resolved = resolve_trusted(&root.join("safe/link/link/missing/file")).unwrap();
         assert_eq!(resolved, root.join("safe/missing/file"));
     }
 
     #[test]
-    fn the_last_component_may_be_writable() {
-        let (_directory, root) = tree();
+    fn accepts_a_world_writable_last_component() {
+        let (_directory, root) = create_tree();
         assert_eq!(resolve_trusted(&root.join("open")).unwrap(), root.join("open"));
         assert!(!is_protected(&root.join("open")).unwrap());
     }
 
     #[test]
-    fn refuses_a_chain_of_links_through_a_writable_directory() {
-        let (_directory, root) = tree();
+    fn rejects_a_chain_of_links_through_a_writable_directory() {
+        let (_directory, root) = create_tree();
         // Both ends of the chain are protected. Only the link in the middle can be replaced.
         symlink(root.join("open/middle"), root.join("safe/first")).unwrap();
         symlink(root.join("safe/target"), root.join("open/middle")).unwrap();
@@ -163,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_sticky_directory_protects_only_existing_entries() {
-        let (_directory, root) = tree();
+        let (_directory, root) = create_tree();
         set_permissions(root.join("open"), Permissions::from_mode(0o1777)).unwrap();
         resolve_trusted(&root.join("open/file")).unwrap_err();
         std::fs::write(root.join("open/file"), "").unwrap();
@@ -171,26 +181,26 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_the_static_pods_is_trusted_only_with_kubernetes_files() {
+    fn the_static_pod_owner_is_trusted_only_under_etc_kubernetes() {
         let kube = 990;
         let kubernetes = Path::new("/etc/kubernetes");
-        assert!(belongs_to_installer(kubernetes, kube, Some(kube)));
-        assert!(!belongs_to_installer(kubernetes, 991, Some(kube)));
-        assert!(!belongs_to_installer(kubernetes, kube, None));
-        assert!(!belongs_to_installer(Path::new("/etc/vault-kms-proxy"), kube, Some(kube)));
+        assert!(belongs_to_static_pod_owner(kubernetes, kube, Some(kube)));
+        assert!(!belongs_to_static_pod_owner(kubernetes, 991, Some(kube)));
+        assert!(!belongs_to_static_pod_owner(kubernetes, kube, None));
+        assert!(!belongs_to_static_pod_owner(Path::new("/etc/vault-kms-proxy"), kube, Some(kube)));
     }
 
     #[test]
-    fn refuses_a_loop() {
-        let (_directory, root) = tree();
+    fn rejects_a_symlink_loop() {
+        let (_directory, root) = create_tree();
         symlink("loop", root.join("safe/loop")).unwrap();
         resolve_trusted(&root.join("safe/loop")).unwrap_err();
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn refuses_a_read_only_directory_of_another_user() {
-        let (_directory, root) = tree();
+    fn rejects_a_read_only_directory_owned_by_another_user() {
+        let (_directory, root) = create_tree();
         // The owner can make the directory writable at any time.
         set_permissions(root.join("safe"), Permissions::from_mode(0o555)).unwrap();
         chown(root.join("safe"), Some(4242), None).unwrap();

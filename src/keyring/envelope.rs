@@ -1,8 +1,8 @@
-//! The formats of ciphertexts that kube-apiserver stores.
+//! Parses and encodes the ciphertexts that kube-apiserver stores.
 //!
-//! [`Written::recognise`] finds out which KMS plugin wrote a ciphertext. [`read`] also finds the
-//! configured KEK. The formats that the daemon writes never change; the test
-//! `what_is_written_is_frozen` checks this.
+//! [`Format::detect`] determines which KMS plugin produced a ciphertext. [`parse`] also resolves
+//! the configured key encryption key (KEK). The formats that the daemon writes must never change.
+//! The test `ciphertext_formats_are_frozen` enforces this.
 
 use super::local_key::{self, LocalCiphertext};
 use super::{DecryptHints, KEK_ANNOTATION, KeyringError};
@@ -12,170 +12,182 @@ use crate::transit::VaultCiphertext;
 #[cfg(test)]
 mod tests;
 
-/// The longest ciphertext that KMS v1 can store: its length is a u16.
-pub(crate) const LONGEST_V1: usize = 65_535;
-/// The longest ciphertext that KMS v2 accepts.
-pub(crate) const LONGEST_V2: usize = 1_024;
+/// The maximum ciphertext length for KMS v1, which stores the length as a `u16`.
+pub(crate) const MAX_CIPHERTEXT_LEN_V1: usize = 65_535;
+/// The maximum ciphertext length that kube-apiserver accepts for KMS v2.
+pub(crate) const MAX_CIPHERTEXT_LEN_V2: usize = 1_024;
 
-/// An annotation that only bao-kms-provider writes.
+/// The maximum length of the KEK name at the start of a ciphertext.
+const MAX_NAME_LEN: usize = 128;
+
+/// An annotation that only bao-kms-provider, another KMS plugin, writes.
 pub(crate) const BAO_ANNOTATION: &str = "provider.kms.openbao.org";
 
-/// A recognised format and its parts. The parts may still be damaged.
+/// The format of a ciphertext, with its parts. The parts have not been validated yet.
 #[derive(Clone, Copy)]
-pub(crate) enum Written<'a> {
-    /// bao-kms-provider. Decrypting needs associated data that only bao-kms-provider knows.
+pub(crate) enum Format<'a> {
+    /// Written by bao-kms-provider. Decryption requires associated data that is available only to
+    /// that plugin.
     BaoKmsProvider,
-    /// `<name>:vN:<payload>`: this daemon and the Oracle plugin.
+    /// `<name>:vN:<payload>`, written by this daemon and by Oracle's KMS plugin for Vault.
     Named {
         /// The name before the first colon. Transit's own `vault:vN:<base64>` is [`Self::Bare`].
         kek: &'a str,
         parts: Parts<'a>,
     },
-    /// `vault:vN:<base64>`, which names no key.
+    /// Transit's own `vault:vN:<base64>`, which does not identify the KEK.
     Bare(Parts<'a>),
 }
 
-/// What follows the name: `vN:<payload>`.
+/// The `vN:<payload>` part that follows the name.
 #[derive(Clone, Copy)]
 pub(crate) struct Parts<'a> {
-    /// Decimal digits, at least one.
+    /// One or more decimal digits.
     version: &'a str,
-    /// Base64, or the format of [`local_key`] if a local key made the ciphertext.
+    /// Base64 if Vault produced the ciphertext. If the daemon produced it without Vault, using a
+    /// local key, see [`local_key`] for the format.
     payload: &'a str,
 }
 
+/// A validated ciphertext.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ciphertext {
+    /// Produced by Vault.
     Vault(VaultCiphertext),
-    /// A local key made it.
+    /// Produced by a local key.
     Local(LocalCiphertext),
 }
 
-/// A ciphertext, and the KEK that it names, if any.
+/// A validated ciphertext, with the KEK that it refers to, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
-    /// It names a configured KEK.
+pub(crate) enum Envelope {
+    /// The ciphertext is prefixed with the name of a configured KEK.
     Named { kek: KekName, ciphertext: Ciphertext },
-    /// It names no KEK.
+    /// The ciphertext does not identify its KEK.
     Bare {
-        /// The KEK to try first: the one in our annotation, or one with the name `vault`.
-        first: Option<KekName>,
+        /// The KEK to try first: the one that [`KEK_ANNOTATION`] names, or else a KEK named
+        /// `vault`.
+        preferred_kek: Option<KekName>,
         ciphertext: VaultCiphertext,
     },
 }
 
-// === impl Written ===
+// === impl Format ===
 
-impl<'a> Written<'a> {
-    /// Recognises the format of `bytes`. `None` when no known plugin writes it. `key_id` is empty
-    /// for KMS v1.
+impl<'a> Format<'a> {
+    /// Detects the format of `bytes`. Returns `None` if no known plugin uses that format. `key_id`
+    /// is empty for KMS v1.
     ///
-    /// The formats differ in their first bytes, with one exception: bao-kms-provider writes
-    /// Transit's own format, so it is recognised by its annotation or key_id.
-    pub(crate) fn recognise(
-        bytes: &'a [u8],
-        key_id: &str,
-        has_bao_annotation: bool,
-    ) -> Option<Self> {
-        // Our key_ids may begin with `obk2.` as well, but they contain a colon.
+    /// The formats can be distinguished by their first bytes, with one exception: bao-kms-provider
+    /// writes Transit's own format, so it is recognized by its annotation or key_id.
+    pub(crate) fn detect(bytes: &'a [u8], key_id: &str, has_bao_annotation: bool) -> Option<Self> {
+        // Our own key_ids can also start with `obk2.`, but they always contain a colon.
         let bao_key_id = key_id.strip_prefix("obk2.").filter(|hash| !hash.contains(':'));
         if has_bao_annotation || bao_key_id.is_some() {
             return Some(Self::BaoKmsProvider);
         }
+
         let (name, rest) = std::str::from_utf8(bytes).ok()?.split_once(':')?;
         let (version, payload) = rest.strip_prefix('v')?.split_once(':')?;
-        if version.is_empty() || !version.bytes().all(|b| b.is_ascii_digit()) {
+        if version.is_empty() || !version.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
         let parts = Parts { version, payload };
         if name == "vault" && !parts.is_local() {
             return Some(Self::Bare(parts));
         }
-        // Accept all key names that Vault allows, because the Oracle plugin writes the name of the
+
+        // Accept all key names that Vault allows, because Oracle's plugin writes the name of the
         // Transit key.
-        let could_be_a_name = (1..=128).contains(&name.len())
-            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b));
-        could_be_a_name.then_some(Self::Named { kek: name, parts })
+        let is_valid_name = (1..=MAX_NAME_LEN).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+        is_valid_name.then_some(Self::Named { kek: name, parts })
     }
 }
 
 // === impl Parts ===
 
 impl Parts<'_> {
-    /// The key version. `None` if Transit never writes such a number.
-    pub(crate) fn number(self) -> Option<u32> {
+    /// Returns the key version, or `None` if it is not a number that Transit could have written.
+    pub(crate) fn version_number(self) -> Option<u32> {
         if self.version.starts_with('0') { None } else { self.version.parse().ok() }
     }
 
-    /// Whether a local key made the ciphertext.
+    /// Whether a local key produced the ciphertext.
     pub(crate) fn is_local(self) -> bool {
         local_key::is_local(self.payload)
     }
 }
 
-/// Finds the format of `bytes`, and which of `keks` made it.
+/// Parses `bytes` and determines which of `keks` produced the ciphertext.
 ///
 /// # Errors
-/// When the format is unknown, the ciphertext is damaged, or its KEK is not configured.
-pub(crate) fn read(
+/// Fails if the format is unknown, the ciphertext is corrupted, or its KEK is not configured.
+pub(crate) fn parse(
     keks: &[KekName],
     bytes: &[u8],
     hints: &DecryptHints,
-) -> Result<Form, KeyringError> {
-    if bytes.len() > LONGEST_V1 {
-        return Err(KeyringError::Unreadable(format!(
-            "the ciphertext has {} bytes; none that kube-apiserver stores has more than \
-             {LONGEST_V1}",
+) -> Result<Envelope, KeyringError> {
+    if bytes.len() > MAX_CIPHERTEXT_LEN_V1 {
+        return Err(KeyringError::InvalidCiphertext(format!(
+            "the ciphertext has {} bytes, but kube-apiserver never stores more than \
+             {MAX_CIPHERTEXT_LEN_V1}",
             bytes.len()
         )));
     }
-    let configured = |name: &str| keks.iter().find(|kek| kek.as_str() == name).cloned();
+
+    let find_kek = |name: &str| keks.iter().find(|kek| kek.as_str() == name).cloned();
     let has_bao_annotation = hints.annotations.contains_key(BAO_ANNOTATION);
-    match Written::recognise(bytes, &hints.key_id, has_bao_annotation) {
-        Some(Written::Named { kek, parts }) => match (configured(kek), named(bytes, parts)) {
-            (Some(kek), ciphertext) => Ok(Form::Named { kek, ciphertext: ciphertext? }),
-            // In a damaged ciphertext, these bytes may not be a name, so the error hides them.
-            (None, Err(_)) => Err(foreign(bytes)),
+    match Format::detect(bytes, &hints.key_id, has_bao_annotation) {
+        Some(Format::Named { kek, parts }) => match (find_kek(kek), parse_named(bytes, parts)) {
+            (Some(kek), ciphertext) => Ok(Envelope::Named { kek, ciphertext: ciphertext? }),
+            // The prefix of a corrupted ciphertext may not be a name at all, so keep the prefix out
+            // of the error.
+            (None, Err(_)) => Err(unknown_format_error(bytes)),
             (None, Ok(_)) => {
-                let configured: Vec<_> = keks.iter().map(KekName::as_str).collect();
-                let configured = configured.join(", ");
-                Err(KeyringError::UnknownKek { named: kek.into(), configured })
+                let names: Vec<_> = keks.iter().map(KekName::as_str).collect();
+                let configured = names.join(", ");
+                Err(KeyringError::UnknownKek { kek: kek.into(), configured })
             }
         },
-        Some(Written::Bare(parts)) => {
-            let annotated = hints.annotations.get(KEK_ANNOTATION);
-            let annotated = annotated.and_then(|kek| configured(std::str::from_utf8(kek).ok()?));
-            let first = annotated.or_else(|| configured("vault"));
-            Ok(Form::Bare { first, ciphertext: ciphertext(parts)? })
+        Some(Format::Bare(parts)) => {
+            let annotation = hints.annotations.get(KEK_ANNOTATION);
+            let annotated = annotation.and_then(|name| find_kek(std::str::from_utf8(name).ok()?));
+            let preferred_kek = annotated.or_else(|| find_kek("vault"));
+            Ok(Envelope::Bare { preferred_kek, ciphertext: parse_vault(parts)? })
         }
-        Some(Written::BaoKmsProvider) => Err(KeyringError::Unreadable(
+        Some(Format::BaoKmsProvider) => Err(KeyringError::InvalidCiphertext(
             "the ciphertext was written by bao-kms-provider, and only that plugin can decrypt it; \
-             docs/taking-over.md shows how to move its objects"
+             to migrate its objects, see docs/taking-over.md"
                 .into(),
         )),
-        None => Err(foreign(bytes)),
+        None => Err(unknown_format_error(bytes)),
     }
 }
 
-/// Reads a ciphertext that begins with the name of a KEK.
-fn named(bytes: &[u8], parts: Parts<'_>) -> Result<Ciphertext, KeyringError> {
+/// Parses a ciphertext that is prefixed with the name of a KEK.
+fn parse_named(bytes: &[u8], parts: Parts<'_>) -> Result<Ciphertext, KeyringError> {
     if !parts.is_local() {
-        return ciphertext(parts).map(Ciphertext::Vault);
+        return parse_vault(parts).map(Ciphertext::Vault);
     }
     let local = std::str::from_utf8(bytes).ok().and_then(LocalCiphertext::parse);
     local.map(Ciphertext::Local).ok_or_else(|| {
-        KeyringError::Unreadable(
-            "the ciphertext was made with a local key, and was damaged after it was written".into(),
+        KeyringError::InvalidCiphertext(
+            "the ciphertext was encrypted with a local key and was damaged after it was written"
+                .into(),
         )
     })
 }
 
-fn ciphertext(parts: Parts<'_>) -> Result<VaultCiphertext, KeyringError> {
-    let Some(number) = parts.number() else {
-        return Err(KeyringError::Unreadable("the ciphertext has an invalid key version".into()));
+/// Validates the key version and payload of a ciphertext that Vault produced.
+fn parse_vault(parts: Parts<'_>) -> Result<VaultCiphertext, KeyringError> {
+    let Some(number) = parts.version_number() else {
+        return Err(KeyringError::InvalidCiphertext(
+            "the ciphertext has an invalid key version".into(),
+        ));
     };
     VaultCiphertext::try_new(number, parts.payload).ok_or_else(|| {
-        KeyringError::Unreadable(format!(
+        KeyringError::InvalidCiphertext(format!(
             "the ciphertext's {} bytes after the key version are not base64: it was \
              damaged after it was written",
             parts.payload.len()
@@ -183,16 +195,16 @@ fn ciphertext(parts: Parts<'_>) -> Result<VaultCiphertext, KeyringError> {
     })
 }
 
-/// The error for an unknown format. It does not show the bytes, which may be secret.
-fn foreign(bytes: &[u8]) -> KeyringError {
-    KeyringError::Unreadable(format!(
-        "no Vault KMS plugin that this daemon knows writes such a ciphertext ({} bytes)",
+/// Builds the error for an unknown format. The message omits the bytes, which may be secret.
+fn unknown_format_error(bytes: &[u8]) -> KeyringError {
+    KeyringError::InvalidCiphertext(format!(
+        "the ciphertext is not in the format of any supported Vault KMS plugin ({} bytes)",
         bytes.len()
     ))
 }
 
-/// Writes `ciphertext` as kube-apiserver will store it.
-pub(crate) fn write(format: WriteFormat, kek: &KekName, ciphertext: &VaultCiphertext) -> Vec<u8> {
+/// Encodes `ciphertext` in the form that kube-apiserver will store.
+pub(crate) fn encode(format: WriteFormat, kek: &KekName, ciphertext: &VaultCiphertext) -> Vec<u8> {
     match format {
         WriteFormat::Named => format!("{kek}:v{}:{}", ciphertext.version(), ciphertext.payload()),
         WriteFormat::Vault => ciphertext.to_vault(),

@@ -1,5 +1,7 @@
-//! A scripted Transit key for the keyring's unit tests. Only the key that made a ciphertext can
-//! decrypt it, as with Transit's authenticated types.
+//! A fake Transit key and a test harness for the keyring's unit tests.
+//!
+//! As with Transit's authenticated key types, a ciphertext can be decrypted only by the key that
+//! produced it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,61 +13,73 @@ use sha2::Digest as _;
 use tokio::time::Instant;
 
 use super::kek::{Kek, StoredKek};
-use super::outage::Outage;
-use super::{DecryptHints, EncryptFor, Encrypted, Keyring, KeyringError};
+use super::outage::OutageProtection;
+use super::{DecryptHints, EncryptCaller, Encrypted, Keyring, KeyringError};
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::*;
 use crate::secret::Plaintext;
 use crate::transit::*;
 use crate::vault::{CallError, CallErrorKind};
 
-/// The time of Vault's clock when a fake is created.
+/// The time on Vault's clock when a fake is created.
 const START: i64 = 1_800_000_000;
 
+// The fake pads its ciphertexts to the same length as AES-GCM.
+const NONCE_LEN: usize = 12;
+const TAG_LEN: usize = 16;
+
+/// An in-memory Transit key whose behavior is controlled by a [`FakeVault`].
 #[derive(Debug)]
 pub(super) struct FakeTransit {
-    made: Instant,
-    script: Mutex<Script>,
+    created: Instant,
+    vault: Mutex<FakeVault>,
 }
 
-/// How the fake behaves. Tests can change it at any time.
+/// The simulated Vault cluster behind a [`FakeTransit`]: its key, its faults, and the requests that
+/// it has received. Tests can change these fields at any time.
 #[derive(Debug)]
-pub(super) struct Script {
+pub(super) struct FakeVault {
     /// The key on the active node; `None` if it does not exist.
     pub(super) key: Option<KeyMetadata>,
-    /// Stands for the key material. Ciphertexts made with another value cannot be decrypted.
-    pub(super) material: u8,
-    /// The key on the standbys, if it differs from the active node.
+    /// Represents the key material. Ciphertexts that were produced before this value changed fail
+    /// to decrypt.
+    pub(super) key_material: u8,
+    /// The key on the standbys, if it differs from the key on the active node.
     pub(super) standby: Option<KeyMetadata>,
-    /// There is no active node.
-    pub(super) leaderless: bool,
-    /// No node answers.
-    pub(super) down: bool,
+    /// Simulates a Vault cluster with no active node.
+    pub(super) is_leaderless: bool,
+    /// Makes every Vault node unavailable.
+    pub(super) is_down: bool,
     pub(super) latency: Duration,
-    pub(super) refuse_read: Option<Refusal>,
-    pub(super) refuse_encrypt: Option<Refusal>,
-    pub(super) refuse_decrypt: Option<Refusal>,
-    pub(super) refuse_hmac: Option<Refusal>,
-    /// Only `transit/hmac` gets no answer.
-    pub(super) no_hmac: bool,
+    pub(super) metadata_error: Option<Refusal>,
+    pub(super) encrypt_error: Option<Refusal>,
+    pub(super) decrypt_error: Option<Refusal>,
+    pub(super) hmac_error: Option<Refusal>,
+    /// Makes only `transit/hmac` unavailable.
+    pub(super) is_hmac_down: bool,
+    /// The token's policy capabilities on the key's encrypt path.
     pub(super) capabilities: Vec<&'static str>,
-    /// Decrypt returns a wrong plaintext.
-    pub(super) corrupt: bool,
-    /// All requests, also those that got no answer.
-    pub(super) asked: usize,
-    /// The version that each encrypt asked for.
-    pub(super) encrypts: Vec<Option<u32>>,
-    pub(super) decrypts: usize,
+    /// Makes decryption return the wrong plaintext.
+    pub(super) corrupts_plaintext: bool,
+    /// The total number of requests, including failed ones.
+    pub(super) request_count: usize,
+    /// The key version of each encrypt request.
+    pub(super) encrypt_versions: Vec<Option<u32>>,
+    /// The number of decrypt requests.
+    pub(super) decrypt_count: usize,
 }
 
-/// A key with `count` versions, created a day apart, the last one an hour before [`START`].
-pub(super) fn key(count: u32) -> KeyMetadata {
-    let created = |n| UnixSeconds(START - 3_600 - i64::from(count - n) * 86_400);
-    listed((1..=count).map(|n| (n, created(n))))
+/// Builds a key with `count` versions that were created a day apart, the last one an hour before
+/// [`START`].
+pub(super) fn key_with_version_count(count: u32) -> KeyMetadata {
+    let created = |number| UnixSeconds(START - 3_600 - i64::from(count - number) * 86_400);
+    key_with_versions((1..=count).map(|number| (number, created(number))))
 }
 
-/// A key with these versions and creation times.
-pub(super) fn listed(versions: impl IntoIterator<Item = (u32, UnixSeconds)>) -> KeyMetadata {
+/// Builds a key with the given versions and creation times.
+pub(super) fn key_with_versions(
+    versions: impl IntoIterator<Item = (u32, UnixSeconds)>,
+) -> KeyMetadata {
     let versions: BTreeMap<_, _> = versions.into_iter().collect();
     KeyMetadata {
         latest_version: versions.keys().next_back().copied().unwrap_or_default(),
@@ -79,25 +93,25 @@ pub(super) fn listed(versions: impl IntoIterator<Item = (u32, UnixSeconds)>) -> 
     }
 }
 
-/// A keyring with fake Transit keys, without jitter.
-pub(super) struct Bench {
+/// A keyring that is backed by fake Transit keys.
+pub(super) struct Harness {
     pub(super) settings: KeyringSettings,
     pub(super) fakes: Vec<Arc<FakeTransit>>,
     pub(super) keyring: Arc<Keyring>,
 }
 
-// === impl Bench ===
+// === impl Harness ===
 
-impl Bench {
-    /// Creates one KEK for each name, with one key version, and waits until it is ready.
-    pub(super) async fn ready(names: &[&str]) -> Self {
-        let bench = Self::start(names, |_| ());
-        bench.wait(1).await;
-        bench
+impl Harness {
+    /// Creates a KEK with a single version for each name, and waits until the keyring is ready.
+    pub(super) async fn start_and_wait(names: &[&str]) -> Self {
+        let harness = Self::start(names, |_| ());
+        harness.wait_seconds(1).await;
+        harness
     }
 
-    /// Like `ready`, but does not wait. `change` can change the settings.
-    pub(super) fn start(names: &[&str], change: impl FnOnce(&mut KeyringSettings)) -> Self {
+    /// Like [`Self::start_and_wait`], but does not wait. `configure` can adjust the settings.
+    pub(super) fn start(names: &[&str], configure: impl FnOnce(&mut KeyringSettings)) -> Self {
         let keks = names.iter().map(|name| {
             Arc::new(KekSettings {
                 name: KekName::try_new(name).unwrap(),
@@ -120,12 +134,12 @@ impl Bench {
             outage: None,
             legacy_key: None,
         };
-        change(&mut settings);
+        configure(&mut settings);
         let fakes = (0..).zip(names).map(|(material, _)| FakeTransit::new(material)).collect();
-        Self::over(settings, fakes, vec![StoredKek::default(); names.len()])
+        Self::from_parts(settings, fakes, vec![StoredKek::default(); names.len()])
     }
 
-    fn over(
+    fn from_parts(
         settings: KeyringSettings,
         fakes: Vec<Arc<FakeTransit>>,
         stored: Vec<StoredKek>,
@@ -136,150 +150,158 @@ impl Bench {
         Self { keyring: Keyring::new(settings.clone(), keks.collect()), settings, fakes }
     }
 
-    /// Another control-plane node with the same keys.
-    pub(super) fn other_node(&self) -> Self {
+    /// Simulates the daemon on another control plane node, which uses the same Transit keys.
+    pub(super) fn other_daemon(&self) -> Self {
         let stored = vec![StoredKek::default(); self.fakes.len()];
-        Self::over(self.settings.clone(), self.fakes.clone(), stored)
+        Self::from_parts(self.settings.clone(), self.fakes.clone(), stored)
     }
 
     /// Simulates a reload that changes each KEK.
     pub(super) fn reload(&self, settings: KeyringSettings) -> Self {
         let parts = settings.keks.iter().zip(&self.fakes).zip(&self.keyring.keks);
-        let keks = parts.map(|((kek, fake), before)| {
-            let kek = new_kek(&settings, kek, fake, before.stored());
-            kek.take_over(before);
+        let keks = parts.map(|((kek, fake), previous)| {
+            let kek = new_kek(&settings, kek, fake, previous.to_stored());
+            kek.inherit_from(previous);
             Arc::new(kek)
         });
         let keyring = Keyring::new(settings.clone(), keks.collect());
         Self { keyring, settings, fakes: self.fakes.clone() }
     }
 
-    /// Simulates a restart of the daemon. The keys in Vault and the data in `state.json` stay.
+    /// Simulates a restart of the daemon, preserving the keys in Vault and the contents of
+    /// `state.json`.
     pub(super) fn restart(self) -> Self {
-        let stored = self.keyring.keks.iter().map(|kek| kek.stored()).collect();
-        Self::over(self.settings, self.fakes, stored)
+        let stored = self.keyring.keks.iter().map(|kek| kek.to_stored()).collect();
+        Self::from_parts(self.settings, self.fakes, stored)
     }
 
     /// Simulates a write of `state.json`.
     pub(super) fn save(&self) {
-        self.keyring.keks.iter().for_each(|kek| kek.check_saved(kek.stored()));
+        for kek in &self.keyring.keks {
+            kek.check_saved(kek.to_stored());
+        }
     }
 
-    /// Sleeps, so that the background tasks run.
-    pub(super) async fn wait(&self, seconds: u64) {
+    /// Sleeps to give the background tasks time to run.
+    pub(super) async fn wait_seconds(&self, seconds: u64) {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
     }
 
-    pub(super) fn script(&self, index: usize) -> MutexGuard<'_, Script> {
-        self.fakes[index].script.lock().unwrap()
+    /// Returns the simulated Vault cluster of the KEK at `index`. The primary KEK has index 0.
+    pub(super) fn fake_vault(&self, index: usize) -> MutexGuard<'_, FakeVault> {
+        self.fakes[index].vault.lock().unwrap()
     }
 
-    pub(super) async fn encrypt(&self, caller: EncryptFor) -> Result<Encrypted, KeyringError> {
-        self.keyring.encrypt(&seed(), caller, soon()).await
+    pub(super) async fn encrypt(&self, caller: EncryptCaller) -> Result<Encrypted, KeyringError> {
+        self.keyring.encrypt(&dek_seed(), caller, call_deadline()).await
     }
 
     pub(super) async fn encrypt_v2(&self) -> Result<Encrypted, KeyringError> {
-        self.encrypt(EncryptFor::V2 { reported: None }).await
+        self.encrypt(EncryptCaller::V2 { reported: None }).await
     }
 
     pub(super) async fn decrypt(&self, ciphertext: &[u8]) -> Result<Plaintext, KeyringError> {
-        self.keyring.decrypt(ciphertext, &DecryptHints::default(), soon()).await
+        self.keyring.decrypt(ciphertext, &DecryptHints::default(), call_deadline()).await
     }
 
-    /// What Status answers: `ok`, the reason, or the RPC error.
-    pub(super) fn status(&self) -> String {
+    /// Returns the `healthz` value of Status, or its RPC error.
+    pub(super) fn healthz(&self) -> String {
         match self.keyring.status() {
             Ok(report) => report.healthz,
             Err(error) => format!("RPC error: {error}"),
         }
     }
 
-    /// The version in the key_id that Status reports.
-    pub(super) fn version(&self) -> String {
+    /// Returns the version in the key_id that Status reports, such as `v1`.
+    pub(super) fn status_version(&self) -> String {
         let report = self.keyring.status().unwrap();
         report.key_id.as_str().split(':').nth(1).unwrap().to_owned()
     }
 }
 
 fn new_kek(
-    all: &KeyringSettings,
+    settings: &KeyringSettings,
     kek: &Arc<KekSettings>,
     fake: &Arc<FakeTransit>,
     stored: StoredKek,
 ) -> Kek {
-    let outage = all.outage.as_ref().map(Outage::new);
-    let (kek, transit) = (Arc::clone(kek), Arc::clone(fake) as _);
-    Kek::new(kek, all.rotation.clone(), outage, transit, stored)
+    let protection = settings.outage.as_ref().map(OutageProtection::new);
+    let transit = Arc::clone(fake) as _;
+    Kek::new(Arc::clone(kek), settings.rotation.clone(), protection, transit, stored)
 }
 
-pub(super) fn seed() -> Plaintext {
+/// Returns a plaintext that stands in for the seed from which kube-apiserver derives its data
+/// encryption keys (DEKs).
+pub(super) fn dek_seed() -> Plaintext {
     Plaintext::new(vec![7; 32])
 }
 
-/// The deadline of a normal call: three seconds.
-pub(super) fn soon() -> Deadline {
+/// Returns the deadline of a typical call, three seconds from now.
+pub(super) fn call_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(3))
 }
 
 // === impl FakeTransit ===
 
 impl FakeTransit {
-    fn new(material: u8) -> Arc<Self> {
-        let script = Script {
-            key: Some(key(1)),
-            material,
+    fn new(key_material: u8) -> Arc<Self> {
+        let vault = FakeVault {
+            key: Some(key_with_version_count(1)),
+            key_material,
             standby: None,
-            leaderless: false,
-            down: false,
+            is_leaderless: false,
+            is_down: false,
             latency: Duration::ZERO,
-            refuse_read: None,
-            refuse_encrypt: None,
-            refuse_decrypt: None,
-            refuse_hmac: None,
-            no_hmac: false,
+            metadata_error: None,
+            encrypt_error: None,
+            decrypt_error: None,
+            hmac_error: None,
+            is_hmac_down: false,
             capabilities: vec!["update"],
-            corrupt: false,
-            asked: 0,
-            encrypts: Vec::new(),
-            decrypts: 0,
+            corrupts_plaintext: false,
+            request_count: 0,
+            encrypt_versions: Vec::new(),
+            decrypt_count: 0,
         };
-        Arc::new(Self { made: Instant::now(), script: Mutex::new(script) })
+        Arc::new(Self { created: Instant::now(), vault: Mutex::new(vault) })
     }
 
-    pub(super) fn asked(&self) -> usize {
-        self.script.lock().unwrap().asked
+    pub(super) fn request_count(&self) -> usize {
+        self.vault.lock().unwrap().request_count
     }
 
     /// Adds a version, created now.
     pub(super) fn rotate(&self) {
         let now = self.vault_now().unwrap();
-        let mut script = self.script.lock().unwrap();
-        let key = script.key.as_mut().unwrap();
+        let mut vault = self.vault.lock().unwrap();
+        let key = vault.key.as_mut().unwrap();
         key.latest_version += 1;
         key.versions.insert(key.latest_version, now);
     }
 
-    async fn answer<R>(
+    /// Simulates one request: applies the latency and any outage, and otherwise calls `handler`.
+    async fn respond<R>(
         &self,
         node: Node,
         deadline: Deadline,
-        answer: impl FnOnce(&mut Script) -> Result<R, Refusal> + Send,
+        handler: impl FnOnce(&mut FakeVault) -> Result<R, Refusal> + Send,
     ) -> Result<R, TransitError> {
-        let latency = self.script.lock().unwrap().latency;
-        let slept = tokio::time::timeout_at(deadline.instant(), tokio::time::sleep(latency)).await;
-        let mut script = self.script.lock().unwrap();
-        script.asked += 1;
+        let latency = self.vault.lock().unwrap().latency;
+        let latency_result =
+            tokio::time::timeout_at(deadline.instant(), tokio::time::sleep(latency)).await;
+        let mut vault = self.vault.lock().unwrap();
+        vault.request_count += 1;
         let unavailable = |kind| {
             let cluster = ClusterName::try_new("default").unwrap();
             TransitCause::Unavailable(Arc::new(CallError { cluster, kind, attempts: Vec::new() }))
         };
-        let cause = if slept.is_err() {
+        let cause = if latency_result.is_err() {
             unavailable(CallErrorKind::Deadline)
-        } else if script.down || script.leaderless && node == Node::Active {
+        } else if vault.is_down || vault.is_leaderless && node == Node::Active {
             unavailable(CallErrorKind::Unavailable)
         } else {
-            match answer(&mut script) {
-                Ok(answer) => return Ok(answer),
+            match handler(&mut vault) {
+                Ok(response) => return Ok(response),
                 Err(refusal) => TransitCause::Refused { refusal, address: "https://fake".into() },
             }
         };
@@ -287,7 +309,7 @@ impl FakeTransit {
     }
 }
 
-impl Script {
+impl FakeVault {
     fn key_at(&self, node: Node) -> Result<&KeyMetadata, Refusal> {
         let standby = self.standby.as_ref().filter(|_| node == Node::Any);
         standby.or(self.key.as_ref()).ok_or(Refusal::KeyNotFound)
@@ -300,13 +322,13 @@ impl TransitKey for FakeTransit {
         plaintext: &'a Plaintext,
         version: Option<u32>,
         deadline: Deadline,
-    ) -> Reply<'a, VaultCiphertext> {
-        Box::pin(self.answer(Node::Any, deadline, move |script| {
-            script.encrypts.push(version);
-            if let Some(refusal) = script.refuse_encrypt.clone() {
+    ) -> TransitFuture<'a, VaultCiphertext> {
+        Box::pin(self.respond(Node::Any, deadline, move |vault| {
+            vault.encrypt_versions.push(version);
+            if let Some(refusal) = vault.encrypt_error.clone() {
                 return Err(refusal);
             }
-            let key = script.key_at(Node::Any)?;
+            let key = vault.key_at(Node::Any)?;
             let version = version.unwrap_or(key.latest_version);
             if version > key.latest_version {
                 return Err(Refusal::NoSuchVersion);
@@ -314,9 +336,9 @@ impl TransitKey for FakeTransit {
             if version < key.min_encryption_version {
                 return Err(Refusal::BelowMinimumEncryption);
             }
-            let mut payload = vec![script.material; 12];
+            let mut payload = vec![vault.key_material; NONCE_LEN];
             payload.extend_from_slice(plaintext.expose());
-            payload.extend_from_slice(&[script.material; 16]);
+            payload.extend_from_slice(&[vault.key_material; TAG_LEN]);
             Ok(VaultCiphertext::try_new(version, &STANDARD.encode(payload)).unwrap())
         }))
     }
@@ -326,13 +348,13 @@ impl TransitKey for FakeTransit {
         ciphertext: &'a VaultCiphertext,
         node: Node,
         deadline: Deadline,
-    ) -> Reply<'a, Plaintext> {
-        Box::pin(self.answer(node, deadline, move |script| {
-            script.decrypts += 1;
-            if let Some(refusal) = script.refuse_decrypt.clone() {
+    ) -> TransitFuture<'a, Plaintext> {
+        Box::pin(self.respond(node, deadline, move |vault| {
+            vault.decrypt_count += 1;
+            if let Some(refusal) = vault.decrypt_error.clone() {
                 return Err(refusal);
             }
-            let key = script.key_at(node)?;
+            let key = vault.key_at(node)?;
             if ciphertext.version() > key.latest_version {
                 return Err(Refusal::TooNew);
             }
@@ -340,44 +362,48 @@ impl TransitKey for FakeTransit {
                 return Err(Refusal::TooOld);
             }
             let payload = STANDARD.decode(ciphertext.payload()).unwrap();
-            if payload[0] != script.material {
+            if payload[0] != vault.key_material {
                 return Err(Refusal::WrongKey);
             }
-            let mut plaintext = payload[12..payload.len() - 16].to_vec();
-            plaintext[0] ^= u8::from(script.corrupt);
+            let mut plaintext = payload[NONCE_LEN..payload.len() - TAG_LEN].to_vec();
+            plaintext[0] ^= u8::from(vault.corrupts_plaintext);
             Ok(Plaintext::new(plaintext))
         }))
     }
 
-    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> Reply<'_, Plaintext> {
-        if self.script.lock().unwrap().no_hmac {
-            let (mount, key, cause) = (String::new(), String::new(), TransitCause::Crowded(1));
-            return Box::pin(async { Err(TransitError { mount, key, cause }) });
+    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> TransitFuture<'_, Plaintext> {
+        if self.vault.lock().unwrap().is_hmac_down {
+            let error = TransitError {
+                mount: String::new(),
+                key: String::new(),
+                cause: TransitCause::QueueFull(1),
+            };
+            return Box::pin(async { Err(error) });
         }
         let input = input.to_vec();
-        Box::pin(self.answer(Node::Any, deadline, move |script| {
-            if let Some(refusal) = script.refuse_hmac.clone() {
+        Box::pin(self.respond(Node::Any, deadline, move |vault| {
+            if let Some(refusal) = vault.hmac_error.clone() {
                 return Err(refusal);
             }
-            let seed = [&*input, &version.to_be_bytes(), &[script.material]].concat();
-            Ok(Plaintext::new(sha2::Sha256::digest(seed).to_vec()))
+            let hash_input = [&*input, &version.to_be_bytes(), &[vault.key_material]].concat();
+            Ok(Plaintext::new(sha2::Sha256::digest(hash_input).to_vec()))
         }))
     }
 
-    fn read(&self, node: Node, deadline: Deadline) -> Reply<'_, KeyMetadata> {
-        Box::pin(self.answer(node, deadline, move |script| match script.refuse_read.clone() {
+    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
+        Box::pin(self.respond(node, deadline, move |vault| match vault.metadata_error.clone() {
             Some(refusal) => Err(refusal),
-            None => script.key_at(node).cloned(),
+            None => vault.key_at(node).cloned(),
         }))
     }
 
-    fn encrypt_capabilities(&self, deadline: Deadline) -> Reply<'_, Vec<String>> {
-        Box::pin(self.answer(Node::Any, deadline, |script| {
-            Ok(script.capabilities.iter().map(|c| (*c).to_owned()).collect())
+    fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {
+        Box::pin(self.respond(Node::Any, deadline, |vault| {
+            Ok(vault.capabilities.iter().map(|capability| (*capability).to_owned()).collect())
         }))
     }
 
     fn vault_now(&self) -> Option<UnixSeconds> {
-        Some(UnixSeconds(START).plus(self.made.elapsed()))
+        Some(UnixSeconds(START).plus(self.created.elapsed()))
     }
 }

@@ -1,12 +1,17 @@
-//! What this node knows about the versions of a Transit key, and whether one was lost.
+//! Tracks the versions of a Transit key, and detects when a version or the whole key is lost.
 //!
-//! Vault's active node decides which versions a key has. [`History`] remembers every version that it
-//! has listed. A standby's list is remembered only after a new version in it has encrypted, or if
-//! only standbys have answered for ten minutes. [`Comparison`] is the result of comparing a new list
-//! with the remembered versions; `ARCHITECTURE.md` has a table of the reactions.
+//! Vault's active node is the authority on which versions exist, and [`History`] records every
+//! version that it lists. A standby's list is recorded in only two cases: when a new version from
+//! that list has been used to encrypt, and when only standbys have responded for ten minutes. Each
+//! new list is compared with the recorded versions. `ARCHITECTURE.md` has a table of the reactions
+//! to each [`Comparison`].
 //!
-//! A Vault leader that was suspended can report an old list for a moment after it resumes. So a
-//! loss only takes effect when a second read, at least five seconds later, has the same result.
+//! An active node that was suspended can briefly return an outdated list after it resumes. A loss
+//! therefore takes effect only after a second metadata fetch, at least five seconds later, confirms
+//! it.
+//!
+//! A version is *archived* if it is below `min_decryption_version`, and *trimmed* if Vault has
+//! permanently deleted it. Vault neither lists nor decrypts such a version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,122 +23,144 @@ use super::rotation::{self, KeyVersion};
 use crate::clock::{UnixSeconds, node_time};
 use crate::transit::{KeyMetadata, Node, VaultCiphertext};
 
-/// The least time between the two reads that confirm a loss.
-pub(super) const CONFIRM_AFTER: Duration = Duration::from_secs(5);
+/// The minimum time between the metadata fetch that suggests a loss and the one that confirms it.
+pub(super) const CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 
-/// If only other nodes have answered for this long, their answers are trusted like those of the
-/// active node. Behind some load balancers, the active node can never be identified.
-const ACTIVE_NODE_MISSING: Duration = Duration::from_secs(600);
+/// If the active node has not responded for this long, any Vault node is trusted in its place. This
+/// is needed because some load balancers make it impossible to identify the active node.
+const TRUST_STANDBYS_AFTER: Duration = Duration::from_secs(600);
 
-/// What this node knows about a Transit key.
+const SECONDS_PER_HOUR: i64 = 3_600;
+
+/// Everything that this control plane node has observed about the versions of a Transit key.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// What is kept in `state.json`, except for `samples`.
-    pub(super) known: KeyRecord,
-    /// A ciphertext of the newest version that has encrypted, which contains no secret. If the key is
-    /// found in another cluster, it must decrypt this: one automation run can create keys in two
-    /// clusters within the same second.
-    pub(super) sample: Option<VaultCiphertext>,
-    /// The metadata in use. Contains only what is known of the versions that Vault lists now. `None`
-    /// until the key was read.
+    /// The state that is saved in `state.json`. Its `canaries` field is filled in only when saving.
+    pub(super) record: KeyRecord,
+    /// The *canary*: a ciphertext of a fixed test value, kept from a self-test of the newest
+    /// version that has been used. It contains no secret.
+    ///
+    /// If another Vault cluster starts responding, its key must decrypt the canary to prove that it
+    /// is the same key. Comparing creation times is not enough, because automation can create keys
+    /// in two clusters within the same second.
+    pub(super) canary: Option<VaultCiphertext>,
+    /// The current metadata, limited to the listed versions that can be trusted. `None` until the
+    /// metadata has been fetched.
     pub(super) metadata: Option<KeyMetadata>,
-    /// Since when only nodes other than the active one have answered.
-    without_active: Option<Instant>,
-    /// A loss that a second read has to confirm, and when the first answer arrived.
-    pub(super) suspected: Option<(Comparison, Instant)>,
+    /// When responses stopped coming from the active node.
+    active_node_missing_since: Option<Instant>,
+    /// A loss that is waiting to be confirmed by a second metadata fetch, and when it was first
+    /// observed.
+    pub(super) suspected_loss: Option<(Comparison, Instant)>,
 }
 
-/// A [`History`] in `state.json`. Older releases read this, too, so it can only get new fields.
+/// The form in which a [`History`] is saved in `state.json`. Older releases also read this, so
+/// fields can be added but not changed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct KeyRecord {
-    /// The remembered versions, with their creation times. Those that a restore of Vault has removed
-    /// are deleted.
+    /// The recorded versions and their creation times. A version is removed from this map if it
+    /// disappears when Vault is restored from a backup.
     pub versions: BTreeMap<u32, UnixSeconds>,
-    /// The version that was chosen last.
+    /// The version that was most recently selected to encrypt, called the active version.
     pub active: Option<u32>,
-    /// When the active version last encrypted and decrypted a value, by this machine's clock.
+    /// When the active version last encrypted and decrypted a value, according to this control
+    /// plane node's clock.
     pub last_success: Option<UnixSeconds>,
-    /// What happened to the key, if data may be lost.
+    /// Set if the key has changed in a way that may lose data.
     pub fault: Option<KeyFault>,
-    /// The versions that kube-apiserver has used since Vault last listed them.
+    /// The versions that kube-apiserver has used while they were archived, or may have been.
     pub needed: BTreeSet<u32>,
-    /// When kube-apiserver last needed Vault to decrypt, although outage protection was on.
+    /// When a Decrypt call last required Vault even though outage protection (see
+    /// [`super::outage`]) was enabled.
     pub vault_needed: Option<UnixSeconds>,
-    /// The Vault cluster that had these versions.
+    /// The ID of the Vault cluster that listed these versions.
     pub cluster_id: Option<String>,
-    pub samples: BTreeMap<u32, String>,
+    /// The canary ciphertext (see `History::canary`), indexed by its key version.
+    #[serde(rename = "samples")]
+    pub canaries: BTreeMap<u32, String>,
 }
 
-/// A change of the key that loses data.
+/// A change to the key that can make existing data unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum KeyFault {
-    /// Vault was restored from an older state, which does not have this version. This is reported
-    /// until the version is back, or `retired` names it.
+    /// Vault was restored from a backup that does not contain this version. The fault is reported
+    /// until the version reappears or is listed in the `retired` setting.
     VersionLost {
         /// The newest version that was lost.
         version: u32,
-        /// When it was created, by Vault's clock.
-        #[serde(default)] // for a state file of an older release
+        /// When the version was created, according to Vault's clock.
+        #[serde(default)] // missing in state files from older releases
         created: UnixSeconds,
-        /// When this node noticed it, by its own clock.
+        /// When this control plane node detected the loss, according to its own clock.
         noticed: UnixSeconds,
     },
-    /// None of the versions that this node has seen exists any more.
+    /// Vault has none of the versions that this control plane node has seen.
     Replaced,
 }
 
-/// The result of comparing a list of versions with the remembered ones.
+/// The result of comparing the versions that Vault lists with the recorded ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// The newest remembered version is still there.
+    /// The newest recorded version is still listed.
     Healthy,
-    /// Every listed version is newer than the remembered ones.
+    /// Every listed version is newer than the recorded ones, which have been archived or trimmed.
     Trimmed,
-    /// The newest remembered version is lost, but an older one is unchanged.
-    Restored { lost: u32 },
-    /// No remembered version is listed, and the list is empty or reuses old version numbers.
+    /// The newest recorded version is lost, but an older one is unchanged, as happens when Vault is
+    /// restored from an older backup.
+    RolledBack { lost: u32 },
+    /// No recorded version is listed, and the list is empty or reuses old version numbers.
     Replaced,
 }
 
 // === impl History ===
 
 impl History {
-    pub(super) fn record(&self) -> KeyRecord {
+    /// Returns the record to save in `state.json`.
+    pub(super) fn to_record(&self) -> KeyRecord {
+        // The file is written whenever the record changes, so round the time to keep writes rare.
+        let round_to_hour =
+            |time: UnixSeconds| UnixSeconds(time.0 / SECONDS_PER_HOUR * SECONDS_PER_HOUR);
         KeyRecord {
-            // To the hour, so that the file is rarely written.
-            vault_needed: self.known.vault_needed.map(|at| UnixSeconds(at.0 / 3_600 * 3_600)),
-            samples: self.sample.iter().map(|it| (it.version(), it.to_vault())).collect(),
-            ..self.known.clone()
+            vault_needed: self.record.vault_needed.map(round_to_hour),
+            canaries: self
+                .canary
+                .iter()
+                .map(|canary| (canary.version(), canary.to_vault()))
+                .collect(),
+            ..self.record.clone()
         }
     }
 
-    /// Adds what an earlier process, or this one with another configuration, has recorded. The next
-    /// list of versions is compared with it.
-    pub(super) fn recall(&mut self, earlier: KeyRecord) {
-        let known = &mut self.known;
-        // If this process has already seen a replacement, its versions must not hide that.
+    /// Merges in a record from an earlier process, or from before a reload. The next list of
+    /// versions is compared with the result.
+    pub(super) fn restore(&mut self, earlier: KeyRecord) {
+        let record = &mut self.record;
+        // The earlier versions take precedence. This process may have already fetched the metadata
+        // of a replacement key, whose versions would otherwise hide the loss.
         if !earlier.versions.is_empty() {
-            (known.versions, known.needed) = (earlier.versions, earlier.needed);
+            record.versions = earlier.versions;
+            record.needed = earlier.needed;
         }
-        known.active = known.active.max(earlier.active);
-        known.last_success = known.last_success.max(earlier.last_success);
-        known.fault = known.fault.or(earlier.fault);
-        known.vault_needed = known.vault_needed.max(earlier.vault_needed);
-        known.cluster_id = earlier.cluster_id.or(known.cluster_id.take());
-        let sample = earlier.samples.values().next_back();
-        let sample = sample.and_then(|text| VaultCiphertext::parse(text));
-        self.sample = sample.or(self.sample.take());
+        record.active = record.active.max(earlier.active);
+        record.last_success = record.last_success.max(earlier.last_success);
+        record.fault = record.fault.or(earlier.fault);
+        record.vault_needed = record.vault_needed.max(earlier.vault_needed);
+        record.cluster_id = earlier.cluster_id.or(record.cluster_id.take());
+
+        let earlier_canary =
+            earlier.canaries.values().next_back().and_then(|text| VaultCiphertext::parse(text));
+        self.canary = earlier_canary.or(self.canary.take());
     }
 
     pub(super) fn is_replaced(&self) -> bool {
-        self.known.fault == Some(KeyFault::Replaced)
+        self.record.fault == Some(KeyFault::Replaced)
     }
 
-    /// The version that a restore of Vault has removed.
+    /// Returns the version that was lost when Vault was restored from a backup, if any.
     pub(super) fn lost_version(&self) -> Option<KeyVersion> {
-        match self.known.fault {
+        match self.record.fault {
             Some(KeyFault::VersionLost { version: number, created, .. }) => {
                 Some(KeyVersion { number, created })
             }
@@ -141,147 +168,206 @@ impl History {
         }
     }
 
-    /// The versions that Vault no longer decrypts, because `min_decryption_version` was raised or they
-    /// were trimmed. `is_needed` selects those that kube-apiserver needs, or the others.
-    pub(super) fn archived(&self, is_needed: bool) -> Vec<KeyVersion> {
-        let first = self.metadata.as_ref().and_then(|listed| listed.versions.keys().next());
-        let archived = self.known.versions.range(..first.unwrap_or(&0));
-        let archived = archived.filter(|(it, _)| self.known.needed.contains(*it) == is_needed);
-        archived.map(|(&number, &created)| KeyVersion { number, created }).collect()
+    /// Returns the versions that Vault no longer decrypts, because they were trimmed or are below
+    /// `min_decryption_version`.
+    fn archived_versions(&self) -> impl Iterator<Item = KeyVersion> {
+        let oldest_listed = self.metadata.as_ref().and_then(|key| key.versions.keys().next());
+        let archived = self.record.versions.range(..oldest_listed.unwrap_or(&0));
+        archived.map(|(&number, &created)| KeyVersion { number, created })
     }
 
-    /// Records that kube-apiserver needs a version. This matters if Vault no longer decrypts it, or if
-    /// Vault is silent and may say so later. A need while Vault lists the version says nothing:
-    /// `reencrypt` reads old objects, and then they may be archived at once.
-    pub(super) fn need(&mut self, number: u32, is_silent: bool) {
-        let listed = self.metadata.as_ref().filter(|_| !is_silent);
-        let is_listed = listed.is_some_and(|it| it.versions.contains_key(&number));
-        if self.known.versions.contains_key(&number) && !is_listed {
-            self.known.needed.insert(number);
+    /// Returns the archived and trimmed versions that kube-apiserver still needs.
+    pub(super) fn needed_archived_versions(&self) -> Vec<KeyVersion> {
+        let needed = &self.record.needed;
+        self.archived_versions().filter(|version| needed.contains(&version.number)).collect()
+    }
+
+    /// Returns the archived and trimmed versions that kube-apiserver has not needed.
+    pub(super) fn unneeded_archived_versions(&self) -> Vec<KeyVersion> {
+        let needed = &self.record.needed;
+        self.archived_versions().filter(|version| !needed.contains(&version.number)).collect()
+    }
+
+    /// Records that kube-apiserver needs version `number`, if that version is archived or might be
+    /// archived because the metadata is stale.
+    ///
+    /// A version that Vault still lists is not marked. Otherwise, `reencrypt` would mark the old
+    /// versions when it reads the objects, even though those versions are safe to archive
+    /// immediately afterward.
+    pub(super) fn mark_needed(&mut self, number: u32, is_metadata_stale: bool) {
+        let fresh_metadata = self.metadata.as_ref().filter(|_| !is_metadata_stale);
+        let is_listed = fresh_metadata.is_some_and(|key| key.versions.contains_key(&number));
+        if self.record.versions.contains_key(&number) && !is_listed {
+            self.record.needed.insert(number);
         }
     }
 
-    /// Stops reporting the versions that nothing needs.
+    /// Stops reporting versions as lost or needed if the operator has declared them obsolete in the
+    /// `retired` setting.
     pub(super) fn retire(&mut self, is_retired: impl Fn(KeyVersion) -> bool) {
         if self.lost_version().is_some_and(&is_retired) {
-            self.known.fault = None;
+            self.record.fault = None;
         }
-        for (&number, &created) in &self.known.versions {
+        for (&number, &created) in &self.record.versions {
             if is_retired(KeyVersion { number, created }) {
-                self.known.needed.remove(&number);
+                self.record.needed.remove(&number);
             }
         }
     }
 
-    /// Updates what is known with the answer of `node` to a read that was sent at `asked`. `listed` is
-    /// `None` if the key was not found.
-    pub(super) fn observe(&mut self, mut listed: Option<KeyMetadata>, node: Node, asked: Instant) {
+    /// Updates the history with the result of a metadata request that was sent to `node` at
+    /// `requested_at`. `listed` is `None` if the key was not found.
+    pub(super) fn observe(
+        &mut self,
+        mut listed: Option<KeyMetadata>,
+        node: Node,
+        requested_at: Instant,
+    ) {
         if node == Node::Active {
-            self.without_active = None;
-        } else if self.without_active.get_or_insert_with(Instant::now).elapsed()
-            < ACTIVE_NODE_MISSING
-        {
-            return self.observe_other(listed);
-        } else if let Some(listed) = &mut listed {
-            self.remove_lost(listed);
-        }
-        let was_replaced = self.is_replaced();
-        let found = match self.compare(listed.as_ref()) {
-            // The replacement has newer versions now, but it is still not the original key.
-            Comparison::Trimmed if was_replaced => Comparison::Replaced,
-            found => found,
-        };
-        let is_loss = matches!(found, Comparison::Restored { .. } | Comparison::Replaced);
-        let is_known = found == Comparison::Replaced && was_replaced;
-        if is_loss && !is_known {
-            match self.suspected.filter(|(before, _)| *before == found) {
-                None => {
-                    self.suspected = Some((found, Instant::now()));
-                    return;
-                }
-                Some((_, since)) if asked < since + CONFIRM_AFTER => return,
-                Some(_) => {} // it is confirmed
+            self.active_node_missing_since = None;
+        } else {
+            let missing_since = self.active_node_missing_since.get_or_insert_with(Instant::now);
+            if missing_since.elapsed() < TRUST_STANDBYS_AFTER {
+                self.observe_untrusted(listed);
+                return;
+            }
+            if let Some(listed) = &mut listed {
+                self.remove_lost_versions(listed);
             }
         }
 
-        (self.suspected, self.metadata) = (None, None);
-        if found == Comparison::Replaced {
-            self.known.fault = Some(KeyFault::Replaced);
+        let comparison = match self.compare(listed.as_ref()) {
+            // A replacement key that has been rotated and trimmed can look like the trimmed
+            // original, but it is still a different key.
+            Comparison::Trimmed if self.is_replaced() => Comparison::Replaced,
+            comparison => comparison,
+        };
+        let is_new_loss = match comparison {
+            Comparison::Healthy | Comparison::Trimmed => false,
+            Comparison::RolledBack { .. } => true,
+            Comparison::Replaced => !self.is_replaced(),
+        };
+        if is_new_loss && !self.confirm_loss(comparison, requested_at) {
             return;
         }
-        if was_replaced {
-            self.known.fault = None; // the original is back
+        self.apply(comparison, listed);
+    }
+
+    /// Returns whether a metadata request that was sent at `requested_at` confirms an already
+    /// suspected `loss`. If `loss` is new, records it as suspected and returns `false`.
+    fn confirm_loss(&mut self, loss: Comparison, requested_at: Instant) -> bool {
+        match self.suspected_loss {
+            Some((suspected, since)) if suspected == loss => {
+                requested_at >= since + CONFIRMATION_DELAY
+            }
+            _ => {
+                self.suspected_loss = Some((loss, Instant::now()));
+                false
+            }
         }
-        let Some(listed) = listed else { return }; // the active node has never listed this key
-        if let Comparison::Restored { lost } = found {
-            let (created, noticed) = (self.known.versions[&lost], node_time());
-            self.known.fault = Some(KeyFault::VersionLost { version: lost, created, noticed });
-            (self.known.active, self.sample) = (None, None);
+    }
+
+    /// Accepts `listed` as the current metadata, and updates the fault to match `comparison`.
+    fn apply(&mut self, comparison: Comparison, listed: Option<KeyMetadata>) {
+        self.suspected_loss = None;
+        self.metadata = None;
+        if comparison == Comparison::Replaced {
+            self.record.fault = Some(KeyFault::Replaced);
+            return;
         }
-        self.remember(&listed);
-        if self.lost_version().is_some_and(|lost| self.knows(lost.number, lost.created)) {
-            self.known.fault = None; // it is back
+        if self.is_replaced() {
+            // The original key has been restored.
+            self.record.fault = None;
+        }
+
+        // If the key is missing, this point is reached only if no version has ever been recorded.
+        let Some(listed) = listed else { return };
+        if let Comparison::RolledBack { lost } = comparison {
+            self.record.fault = Some(KeyFault::VersionLost {
+                version: lost,
+                created: self.record.versions[&lost],
+                noticed: node_time(),
+            });
+            self.record.active = None;
+            self.canary = None;
+        }
+
+        self.record_versions(&listed);
+        if self.lost_version().is_some_and(|lost| self.is_recorded(lost.number, lost.created)) {
+            // The lost version has reappeared.
+            self.record.fault = None;
         }
         self.metadata = Some(listed);
     }
 
-    /// Compares the listed versions with the remembered ones.
+    /// Compares the listed versions with the recorded ones.
     fn compare(&self, listed: Option<&KeyMetadata>) -> Comparison {
         let is_listed = |(number, created): (&u32, &UnixSeconds)| {
             listed.is_some_and(|listed| listed.versions.get(number) == Some(created))
         };
-        let first = listed.and_then(|listed| listed.versions.keys().next());
-        match self.known.versions.last_key_value() {
+        let oldest_listed = listed.and_then(|listed| listed.versions.keys().next());
+        match self.record.versions.last_key_value() {
             None => Comparison::Healthy,
             Some(newest) if is_listed(newest) => Comparison::Healthy,
-            Some((newest, _)) if first.is_some_and(|first| first > newest) => Comparison::Trimmed,
-            Some((newest, _)) if self.known.versions.iter().any(is_listed) => {
-                Comparison::Restored { lost: *newest }
+            Some((newest, _)) if oldest_listed.is_some_and(|oldest| oldest > newest) => {
+                Comparison::Trimmed
+            }
+            Some((newest, _)) if self.record.versions.iter().any(is_listed) => {
+                Comparison::RolledBack { lost: *newest }
             }
             Some(_) => Comparison::Replaced,
         }
     }
 
-    /// Remembers the versions that the active node has listed.
-    fn remember(&mut self, listed: &KeyMetadata) {
-        let KeyRecord { versions, needed, .. } = &mut self.known;
-        let last = listed.versions.keys().next_back();
-        // Newer versions were removed by a restore of Vault.
-        versions.retain(|number, _| Some(number) <= last);
-        needed.retain(|it| versions.contains_key(it) && !listed.versions.contains_key(it));
+    /// Records the versions from a trusted list.
+    fn record_versions(&mut self, listed: &KeyMetadata) {
+        let KeyRecord { versions, needed, .. } = &mut self.record;
+        let newest_listed = listed.versions.keys().next_back();
+        // Drop recorded versions that are newer than every listed one. They disappeared when Vault
+        // was restored from a backup.
+        versions.retain(|number, _| Some(number) <= newest_listed);
+        needed.retain(|number| {
+            versions.contains_key(number) && !listed.versions.contains_key(number)
+        });
         versions.extend(&listed.versions);
     }
 
-    fn knows(&self, number: u32, created: UnixSeconds) -> bool {
-        self.known.versions.get(&number) == Some(&created)
+    fn is_recorded(&self, number: u32, created: UnixSeconds) -> bool {
+        self.record.versions.get(&number) == Some(&created)
     }
 
-    /// Removes the versions that were lost in a restore of Vault, because a standby may still list
-    /// them. A version that was created later with the same number stays.
-    fn remove_lost(&self, listed: &mut KeyMetadata) {
-        let Some(KeyFault::VersionLost { version: lost, noticed, .. }) = self.known.fault else {
+    /// Removes lost versions from `listed`, because a standby may still list them. A version that
+    /// was created later with the same number is kept.
+    fn remove_lost_versions(&self, listed: &mut KeyMetadata) {
+        let Some(KeyFault::VersionLost { version: lost, noticed, .. }) = self.record.fault else {
             return;
         };
         listed.versions.retain(|number, created| {
-            *number < lost || *created > noticed || self.knows(*number, *created)
+            *number < lost || *created > noticed || self.is_recorded(*number, *created)
         });
         listed.latest_version = listed.versions.keys().next_back().copied().unwrap_or_default();
     }
 
-    /// Uses only those of the `listed` versions that were known before. While `addr` contains a copy of the
-    /// Vault, it may have answered, and each of the two may have versions that the other one lacks.
-    pub(super) fn observe_copy(&mut self, listed: Option<KeyMetadata>) {
-        (self.suspected, self.metadata) = (None, None);
-        self.observe_other(listed);
+    /// Like [`Self::observe`], for when the `addr` setting includes both a Vault cluster and a
+    /// clone of it.
+    ///
+    /// Either cluster may have responded, and each may have versions that the other lacks, so only
+    /// previously recorded versions are used.
+    pub(super) fn observe_with_cloned_cluster(&mut self, listed: Option<KeyMetadata>) {
+        self.suspected_loss = None;
+        self.metadata = None;
+        self.observe_untrusted(listed);
     }
 
-    /// Uses the first list after a start, even if it comes from a standby. Such a list can be
-    /// outdated, or contain versions that a restore has removed. So it is reduced to the remembered
-    /// versions, if there are any.
-    fn observe_other(&mut self, listed: Option<KeyMetadata>) {
+    /// Uses a list of versions from a source that is not authoritative, such as a standby, but only
+    /// if there is no metadata yet.
+    ///
+    /// The list may be outdated, or may contain versions that were lost when Vault was restored. If
+    /// any versions are recorded, the list is therefore limited to those.
+    fn observe_untrusted(&mut self, listed: Option<KeyMetadata>) {
         let Some(mut listed) = listed.filter(|_| self.metadata.is_none()) else { return };
-        if !self.known.versions.is_empty() {
-            listed.versions.retain(|number, created| self.knows(*number, *created));
+        if !self.record.versions.is_empty() {
+            listed.versions.retain(|number, created| self.is_recorded(*number, *created));
         }
         if let Some((latest, _)) = listed.versions.last_key_value() {
             listed.latest_version = *latest;
@@ -289,53 +375,59 @@ impl History {
         }
     }
 
-    /// The version that encrypts at `now`, by Vault's clock. If the metadata `is_outdated`, the
-    /// version that encrypted last stays active as long as it may encrypt.
+    /// Selects the version that encrypts, called the active version, as of `now`. `now` is a time
+    /// on Vault's clock. While the metadata is stale, the active version does not change for as
+    /// long as it can encrypt.
     ///
     /// # Errors
-    /// The reason why no version may encrypt, or `None` if the key was not read yet.
-    pub(super) fn choose(
+    /// Returns the reason that no version can encrypt, or `None` if the metadata has not been
+    /// fetched yet.
+    pub(super) fn select_active(
         &mut self,
         pinned: Option<u32>,
         activation_delay: Duration,
         now: UnixSeconds,
-        is_outdated: bool,
+        is_metadata_stale: bool,
     ) -> Result<KeyVersion, Option<String>> {
         let key = self.metadata.as_ref().ok_or(None)?;
-        let last = self.known.active.filter(|last| key.may_encrypt(*last));
-        let only = pinned.or(last.filter(|_| is_outdated));
+        let previous = self.record.active.filter(|number| key.may_encrypt(*number));
+        let required = pinned.or(previous.filter(|_| is_metadata_stale));
         let is_due = |version: KeyVersion| version.created.plus(activation_delay) <= now;
-        let active = rotation::pick(key, last, only, is_due)?;
+
+        let active = rotation::select_version(key, previous, required, is_due)?;
         if pinned.is_none() {
-            self.known.active = Some(active.number);
+            self.record.active = Some(active.number);
         }
         Ok(active)
     }
 
-    /// The version that local keys use before the first read of the key: `pinned`, or the
-    /// one that was chosen last. `None` after that read.
-    pub(super) fn remembered_version(&self, pinned: Option<u32>) -> Option<KeyVersion> {
+    /// Returns the version to use with local keys (see [`super::outage`]) until the metadata has
+    /// been fetched: `pinned`, or else the version that was last active, usually before a restart.
+    /// Returns `None` once metadata is available.
+    pub(super) fn version_before_first_fetch(&self, pinned: Option<u32>) -> Option<KeyVersion> {
         if self.metadata.is_some() {
             return None;
         }
-        let number = pinned.or(self.known.active)?;
-        Some(KeyVersion { number, created: *self.known.versions.get(&number)? })
+        let number = pinned.or(self.record.active)?;
+        Some(KeyVersion { number, created: *self.record.versions.get(&number)? })
     }
 
-    /// Records that `version` has encrypted and decrypted a value. Objects may need this version
-    /// from now on. So the current list is remembered even if only a standby has reported it.
-    pub(super) fn succeeded(&mut self, version: Option<KeyVersion>) {
-        self.known.last_success = Some(node_time());
-        let versions = &self.known.versions;
+    /// Records that `version` encrypted and decrypted a value. Objects may depend on this version
+    /// from now on, so the current list is recorded even if it came from a standby.
+    pub(super) fn record_success(&mut self, version: Option<KeyVersion>) {
+        self.record.last_success = Some(node_time());
+
+        let versions = &self.record.versions;
         let is_new = |version: KeyVersion| !versions.contains_key(&version.number);
-        // The list of a replacement must not hide that the remembered versions are gone.
-        let is_same = |(number, created)| versions.get(number).is_none_or(|known| known == created);
+        // The versions of a replacement key must not hide the loss of the recorded ones.
+        let is_consistent =
+            |(number, created)| versions.get(number).is_none_or(|recorded| recorded == created);
         if let Some(metadata) = &self.metadata
             && version.is_some_and(is_new)
-            && metadata.versions.iter().all(is_same)
+            && metadata.versions.iter().all(is_consistent)
         {
             for (number, created) in &metadata.versions {
-                self.known.versions.entry(*number).or_insert(*created);
+                self.record.versions.entry(*number).or_insert(*created);
             }
         }
     }

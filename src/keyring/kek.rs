@@ -1,7 +1,14 @@
-//! One KEK: encrypts and decrypts with a Transit key, and reports the KMS v2 Status.
+//! A single key encryption key (KEK), backed by a Transit key in Vault.
 //!
-//! With outage protection, local keys encrypt and decrypt instead of Vault: see `local`. In the
-//! background, `upkeep` reads the key's metadata and tests the key. `status` says what works.
+//! This file defines [`Kek`] and its state, and implements encryption and decryption through Vault.
+//! The rest of the implementation is in submodules:
+//!
+//! - `versions` selects the key version and key_id for a call.
+//! - `local` encrypts and decrypts with local keys when outage protection is enabled. Both terms
+//!   are explained in [`super::outage`].
+//! - `refresh` fetches the key's metadata in the background.
+//! - `self_test` periodically encrypts and decrypts a test value.
+//! - `status` reports the KMS v2 Status and the findings (health reports) for operators.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -16,316 +23,368 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::envelope::Ciphertext;
 use super::history::{History, KeyRecord};
-use super::outage::{LocalKeys, Outage, StoredKey};
-use super::rotation::{
-    KeyVersion, detects_wrong_key, only_decrypts, usable_versions, why_unusable,
-};
-use super::{EncryptFor, Encrypter, KeyId, KeyLoss, KeyringError, key_id};
+use super::outage::{LocalKeys, OutageProtection, StoredKey};
+use super::rotation::KeyVersion;
+use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError};
 use crate::clock::{Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{
-    KeyMetadata, Node, Refusal, TransitCause, TransitError, TransitKey, VaultCiphertext,
-};
+use crate::transit::{Node, Refusal, TransitCause, TransitError, TransitKey, VaultCiphertext};
 
 mod local;
+mod refresh;
+mod self_test;
 mod status;
-mod upkeep;
+mod versions;
 
-/// The least time that the active node has to answer before another node is asked.
-const ASK_OTHERS_AFTER: Duration = Duration::from_millis(250);
-/// How long a read of the metadata may take.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between attempts to read a key that a call needs.
-const RETRY: Duration = Duration::from_millis(250);
-/// The timeout of a self-test, equal to kube-apiserver's default timeout of a KMS call.
+/// The minimum time to wait for Vault's active node before also sending the request to another
+/// Vault node.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// To verify a new ciphertext, the daemon asks the active node to decrypt it. If that takes this
+/// many times as long as the encrypt request did, the daemon also tries other Vault nodes.
+const VERIFY_HEDGE_FACTOR: u32 = 4;
+
+/// The timeout for fetching the key's metadata.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The delay between attempts to fetch the metadata while a call is waiting for it.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The timeout for a self-test. It matches kube-apiserver's default timeout for KMS calls.
 const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest pause between failed self-tests. This equals the pause between kube-apiserver's
-/// Status calls while Status reports an error.
-const SELF_TEST_BACKOFF: Duration = Duration::from_secs(10);
-/// The longest time without a self-test or a verified Encrypt.
-const SELF_TEST_PERIOD: Duration = Duration::from_secs(60);
 
+/// The backoff after the first failed metadata fetch or self-test. It doubles with each further
+/// failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The plaintext of a self-test. It is the same length as the seeds from which kube-apiserver
+/// derives its data encryption keys (DEKs).
+const TEST_VALUE: &[u8; 32] = b"vault-kms-proxy tests this key.\n";
+
+/// Reported while a suspected loss of key versions is waiting to be confirmed by a second metadata
+/// fetch.
+const SUSPECTED_LOSS: &str = "Vault is missing key versions that this node has used. The daemon \
+    will check again in a few seconds. Do not restart kube-apiserver until then, because its cache \
+    may hold the only readable copy of your Secrets";
+
+/// A configured KEK and everything that this control plane node has observed about its Transit key.
 pub struct Kek {
     pub settings: Arc<KekSettings>,
     pub rotation: RotationSettings,
     transit: Arc<dyn TransitKey>,
     state: Mutex<State>,
-    reads: watch::Sender<Reads>,
-    read_now: Notify,
-    test_now: Notify,
+    refresh_progress: watch::Sender<RefreshProgress>,
+    /// Wakes the refresh task early.
+    wake_refresh: Notify,
+    /// Wakes the self-test task early.
+    wake_self_test: Notify,
 }
 
-/// The current state of the KEK. Its lock is never held across an `await`.
+/// The mutable state of a KEK. Its lock is never held across an `await`.
 #[derive(Debug, Default)]
 struct State {
     history: History,
     local_keys: LocalKeys,
-    /// Why the last read of the metadata failed; `None` if it succeeded.
-    read_error: Option<TransitError>,
-    /// Whether the token may encrypt with the key, but may neither read nor create the key.
-    read_denied: bool,
-    /// How a loss of the key looks, according to the last read that showed whether the key exists.
-    loss: KeyLoss,
-    /// Whether a key in an HSM has rejected a damaged ciphertext.
-    is_authenticated: bool,
+    /// The error from the last metadata fetch, or `None` if it succeeded.
+    metadata_error: Option<TransitError>,
+    /// Whether the Vault token is allowed to encrypt with the key, but not to create the key or
+    /// fetch its metadata.
+    is_encrypt_only: bool,
+    /// The cause to report if the key is lost, based on the last metadata fetch that showed whether
+    /// the key exists.
+    loss_cause: KeyLoss,
+    /// Whether an HSM-backed key has been shown to use authenticated encryption, by rejecting a
+    /// tampered ciphertext.
+    has_authenticated_cipher: bool,
+    /// When the key last encrypted a value and decrypted it correctly.
     last_success: Option<Instant>,
-    /// Why the last self-test or verification failed; `None` if it succeeded.
-    test_error: Option<KeyringError>,
-    /// When a request, not a self-test, last needed this KEK to decrypt. An earlier process may have
-    /// needed it just before the start.
+    /// The error from the last self-test or verification of a new ciphertext, or `None` if it
+    /// succeeded.
+    round_trip_error: Option<KeyringError>,
+    /// When a Decrypt call (other than a test request from an operator command) last needed this
+    /// KEK for decryption. After a restart, the initial value is the startup time, because the
+    /// previous process may have just used the KEK.
     last_decrypt: Option<Instant>,
-    /// The key_ids of versions whose loss is not reported.
+    /// The key_ids that the operator has listed in the `retired` setting as no longer needed. The
+    /// loss of these versions is not reported.
     retired: Vec<String>,
-    /// The active version that was logged last.
-    logged: Option<KeyVersion>,
-    /// See [`Kek::upkeep`].
-    upkeep: Weak<OwnedTask>,
+    /// The version that was most recently logged as active.
+    logged_version: Option<KeyVersion>,
+    /// See [`Kek::refresh_task`].
+    refresh_task: Weak<OwnedTask>,
 }
 
-/// What `state.json` contains of a KEK. Its name and `epoch` identify it, but not its path in Vault,
-/// because a key may move to another path.
+/// A KEK's entry in `state.json`.
+///
+/// An entry is identified by `name` and `epoch`, the setting that an operator changes to
+/// acknowledge that the old versions of a key are lost. The path in Vault is deliberately left out,
+/// because a key can be moved to a different path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKek {
     pub name: String,
     pub epoch: Option<String>,
     pub record: KeyRecord,
-    /// Empty without outage protection.
+    /// The saved local keys. Empty unless outage protection is enabled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sealed_keys: Vec<StoredKey>,
 }
 
-/// Reads of the metadata, counted so that callers can wait for the next one.
+/// Counts metadata fetches, so that a caller can wait for the next one to finish.
 #[derive(Clone, Copy, Debug, Default)]
-struct Reads {
+struct RefreshProgress {
     started: u64,
     finished: u64,
-    /// Whether the local keys were tested or derived after the first one.
-    is_prepared: bool,
+    /// Whether the first attempt to test and derive the local keys has finished.
+    local_keys_initialized: bool,
 }
 
 // === impl Kek ===
 
 impl Kek {
-    /// Creates a KEK that uses the key behind `transit`. `stored` comes from the previous
-    /// configuration or from an earlier process.
+    /// Creates a KEK for the Transit key that `transit` accesses.
+    ///
+    /// `stored` is the state from the previous configuration or from an earlier process.
     pub fn new(
         settings: Arc<KekSettings>,
         rotation: RotationSettings,
-        outage: Option<Outage>,
+        protection: Option<OutageProtection>,
         transit: Arc<dyn TransitKey>,
         stored: StoredKek,
     ) -> Self {
-        let last_success = stored.record.last_success;
-        let age = last_success.and_then(|at| u64::try_from(node_time().0 - at.0).ok());
-        let last_success = age.and_then(|age| Instant::now().checked_sub(Duration::from_secs(age)));
-        let local_keys = LocalKeys::new(outage, record_identity(&settings));
+        let state = State {
+            last_success: stored.record.last_success.and_then(to_instant),
+            local_keys: LocalKeys::new(protection, record_associated_data(&settings)),
+            last_decrypt: (!stored.record.versions.is_empty()).then(Instant::now),
+            ..State::default()
+        };
         let kek = Self {
             settings,
             rotation,
             transit,
-            state: Mutex::new(State {
-                local_keys,
-                last_success,
-                last_decrypt: (!stored.record.versions.is_empty()).then(Instant::now),
-                ..State::default()
-            }),
-            reads: watch::Sender::default(),
-            read_now: Notify::new(),
-            test_now: Notify::new(),
+            state: Mutex::new(state),
+            refresh_progress: watch::Sender::default(),
+            wake_refresh: Notify::new(),
+            wake_self_test: Notify::new(),
         };
-        kek.recall(stored);
+        kek.restore(stored);
         kek
     }
 
-    /// Continues with what `before` has in memory, which had another configuration.
-    pub fn take_over(&self, before: &Self) {
-        let (state, before) = (&mut *self.state.lock(), before.state.lock());
-        state.last_decrypt = before.last_decrypt;
-        state.local_keys.take_over(&before.local_keys);
+    /// Copies the in-memory state of `previous`, which this KEK replaces during a reload.
+    pub fn inherit_from(&self, previous: &Self) {
+        let state = &mut *self.state.lock();
+        let previous_state = previous.state.lock();
+        state.last_decrypt = previous_state.last_decrypt;
+        state.local_keys.inherit_from(&previous_state.local_keys);
     }
 
-    /// Changes the settings of the outage protection.
-    pub fn protect(&self, outage: Option<&Outage>) {
+    /// Applies new outage protection settings. `None` disables outage protection.
+    pub fn set_outage_protection(&self, protection: Option<&OutageProtection>) {
         let state = &mut *self.state.lock();
-        state.local_keys.protect(outage, &mut state.history.known.active);
-        if outage.is_none() {
-            metrics::set(Metric::ProtectedUntil, f64::NAN, &self.label());
-            metrics::set(Metric::SealKeyLost, f64::NAN, &self.label());
+        state.local_keys.set_outage_protection(protection, &mut state.history.record.active);
+        if protection.is_none() {
+            metrics::set(Metric::ProtectedUntil, f64::NAN, &self.metric_labels());
+            metrics::set(Metric::SealKeyLost, f64::NAN, &self.metric_labels());
         }
     }
 
+    /// Returns the configured name, which appears in ciphertexts and key_ids.
     pub fn name(&self) -> &KekName {
         &self.settings.name
     }
 
-    /// What a later process, or this one with another configuration, has to know.
-    pub fn stored(&self) -> StoredKek {
+    /// Returns the state that must survive a restart or a reload.
+    pub fn to_stored(&self) -> StoredKek {
         let state = self.state.lock();
         StoredKek {
             name: self.name().to_string(),
             epoch: self.settings.epoch.clone(),
-            record: state.history.record(),
-            sealed_keys: state.local_keys.stored(state.history.known.active),
+            record: state.history.to_record(),
+            sealed_keys: state.local_keys.to_stored(state.history.record.active),
         }
     }
 
-    /// Adds what an earlier process has stored. The next read of the key is compared with it.
-    pub fn recall(&self, stored: StoredKek) {
+    /// Merges in the state that an earlier process stored. The metadata that is fetched next is
+    /// compared with this state.
+    pub fn restore(&self, stored: StoredKek) {
         let state = &mut *self.state.lock();
-        state.history.recall(stored.record);
-        state.local_keys.recall(stored.sealed_keys, &mut state.history.known.active);
+        state.history.restore(stored.record);
+        state.local_keys.restore(stored.sealed_keys, &mut state.history.record.active);
     }
 
-    /// Checks what survives a reboot. `saved` was read from the state file. The seal key is read again,
-    /// and a new one replaces the old one. This can block, because it reads a file.
+    /// Checks which local keys would survive a reboot, given the `saved` entry that was read back
+    /// from the state file.
+    ///
+    /// This also rereads the seal key, which encrypts the saved local keys and is unrelated to
+    /// Vault's seal. If the seal key has changed, the new one is used from now on. Reading the seal
+    /// key file can block.
     pub fn check_saved(&self, saved: StoredKek) {
-        let before = self.state.lock().local_keys.outage.clone();
-        let now = before.as_ref().map(|outage| Outage::new(&outage.settings));
+        let previous = self.state.lock().local_keys.protection.clone();
+        let current =
+            previous.as_ref().map(|protection| OutageProtection::new(&protection.settings));
+
         let state = &mut *self.state.lock();
-        // A reload may have changed the settings meanwhile.
-        if state.local_keys.outage == before {
-            state.local_keys.protect(now.as_ref(), &mut state.history.known.active);
+        // A reload may have changed the settings while the lock was released.
+        if state.local_keys.protection == previous {
+            state
+                .local_keys
+                .set_outage_protection(current.as_ref(), &mut state.history.record.active);
         }
         state.local_keys.check_saved(saved.sealed_keys);
     }
 
-    /// Stops reporting the lost and archived versions whose key_ids are in `retired`.
+    /// Stops reporting the lost and archived versions whose key_ids are in `retired`. A version is
+    /// archived if it is below `min_decryption_version`.
     pub fn retire(&self, retired: &[String]) {
         let state = &mut *self.state.lock();
         state.retired = retired.to_vec();
         state.history.retire(|version| self.is_retired(version, retired));
     }
 
-    /// Whether `retired` names a version. One that is created later with the same number has other
-    /// key_ids.
+    /// Whether `retired` contains a key_id of `version`. A later version that reuses the same
+    /// number has different key_ids, so it does not match.
     fn is_retired(&self, version: KeyVersion, retired: &[String]) -> bool {
-        let key_ids = [Encrypter::Vault, Encrypter::LocalKey].map(|it| self.key_id(version, it));
-        key_ids.iter().any(|key_id| retired.iter().any(|it| it == key_id.as_str()))
+        [Encrypter::Vault, Encrypter::LocalKey].into_iter().any(|encrypter| {
+            let key_id = self.key_id(version, encrypter);
+            retired.iter().any(|retired_id| retired_id == key_id.as_str())
+        })
     }
 
-    /// The key_ids of the version that a restore of Vault has removed, and of those that kube-apiserver
-    /// needs although Vault no longer decrypts them.
-    pub fn lost(&self) -> Vec<String> {
+    /// Returns the key_ids of the version that was lost when Vault was restored from a backup, and
+    /// of any archived versions that kube-apiserver still needs.
+    pub fn lost_key_ids(&self) -> Vec<String> {
         let history = &self.state.lock().history;
-        let lost = history.lost_version().into_iter().chain(history.archived(true));
+        let lost = history.lost_version().into_iter().chain(history.needed_archived_versions());
         lost.map(|version| self.key_id(version, Encrypter::Vault).as_str().to_owned()).collect()
     }
 
-    /// Records that kube-apiserver needed a version to decrypt, and with which result.
-    pub(super) fn note_decrypt(&self, ciphertext: &Ciphertext, error: Option<&KeyringError>) {
+    /// Records that kube-apiserver asked to decrypt `ciphertext`, and therefore needs its key
+    /// version. `error` is set if the call failed.
+    pub(super) fn record_decrypt(&self, ciphertext: &Ciphertext, error: Option<&KeyringError>) {
         let (version, needs_vault) = match ciphertext {
-            Ciphertext::Vault(it) => (it.version(), true),
-            Ciphertext::Local(it) => (it.wrapped.version(), false),
+            Ciphertext::Vault(vault) => (vault.version(), true),
+            Ciphertext::Local(local) => (local.wrapped.version(), false),
         };
-        let is_archived =
-            |it: &KeyringError| matches!(it.refusal(), Some(Refusal::TooOld | Refusal::Trimmed));
+        let refusal = error.and_then(KeyringError::refusal);
+        let is_archived = matches!(refusal, Some(Refusal::TooOld | Refusal::Trimmed));
+
         let state = &mut *self.state.lock();
         state.last_decrypt = Some(Instant::now());
-        // Vault may have archived the version just now.
-        let is_outdated = state.read_error.is_some() || error.is_some_and(is_archived);
-        state.history.need(version, is_outdated);
-        if needs_vault && state.local_keys.outage.is_some() {
-            state.history.known.vault_needed = Some(node_time());
+        // If the last metadata fetch failed, or Vault has just rejected the version as too old, the
+        // cached metadata may still list a version that is now archived.
+        let is_metadata_stale = state.metadata_error.is_some() || is_archived;
+        state.history.mark_needed(version, is_metadata_stale);
+        if needs_vault && state.local_keys.protection.is_some() {
+            state.history.record.vault_needed = Some(node_time());
         }
     }
 
-    /// At `time`, every object had the current key. So earlier requests no longer show that one needs Vault.
-    pub fn note_clean_scan(&self, time: UnixSeconds) {
-        self.state.lock().history.known.vault_needed.take_if(|needed| *needed < time);
+    /// Records that a scan of the stored objects at `time` found every object encrypted with the
+    /// current key. This clears any earlier record of an object that only Vault could decrypt
+    /// (`vault_needed`), because that object has since been re-encrypted or deleted.
+    pub fn record_clean_scan(&self, time: UnixSeconds) {
+        self.state.lock().history.record.vault_needed.take_if(|needed_at| *needed_at < time);
     }
 
-    /// How long ago a request last needed this KEK to decrypt.
-    pub fn last_decrypt(&self) -> Option<Duration> {
-        self.state.lock().last_decrypt.map(|at| at.elapsed())
+    /// Returns the time since a request last needed this KEK for decryption.
+    pub fn time_since_last_decrypt(&self) -> Option<Duration> {
+        self.state.lock().last_decrypt.map(|time| time.elapsed())
     }
 
-    /// How long ago this KEK last encrypted a value and decrypted it again.
-    pub fn last_success(&self) -> Option<Duration> {
-        self.state.lock().last_success.map(|at| at.elapsed())
+    /// Returns the time since this KEK last encrypted a value and decrypted it correctly.
+    pub fn time_since_last_success(&self) -> Option<Duration> {
+        self.state.lock().last_success.map(|time| time.elapsed())
     }
 
-    fn label(&self) -> [KeyValue; 1] {
+    fn metric_labels(&self) -> [KeyValue; 1] {
         [KeyValue::new("kek", self.name().as_str().to_owned())]
     }
 }
 
 impl Drop for Kek {
     fn drop(&mut self) {
-        self.protect(None);
+        self.set_outage_protection(None);
     }
 }
 
 // === impl Kek: Encrypt and Decrypt ===
 
 impl Kek {
-    /// Encrypts `plaintext` with the active version. If Status reported another version to
-    /// `caller`, that one is used as long as it may encrypt. If outdated metadata may be the cause
-    /// of an error, reads the metadata again and retries.
+    /// Asks Vault to encrypt `plaintext` with the active version (see [`super::rotation`]).
+    ///
+    /// If Status reported another version to `caller`, the reported version is used instead for as
+    /// long as it is allowed to encrypt. If an error may be due to stale metadata, this refreshes
+    /// the metadata and retries.
     ///
     /// # Errors
-    /// When Vault does not encrypt, or the ciphertext cannot be verified.
+    /// Fails if Vault does not encrypt the plaintext, or if the ciphertext cannot be verified.
     pub(super) async fn encrypt(
         &self,
         plaintext: &Plaintext,
-        caller: &EncryptFor,
+        caller: &EncryptCaller,
         deadline: Deadline,
     ) -> Result<(VaultCiphertext, KeyId), KeyringError> {
-        self.read_once(deadline).await;
-        let mut pause = Duration::ZERO;
+        self.wait_for_metadata(deadline).await;
+
+        let mut delay = Duration::ZERO;
         loop {
             let result = match self.version_for(caller) {
-                Ok(version) => self.encrypt_with(version, plaintext, deadline).await,
+                Ok(version) => self.encrypt_and_verify(version, plaintext, deadline).await,
                 Err(error) => Err(error),
             };
-            let is_outdated = result.as_ref().is_err_and(is_outdated_version);
-            if !is_outdated || deadline.remaining() < 2 * RETRY {
+            let is_stale = result.as_ref().is_err_and(KeyringError::is_stale_metadata);
+            if !is_stale || !has_time_to_retry(deadline) {
                 return result;
             }
-            sleep(pause).await;
-            pause = RETRY;
-            self.read_again(deadline).await;
+
+            sleep(delay).await;
+            delay = RETRY_DELAY;
+            self.refresh_metadata(deadline).await;
         }
     }
 
-    /// Encrypts with `version`, or with Vault's newest one if `None`. Verifies the ciphertext.
-    pub(super) async fn encrypt_with(
+    /// Encrypts with `version`, or with the latest version if it is `None`, and then verifies that
+    /// the ciphertext decrypts to `plaintext`.
+    async fn encrypt_and_verify(
         &self,
         version: Option<KeyVersion>,
         plaintext: &Plaintext,
         deadline: Deadline,
     ) -> Result<(VaultCiphertext, KeyId), KeyringError> {
         let number = version.map(|version| version.number);
-        let began = Instant::now();
+        let started = Instant::now();
         let encrypted = self.transit.encrypt(plaintext, number, deadline).await;
         let ciphertext = encrypted.map_err(|error| self.transit_error(error))?;
         let key_id = match version {
             Some(version) => self.key_id(version, Encrypter::Vault),
-            // Only KMS v1 gets here, which has no key_id.
+            // Only KMS v1 encrypts without a known version. It has no key_id, so a placeholder is
+            // enough.
             None => format!("{}:v{}:unread", self.name(), ciphertext.version()).into(),
         };
-        let patience = 4 * began.elapsed();
-        let (why, refusal) =
-            match self.decrypt_by_active_node(&ciphertext, version, patience, deadline).await {
-                Ok(decrypted) if decrypted == *plaintext => {
-                    self.note_success(version);
-                    return Ok((ciphertext, key_id));
-                }
-                Ok(_) => ("it decrypts to something else".to_owned(), None),
-                Err(KeyringError::Transit { source, .. }) if !source.is_outage() => {
-                    (source.to_string(), source.refusal().cloned())
-                }
-                Err(error) => return Err(error),
-            };
-        Err(KeyringError::VerificationFailed { kek: self.name().clone(), why, refusal })
+
+        let hedge_delay = VERIFY_HEDGE_FACTOR * started.elapsed();
+        match self.decrypt_on_active_node(&ciphertext, version, hedge_delay, deadline).await {
+            Ok(decrypted) if decrypted == *plaintext => {
+                self.record_success(version);
+                Ok((ciphertext, key_id))
+            }
+            Ok(_) => {
+                Err(self.verification_error("it decrypts to a different value".to_owned(), None))
+            }
+            Err(KeyringError::Transit { source, .. }) if !source.is_outage() => {
+                Err(self.verification_error(source.to_string(), source.refusal().cloned()))
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    /// Decrypts `ciphertext`.
+    /// Asks Vault to decrypt `ciphertext`.
     ///
     /// # Errors
-    /// When Vault does not decrypt it.
+    /// Fails if Vault is unavailable or rejects the request.
     pub(super) async fn decrypt(
         &self,
         ciphertext: &VaultCiphertext,
@@ -334,11 +393,13 @@ impl Kek {
     ) -> Result<Plaintext, KeyringError> {
         let result = self.transit.decrypt(ciphertext, node, deadline).await;
         result.map_err(|mut error| {
-            let available =
+            // Vault returns the same error for archived and trimmed versions. The metadata
+            // distinguishes them.
+            let min_available =
                 self.state.lock().history.metadata.as_ref().map(|key| key.min_available_version);
             if let TransitCause::Refused { refusal: refusal @ Refusal::TooOld, .. } =
                 &mut error.cause
-                && available.is_some_and(|available| ciphertext.version() < available)
+                && min_available.is_some_and(|minimum| ciphertext.version() < minimum)
             {
                 *refusal = Refusal::Trimmed;
             }
@@ -348,298 +409,197 @@ impl Kek {
 
     /// Decrypts `ciphertext`, and checks that Vault has not replaced `version`.
     ///
-    /// Only the active node is asked at first, because a standby may still have a version that a
-    /// restore of Vault has removed. If the active node does not answer within `patience`, any node
-    /// may decrypt.
-    pub(super) async fn decrypt_by_active_node(
+    /// The request goes to the active node first, because a standby may still hold a version that
+    /// was removed when Vault was restored from a backup. If the active node is unavailable or does
+    /// not respond within `hedge_delay`, a second request is sent to any node.
+    pub(super) async fn decrypt_on_active_node(
         &self,
         ciphertext: &VaultCiphertext,
         version: Option<KeyVersion>,
-        patience: Duration,
+        hedge_delay: Duration,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        let mut by_active = pin!(self.decrypt_checked(ciphertext, version, Node::Active, deadline));
-        let patience = ASK_OTHERS_AFTER.max(patience).min(deadline.remaining() / 2);
-        let in_time = timeout(patience, &mut by_active).await;
-        let is_late = in_time.is_err();
-        if let Ok(result) = in_time
+        let mut active_request =
+            pin!(self.decrypt_unless_replaced(ciphertext, version, Node::Active, deadline));
+        let wait = MIN_HEDGE_DELAY.max(hedge_delay).min(deadline.remaining() / 2);
+        let first_response = timeout(wait, &mut active_request).await;
+        let is_still_pending = first_response.is_err();
+        if let Ok(result) = first_response
             && !result.as_ref().is_err_and(KeyringError::is_outage)
         {
             return result;
         }
-        // The active node may be slow. Do not give it up, or the call would take twice as long.
-        let mut by_any = pin!(self.decrypt_checked(ciphertext, version, Node::Any, deadline));
+
+        // The active node may just be slow. Keep its request running, because starting over could
+        // double the latency of the call.
+        let mut hedged_request =
+            pin!(self.decrypt_unless_replaced(ciphertext, version, Node::Any, deadline));
         tokio::select! {
-            result = &mut by_active, if is_late => match result {
-                Err(error) if error.is_outage() => by_any.await,
+            result = &mut active_request, if is_still_pending => match result {
+                Err(error) if error.is_outage() => hedged_request.await,
                 result => result,
             },
-            result = &mut by_any => result,
+            result = &mut hedged_request => result,
         }
     }
 
-    /// Decrypts `ciphertext` if Vault lists `version` with the same creation time. This check
-    /// rejects ciphertexts of a recreated key. If the original key is restored later, it cannot
-    /// decrypt them, but kube-apiserver would keep using them because the key_id is the same.
-    async fn decrypt_checked(
+    /// Decrypts `ciphertext`, provided that Vault still lists `version` with the same creation
+    /// time.
+    ///
+    /// This check rejects ciphertexts from a recreated key. If the original key were restored
+    /// later, it could not decrypt those ciphertexts. kube-apiserver would nevertheless keep
+    /// storing them with new objects, because the key_id would be unchanged.
+    async fn decrypt_unless_replaced(
         &self,
         ciphertext: &VaultCiphertext,
         version: Option<KeyVersion>,
         node: Node,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        // While the Vault cluster of the key is down, another one in `addr` may answer.
-        let (known, found) =
-            (self.state.lock().history.known.cluster_id.clone(), self.transit.cluster_id());
-        if known.is_some() && found.is_some() && known != found {
-            self.read_now.notify_one(); // this tests whether it has the same key
-            let why = "another Vault cluster answers, whose key was not tested yet".to_owned();
-            return Err(KeyringError::NotReady { kek: self.name().clone(), why });
-        }
+        self.check_same_cluster()?;
+
         let read = self.transit.read(node, deadline);
         let decrypt = self.decrypt(ciphertext, node, deadline);
-        let (key, decrypted) = future::join(read, decrypt).await;
-        let key = match key {
+        let (read_result, decrypt_result) = future::join(read, decrypt).await;
+        let metadata = match read_result {
+            Ok(metadata) => Some(metadata),
             Err(error) if error.is_outage() => return Err(self.transit_error(error)),
-            key => key.ok(), // without permission to read the key, there is no check
+            // Skip the check if, for example, the token is not allowed to fetch the metadata.
+            Err(_) => None,
         };
-        if let (Some(key), Some(version)) = (key, version)
-            && version.number >= key.min_decryption_version
+
+        if let (Some(metadata), Some(version)) = (metadata, version)
+            && version.number >= metadata.min_decryption_version
         {
-            let created = key.versions.get(&version.number);
-            // A standby may not know a new version yet.
-            if created.map_or(node == Node::Active, |it| *it != version.created) {
-                let why = format!("Vault has replaced version v{} of the key", version.number);
-                let (kek, refusal) = (self.name().clone(), Some(Refusal::WrongKey));
-                return Err(KeyringError::VerificationFailed { kek, why, refusal });
+            let is_replaced = match metadata.versions.get(&version.number) {
+                Some(created) => *created != version.created,
+                // A new version may not have reached the standbys yet, so a missing version counts
+                // as replaced only on the active node.
+                None => node == Node::Active,
+            };
+            if is_replaced {
+                let reason = format!("Vault has replaced version v{} of the key", version.number);
+                return Err(self.verification_error(reason, Some(Refusal::WrongKey)));
             }
         }
-        decrypted
+        decrypt_result
     }
 
-    /// Waits until the key was read. If no Vault node has answered, or only a standby, reads the
-    /// key again until `deadline`.
-    async fn read_once(&self, deadline: Deadline) {
-        self.wait_for_read(0, deadline).await;
-        while self.state.lock().is_unread() && deadline.remaining() >= 2 * RETRY {
-            sleep(RETRY).await;
-            self.read_again(deadline).await;
+    /// Fails if requests are reaching a Vault cluster other than the one in which this control
+    /// plane node has been using the key. That can happen when the `addr` setting lists several
+    /// Vault clusters and the key's own cluster is down.
+    fn check_same_cluster(&self) -> Result<(), KeyringError> {
+        let expected = self.state.lock().history.record.cluster_id.clone();
+        let actual = self.transit.cluster_id();
+        if expected.is_some() && actual.is_some() && expected != actual {
+            // The refresh task checks whether the other cluster has the same key.
+            self.wake_refresh.notify_one();
+            let reason = "a different Vault cluster has started responding, and its key has not \
+                          been verified yet";
+            return Err(self.not_ready_error(reason.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+// === impl Kek: waiting for the refresh task ===
+
+impl Kek {
+    /// Waits for the first metadata fetch. If Vault was unavailable, or a standby returned no
+    /// usable metadata, keeps retrying until `deadline`.
+    async fn wait_for_metadata(&self, deadline: Deadline) {
+        self.wait_for_refresh_after(0, deadline).await;
+        while self.state.lock().is_metadata_pending() && has_time_to_retry(deadline) {
+            sleep(RETRY_DELAY).await;
+            self.refresh_metadata(deadline).await;
         }
     }
 
-    /// Triggers a read of the metadata, and waits until it ends.
-    pub(super) async fn read_again(&self, deadline: Deadline) {
-        let started = self.reads.borrow().started;
-        self.read_now.notify_one();
-        self.wait_for_read(started, deadline).await;
+    /// Triggers a metadata fetch and waits for it to finish.
+    pub(super) async fn refresh_metadata(&self, deadline: Deadline) {
+        let started = self.refresh_progress.borrow().started;
+        self.wake_refresh.notify_one();
+        self.wait_for_refresh_after(started, deadline).await;
     }
 
-    /// Waits until the first tests of the local keys have ended, and missing ones were derived.
-    pub async fn prepared(&self, deadline: Deadline) {
-        let mut reads = self.reads.subscribe();
-        let _ = timeout_at(deadline.instant(), reads.wait_for(|reads| reads.is_prepared)).await;
+    /// Waits for the first attempt to test the local keys and derive any missing ones.
+    pub async fn wait_for_local_keys(&self, deadline: Deadline) {
+        let mut receiver = self.refresh_progress.subscribe();
+        let initialized = receiver.wait_for(|progress| progress.local_keys_initialized);
+        let _ = timeout_at(deadline.instant(), initialized).await;
     }
 
-    /// Waits until more than `earlier` reads have finished.
-    async fn wait_for_read(&self, earlier: u64, deadline: Deadline) {
-        let mut reads = self.reads.subscribe();
-        let done = reads.wait_for(|reads| reads.finished > earlier);
-        let _ = timeout_at(deadline.instant(), done).await;
+    /// Waits until more than `count` metadata fetches have finished.
+    async fn wait_for_refresh_after(&self, count: u64, deadline: Deadline) {
+        let mut receiver = self.refresh_progress.subscribe();
+        let finished = receiver.wait_for(|progress| progress.finished > count);
+        let _ = timeout_at(deadline.instant(), finished).await;
     }
+}
 
-    pub(super) fn transit_error(&self, source: TransitError) -> KeyringError {
+// === impl Kek: errors ===
+
+impl Kek {
+    fn transit_error(&self, source: TransitError) -> KeyringError {
         KeyringError::Transit { kek: self.name().clone(), source: Box::new(source) }
     }
 
-    fn why_unread(&self, state: &State) -> String {
-        match &state.read_error {
-            _ if state.history.suspected.is_some() => SUSPECTED.to_owned(),
-            Some(error) => format!("its metadata cannot be read: {error}"),
-            None => {
-                let trouble = self.transit.trouble().map(|trouble| format!(": {trouble}"));
-                format!("its metadata was not read yet{}", trouble.unwrap_or_default())
-            }
-        }
+    fn not_ready_error(&self, reason: String) -> KeyringError {
+        KeyringError::NotReady { kek: self.name().clone(), reason }
     }
 
-    fn replaced(&self, state: &State) -> KeyringError {
+    fn verification_error(&self, reason: String, refusal: Option<Refusal>) -> KeyringError {
+        KeyringError::VerificationFailed { kek: self.name().clone(), reason, refusal }
+    }
+
+    fn replaced_error(&self, state: &State) -> KeyringError {
         let KekSettings { name, mount, transit_key, .. } = &*self.settings;
-        let loss = state.loss;
-        KeyringError::Replaced { kek: name.clone(), key: format!("{mount}/{transit_key}"), loss }
+        let key = format!("{mount}/{transit_key}");
+        KeyringError::Replaced { kek: name.clone(), key, loss: state.loss_cause }
+    }
+
+    /// Explains why no metadata is available for the key.
+    fn missing_metadata_reason(&self, state: &State) -> String {
+        if state.history.suspected_loss.is_some() {
+            return SUSPECTED_LOSS.to_owned();
+        }
+        if let Some(error) = &state.metadata_error {
+            return format!("its metadata cannot be read: {error}");
+        }
+        match self.transit.known_problem() {
+            Some(problem) => format!("its metadata has not been read yet: {problem}"),
+            None => "its metadata has not been read yet".to_owned(),
+        }
     }
 }
 
-/// Whether Vault refused the request, probably because the key's versions changed after the last
-/// read.
-fn is_outdated_version(error: &KeyringError) -> bool {
-    use Refusal::{BelowMinimumEncryption, KeyNotFound, NoSuchVersion, TooNew, TooOld, WrongKey};
-    matches!(
-        error.refusal(),
-        Some(BelowMinimumEncryption | NoSuchVersion | TooOld | TooNew | WrongKey | KeyNotFound)
-    )
-}
-
-// === impl Kek: versions ===
+// === impl Kek: recording results ===
 
 impl Kek {
-    fn key_id(&self, version: KeyVersion, encrypter: Encrypter) -> KeyId {
-        key_id::of(&self.settings, version, encrypter)
-    }
-
-    /// The key_id that Status reports for `version`. It depends on whether Vault or a local key
-    /// encrypts.
-    fn current_key_id(&self, state: &State, version: KeyVersion) -> KeyId {
-        let is_local = state.local_keys.has(version);
-        self.key_id(version, if is_local { Encrypter::LocalKey } else { Encrypter::Vault })
-    }
-
-    /// The version that encrypts, and its key_id.
-    pub fn active(&self) -> Option<(u32, KeyId)> {
-        let version = self.status_version().ok()?;
-        Some((version.number, self.current_key_id(&self.state.lock(), version)))
-    }
-
-    /// The version that Status reported to `caller`, and who encrypts with it. `None` if it belongs
-    /// to another key or may no longer encrypt.
-    pub(super) fn reported_version(&self, caller: &EncryptFor) -> Option<(KeyVersion, Encrypter)> {
-        let EncryptFor::V2 { reported: Some(key_id) } = caller else { return None };
-        let number = key_id::version_in(self.name().as_str(), key_id.as_str())?;
-        let created = {
-            let state = self.state.lock();
-            let key = state.history.metadata.as_ref().filter(|key| key.may_encrypt(number))?;
-            *key.versions.get(&number)?
-        };
-        let version = KeyVersion { number, created };
-        let mut encrypters = [Encrypter::Vault, Encrypter::LocalKey].into_iter();
-        let encrypter = encrypters.find(|it| self.key_id(version, *it) == *key_id)?;
-        Some((version, encrypter))
-    }
-
-    /// The version to encrypt with. `None` means Vault's newest version, because the token may not
-    /// read the key's metadata. Only KMS v1 may encrypt then, because the key_id of KMS v2 depends
-    /// on the metadata.
-    fn version_for(&self, caller: &EncryptFor) -> Result<Option<KeyVersion>, KeyringError> {
-        if let Some((version, _)) = self.reported_version(caller) {
-            return Ok(Some(version));
-        }
-        let may_encrypt_unread = || {
-            let state = self.state.lock();
-            *caller == EncryptFor::V1 && state.read_denied && state.history.metadata.is_none()
-        };
-        match self.active_version() {
-            Err(KeyringError::NotReady { .. }) if may_encrypt_unread() => Ok(None),
-            result => result.map(Some),
-        }
-    }
-
-    /// The version that Status reports, and whose local key encrypts: the active one, or until the
-    /// first read after a restart, the one that was active before. So a restart in an outage does
-    /// not stop kube-apiserver from writing.
-    pub(super) fn status_version(&self) -> Result<KeyVersion, KeyringError> {
-        let result = self.active_version();
-        if !matches!(result, Err(KeyringError::NotReady { .. })) {
-            return result;
-        }
-        let remembered = self.state.lock().history.remembered_version(self.settings.pinned_version);
-        remembered.map_or(result, Ok)
-    }
-
-    /// The version with which Vault encrypts. This switches to a new one if its activation delay is
-    /// over.
-    fn active_version(&self) -> Result<KeyVersion, KeyringError> {
-        let now = self.transit.vault_now().unwrap_or_else(node_time);
+    /// Records that `version` encrypted or decrypted a value correctly.
+    fn record_success(&self, version: Option<KeyVersion>) {
         let mut state = self.state.lock();
-        if state.history.is_replaced() {
-            return Err(self.replaced(&state));
-        }
-        let (pinned, delay) = (self.settings.pinned_version, self.rotation.activation_delay);
-        // While this daemon cannot read the key, no new version becomes active: other control-plane
-        // nodes may not have read that version yet.
-        let is_outdated = state.read_error.is_some();
-        let version = match state.history.choose(pinned, delay, now, is_outdated) {
-            Ok(version) => version,
-            Err(why) => {
-                let why = why.unwrap_or_else(|| self.why_unread(&state));
-                return Err(KeyringError::NotReady { kek: self.name().clone(), why });
-            }
-        };
-        if state.logged != Some(version) {
-            let is_switch = state.logged.replace(version).is_some();
-            drop(state);
-            metrics::set(Metric::ActiveKeyVersion, f64::from(version.number), &self.label());
-            tracing::info!(
-                kek = %self.name(), version = version.number, "A key version is active."
-            );
-            if is_switch {
-                self.test_now.notify_one();
-            }
-        }
-        Ok(version)
-    }
-
-    /// The versions that need a local key: the active one, newer ones, and the previous one, which
-    /// another control-plane node may still use. None of a key in an HSM, which `transit/hmac` would
-    /// not use.
-    fn versions_in_use(&self) -> Vec<KeyVersion> {
-        let state = self.state.lock();
-        let is_usable = |key: &&KeyMetadata| why_unusable(key).is_none() && !key.is_external();
-        let key = state.history.metadata.as_ref().filter(is_usable);
-        let Some(key) = key else { return Vec::new() };
-        let active = self.settings.pinned_version.or(state.history.known.active);
-        let first = active.unwrap_or(key.latest_version).saturating_sub(1);
-        let versions = usable_versions(key).into_iter().rev();
-        versions.filter(|version| version.number >= first).collect()
-    }
-
-    /// Whether a Decrypt with this key fails if another key made the ciphertext. `true` while the
-    /// key's type is unknown, unless the key was rejected because it does not.
-    pub(super) fn detects_wrong_key(&self) -> bool {
-        let state = self.state.lock();
-        let refusal = state.read_error.as_ref().and_then(TransitError::refusal);
-        !matches!(refusal, Some(Refusal::BadRequest(_)))
-            && state.history.metadata.as_ref().is_none_or(detects_wrong_key)
-    }
-
-    /// Whether this is an RSA key, which only decrypts old objects.
-    pub(super) fn only_decrypts(&self) -> bool {
-        self.state.lock().history.metadata.as_ref().is_some_and(only_decrypts)
-    }
-}
-
-/// Identifies the Transit key in the associated data of the sealed records in `state.json`.
-///
-/// Rust does not guarantee that `Debug` output stays the same. If it changed, no existing record could be
-/// decrypted, so the test `the_identity_of_sealed_records_is_frozen` pins these bytes.
-pub(super) fn record_identity(settings: &KekSettings) -> String {
-    let KekSettings { name, namespace, mount, transit_key, epoch, .. } = settings;
-    format!("{:?}", (name.as_str(), namespace, mount, transit_key, epoch))
-}
-
-// === impl Kek: successes and failures ===
-
-impl Kek {
-    /// Records that `version` has encrypted or decrypted a value correctly.
-    pub(super) fn note_success(&self, version: Option<KeyVersion>) {
-        let mut state = self.state.lock();
-        state.history.succeeded(version);
+        state.history.record_success(version);
         state.last_success = Some(Instant::now());
-        state.test_error = None;
+        state.round_trip_error = None;
     }
 
-    /// Records why a new ciphertext could not be verified, and triggers a self-test.
-    pub(super) fn note_unverified(&self, error: &KeyringError) {
+    /// If `error` is a failed verification, records it and triggers a self-test.
+    pub(super) fn record_verification_failure(&self, error: &KeyringError) {
         if matches!(error, KeyringError::VerificationFailed { .. }) {
-            self.note_failure(error);
-            self.test_now.notify_one();
+            self.record_failure(error);
+            self.wake_self_test.notify_one();
         }
     }
 
-    fn note_failure(&self, error: &KeyringError) {
+    /// Records `error` for Status to report, if it is a failed Vault request or verification.
+    fn record_failure(&self, error: &KeyringError) {
         use KeyringError::{Transit, VerificationFailed};
         if matches!(error, Transit { .. } | VerificationFailed { .. }) {
-            self.state.lock().test_error = Some(error.clone());
+            self.state.lock().round_trip_error = Some(error.clone());
             if !error.is_outage() {
-                self.read_now.notify_one(); // the key may have been deleted or replaced
+                // The key may have been deleted or replaced, so refresh its metadata now.
+                self.wake_refresh.notify_one();
             }
         }
     }
@@ -648,21 +608,36 @@ impl Kek {
 // === impl State ===
 
 impl State {
-    /// Whether the key was not read yet, but may exist: no Vault node has answered, or only a
-    /// standby.
-    fn is_unread(&self) -> bool {
-        let may_succeed = match &self.read_error {
-            Some(error) => error.is_outage() && !self.read_denied,
-            None => self.history.suspected.is_none(),
+    /// Whether the metadata is still missing but worth waiting for. That is the case if Vault has
+    /// been unavailable so far, or if only a standby has responded.
+    fn is_metadata_pending(&self) -> bool {
+        let may_succeed = match &self.metadata_error {
+            Some(error) => error.is_outage() && !self.is_encrypt_only,
+            None => self.history.suspected_loss.is_none(),
         };
         may_succeed && self.history.metadata.is_none() && !self.history.is_replaced()
     }
 }
 
-/// What is reported until a second read of the key confirms a loss.
-const SUSPECTED: &str = "Vault does not list the versions that this node has used; reading the key \
-    again in a few seconds. Restart no kube-apiserver until then";
+/// Returns a string that identifies the Transit key. The string is used as associated data when
+/// local keys are encrypted for `state.json`.
+///
+/// Rust does not guarantee that `Debug` output is stable. If it changed, existing records could no
+/// longer be decrypted, so the test `the_associated_data_of_sealed_records_is_frozen` pins these
+/// bytes.
+pub(super) fn record_associated_data(settings: &KekSettings) -> String {
+    let KekSettings { name, namespace, mount, transit_key, epoch, .. } = settings;
+    format!("{:?}", (name.as_str(), namespace, mount, transit_key, epoch))
+}
 
-/// How an operator can save the data after a key version was lost.
-pub(super) const RESCUE: &str = "Restart no kube-apiserver, because it has all objects in memory. \
-    Save them now: run `vault-kms-proxy reencrypt`.";
+/// Whether there is enough time before `deadline` to wait for [`RETRY_DELAY`] and try again.
+fn has_time_to_retry(deadline: Deadline) -> bool {
+    deadline.remaining() >= 2 * RETRY_DELAY
+}
+
+/// Converts a past wall-clock time to an `Instant`. Returns `None` if `time` is in the future or
+/// out of range.
+fn to_instant(time: UnixSeconds) -> Option<Instant> {
+    let age = u64::try_from(node_time().0 - time.0).ok()?;
+    Instant::now().checked_sub(Duration::from_secs(age))
+}

@@ -1,24 +1,35 @@
-//! The key_id of a KEK version, `<name>:vN:<16 hex>`. kube-apiserver stores and compares it.
+//! Computes the key_id that identifies a version of a key encryption key (KEK). A key_id has the
+//! form `<name>:vN:<16 hex digits>`. kube-apiserver stores key_ids and compares them to detect a
+//! key rotation.
 //!
-//! It is computed from the configuration and Vault's metadata only, so every control-plane node
-//! reports the same key_id. A recreated key has another creation time, so its `v1` gets another
-//! key_id.
+//! The key_id depends only on the configuration and on Vault's metadata, so every control plane
+//! node reports the same one. A recreated key has a different creation time, so its first version
+//! does not get the same key_id as the first version of the original key.
 //!
-//! The key_id also depends on whether Vault or a local key encrypts (see [`super::outage`]). So
-//! kube-apiserver creates a new seed when outage protection is turned on or off.
+//! The key_id also depends on whether Vault or a local key encrypts (see [`super::outage`]). As a
+//! result, kube-apiserver generates a new seed, from which it derives its data encryption keys
+//! (DEKs), when outage protection is enabled or disabled.
 //!
-//! The sixteen hex digits are the first eight bytes of SHA-256 over:
+//! The 16 hex digits are the first eight bytes of the SHA-256 hash of:
 //!
 //! ```text
-//! "vault-kms-proxy/key-id/v1" 0x00, or "vault-kms-proxy/key-id/local/v1" 0x00 for a local key
-//! name  namespace  mount  transitKey        each: length (u32, big-endian), then its bytes
-//! version (u32, big-endian)  creation time (i64, big-endian, seconds since 1970)
-//! epoch                                     encoded like the name; omitted if not set
+//! prefix || str(name) || str(namespace) || str(mount) || str(transitKey)
+//!        || u32be(version) || i64be(created) [|| str(epoch)]
 //! ```
 //!
-//! Slashes at the start and end of namespace and mount are removed. A missing namespace is an empty
-//! text. This format must never change: with other key_ids, every kube-apiserver would believe that
-//! its key was rotated.
+//! - `||` is concatenation. `u32be` and `i64be` are big-endian integers.
+//! - `prefix` is `"vault-kms-proxy/key-id/v1\0"` if Vault encrypts, and
+//!   `"vault-kms-proxy/key-id/local/v1\0"` if a local key encrypts.
+//! - `str(s)` is the length of `s` in bytes, as a `u32be`, followed by those bytes.
+//! - `created` is the creation time of the version, in seconds since 1970.
+//! - `str(epoch)` is omitted if `epoch` is not set.
+//!
+//! Leading and trailing slashes are removed from the namespace and the mount. A missing namespace
+//! is treated as an empty string. `epoch` is an optional setting that an operator changes to give a
+//! key new key_ids.
+//!
+//! This format must never change, because every kube-apiserver would treat the new key_ids as a key
+//! rotation.
 
 use std::sync::Arc;
 
@@ -31,11 +42,11 @@ use crate::config::settings::KekSettings;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyId(Arc<str>);
 
-/// Who encrypts with a version of a KEK.
+/// The component that performs the encryption for a version of a KEK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encrypter {
     Vault,
-    /// The daemon, with a local key. Used if outage protection is on.
+    /// The daemon, using a local key. This requires outage protection to be enabled.
     LocalKey,
 }
 
@@ -53,34 +64,37 @@ impl From<String> for KeyId {
     }
 }
 
-/// The key_id of `version`.
-pub(crate) fn of(kek: &KekSettings, version: KeyVersion, encrypter: Encrypter) -> KeyId {
+/// Computes the key_id of `version`.
+pub(crate) fn compute(kek: &KekSettings, version: KeyVersion, encrypter: Encrypter) -> KeyId {
     let mut hash = Sha256::new_with_prefix(match encrypter {
         Encrypter::Vault => &b"vault-kms-proxy/key-id/v1\0"[..],
         Encrypter::LocalKey => b"vault-kms-proxy/key-id/local/v1\0",
     });
-    let namespace = kek.namespace.as_deref().unwrap_or_default();
-    let (namespace, mount) = (namespace.trim_matches('/'), kek.mount.trim_matches('/'));
+
+    let namespace = kek.namespace.as_deref().unwrap_or_default().trim_matches('/');
+    let mount = kek.mount.trim_matches('/');
     for text in [kek.name.as_str(), namespace, mount, kek.transit_key.as_str()] {
-        add_text(&mut hash, text);
+        hash_string(&mut hash, text);
     }
     hash.update(version.number.to_be_bytes());
     hash.update(version.created.0.to_be_bytes());
     if let Some(epoch) = &kek.epoch {
-        add_text(&mut hash, epoch);
+        hash_string(&mut hash, epoch);
     }
-    let head = hex::encode(&hash.finalize()[..8]);
-    KeyId::from(format!("{}:v{}:{head}", kek.name, version.number))
+
+    let short_hash = hex::encode(&hash.finalize()[..8]);
+    KeyId::from(format!("{}:v{}:{short_hash}", kek.name, version.number))
 }
 
-/// The version number in `key_id`, if it begins with the name `kek`. The hash is not checked.
-pub(crate) fn version_in(kek: &str, key_id: &str) -> Option<u32> {
+/// Extracts the version number from `key_id`, if the key_id starts with the name `kek`. The hash is
+/// not checked.
+pub(crate) fn parse_version(kek: &str, key_id: &str) -> Option<u32> {
     let rest = key_id.strip_prefix(kek)?.strip_prefix(":v")?;
     rest.split_once(':')?.0.parse().ok()
 }
 
-fn add_text(hash: &mut Sha256, text: &str) {
-    // The length makes the encoding unambiguous.
+fn hash_string(hash: &mut Sha256, text: &str) {
+    // The length prefix makes the encoding unambiguous.
     hash.update(u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes());
     hash.update(text.as_bytes());
 }
@@ -105,15 +119,15 @@ mod tests {
 
     const CREATED: UnixSeconds = UnixSeconds(1_767_225_600);
 
-    fn of(kek: &KekSettings, number: u32, created: UnixSeconds) -> KeyId {
-        super::of(kek, KeyVersion { number, created }, Encrypter::Vault)
+    fn vault_key_id(kek: &KekSettings, number: u32, created: UnixSeconds) -> KeyId {
+        compute(kek, KeyVersion { number, created }, Encrypter::Vault)
     }
 
-    // The hex digits were computed with another program (python3, hashlib) from the description at
-    // the top of this file. They are frozen.
+    // The expected values were computed independently (Python, hashlib) from the description in the
+    // module documentation. Never change them.
     #[test]
     fn key_ids_are_frozen() {
-        assert_eq!(of(&kek(), 1, CREATED).as_str(), "kube-2026:v1:a98a7d9c3dc483df");
+        assert_eq!(vault_key_id(&kek(), 1, CREATED).as_str(), "kube-2026:v1:a98a7d9c3dc483df");
         let full = KekSettings {
             namespace: Some("ops/prod".into()),
             mount: "kms/transit".into(),
@@ -121,28 +135,33 @@ mod tests {
             ..kek()
         };
         assert_eq!(
-            of(&full, 4_294_967_295, CREATED).as_str(),
+            vault_key_id(&full, 4_294_967_295, CREATED).as_str(),
             "kube-2026:v4294967295:46f65032788eba77"
         );
         let version = KeyVersion { number: 1, created: CREATED };
-        let local = super::of(&kek(), version, Encrypter::LocalKey);
+        let local = compute(&kek(), version, Encrypter::LocalKey);
         assert_eq!(local.as_str(), "kube-2026:v1:422622dc864da046");
     }
 
     #[test]
-    fn everything_that_tells_two_keys_apart_is_in_the_key_id() {
+    fn different_keys_have_different_key_ids() {
         let all = [
-            of(&kek(), 1, CREATED),
-            of(&kek(), 2, CREATED),
-            of(&kek(), 1, UnixSeconds(CREATED.0 + 1)),
-            of(&KekSettings { name: KekName::try_new("kube").unwrap(), ..kek() }, 1, CREATED),
-            of(&KekSettings { transit_key: "kube2".into(), ..kek() }, 1, CREATED),
-            of(&KekSettings { mount: "transit2".into(), ..kek() }, 1, CREATED),
-            of(&KekSettings { namespace: Some("ops".into()), ..kek() }, 1, CREATED),
-            of(&KekSettings { epoch: Some(String::new()), ..kek() }, 1, CREATED),
-            of(&KekSettings { epoch: Some("1".into()), ..kek() }, 1, CREATED),
-            // Mount and key together are the same text as in `kek()`, but split at another place.
-            of(
+            vault_key_id(&kek(), 1, CREATED),
+            vault_key_id(&kek(), 2, CREATED),
+            vault_key_id(&kek(), 1, UnixSeconds(CREATED.0 + 1)),
+            vault_key_id(
+                &KekSettings { name: KekName::try_new("kube").unwrap(), ..kek() },
+                1,
+                CREATED,
+            ),
+            vault_key_id(&KekSettings { transit_key: "kube2".into(), ..kek() }, 1, CREATED),
+            vault_key_id(&KekSettings { mount: "transit2".into(), ..kek() }, 1, CREATED),
+            vault_key_id(&KekSettings { namespace: Some("ops".into()), ..kek() }, 1, CREATED),
+            vault_key_id(&KekSettings { epoch: Some(String::new()), ..kek() }, 1, CREATED),
+            vault_key_id(&KekSettings { epoch: Some("1".into()), ..kek() }, 1, CREATED),
+            // The mount and key concatenate to the same string as in `kek()`, but are split
+            // differently.
+            vault_key_id(
                 &KekSettings { mount: "transitk".into(), transit_key: "ube".into(), ..kek() },
                 1,
                 CREATED,
@@ -153,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn how_a_path_is_written_and_where_the_key_lives_now_do_not_matter() {
+    fn key_id_ignores_slashes_cluster_and_pinned_version() {
         let same = KekSettings {
             mount: "/transit/".into(),
             namespace: Some("/".into()),
@@ -161,16 +180,17 @@ mod tests {
             pinned_version: Some(1),
             ..kek()
         };
-        assert_eq!(of(&kek(), 1, CREATED), of(&same, 1, CREATED));
+        assert_eq!(vault_key_id(&kek(), 1, CREATED), vault_key_id(&same, 1, CREATED));
     }
 
     #[test]
-    fn the_version_is_read_back_from_a_key_id_of_this_kek_only() {
-        let id = of(&kek(), 12, CREATED);
-        assert_eq!(version_in("kube-2026", id.as_str()), Some(12));
-        assert_eq!(version_in("kube", id.as_str()), None);
+    fn parses_the_version_only_for_the_matching_kek() {
+        let id = vault_key_id(&kek(), 12, CREATED);
+        assert_eq!(parse_version("kube-2026", id.as_str()), Some(12));
+        assert_eq!(parse_version("kube", id.as_str()), None);
+        // key_ids from other KMS plugins, and malformed ones.
         for foreign in ["", "1", "kube-2026", "kube-2026:v", "kube-2026:vx:0", "obk2.abc"] {
-            assert_eq!(version_in("kube-2026", foreign), None, "{foreign}");
+            assert_eq!(parse_version("kube-2026", foreign), None, "{foreign}");
         }
     }
 }

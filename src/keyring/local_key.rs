@@ -1,24 +1,24 @@
 //! Derives local keys, which encrypt and decrypt without Vault, and defines their ciphertext
-//! format.
+//! format. See [`super::outage`] for when local keys are used.
 //!
-//! Every node derives the same local key from a version of the Transit key. Each ciphertext also
-//! contains the local key, encrypted by Vault. So the ciphertext stays readable if the local key
-//! can no longer be derived. The format:
+//! Every control plane node derives the same local key from a given version of the Transit key.
+//! Each ciphertext also embeds the local key, *wrapped* (encrypted) by Vault, so the ciphertext
+//! stays readable even if the local key can no longer be derived. The format is:
 //!
 //! ```text
 //! <name>:vN:local2:<wrapped>:<fingerprint>:<sealed>
 //! ```
 //!
-//! | part | content |
+//! | Part | Content |
 //! |---|---|
 //! | `wrapped` | [`MARKER`] and the local key, encrypted by Vault: the payload of `vault:vN:<payload>` |
 //! | `fingerprint` | 16 hex digits that identify the local key |
 //! | `sealed` | base64 of 32 random bytes, followed by the plaintext encrypted with AES-256-GCM |
 //!
-//! Every ciphertext has its own AES key: HKDF-SHA256 of the local key, with the random bytes as the
-//! salt. So the nonce can be zero. The text before `sealed` is the associated data. This format
-//! never changes; the test `the_format_is_frozen` checks this. Version 0.3 wrote `local1` instead
-//! of `local2`, without the marker in `wrapped`.
+//! Each ciphertext has its own AES key, which is derived from the local key with HKDF-SHA256, using
+//! the random bytes as the salt. The nonce can therefore be zero. Everything before `sealed` is the
+//! associated data. This format must never change. The test `the_format_is_frozen` enforces this.
+//! Release 0.3 wrote `local1` instead of `local2`, and omitted the marker from `wrapped`.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
@@ -33,23 +33,29 @@ use crate::config::settings::KekName;
 use crate::secret::Plaintext;
 use crate::transit::VaultCiphertext;
 
-/// The payload of a ciphertext begins with one of these if a local key made it. Version 0.3 wrote
-/// the second one.
-const FORMS: [&str; 2] = ["local2", "local1"];
+/// The tags that start the payload of a local ciphertext: the current one, and the one from release
+/// 0.3.
+const FORMAT_TAGS: [&str; 2] = ["local2", "local1"];
 
-/// Precedes the local key in the plaintext that Vault encrypts. So Decrypt can recognise a local
-/// key, and does not return it.
+/// Precedes the local key in the plaintext that Vault wraps, so that Decrypt can recognize a local
+/// key and never return it.
 const MARKER: &[u8; 16] = b"vkp local key 2\n";
 
-/// The HKDF labels, one for each derived value.
-const KEY: &[u8] = b"vault-kms-proxy/local-key/v1/key";
-const FINGERPRINT: &[u8] = b"vault-kms-proxy/local-key/v1/fingerprint";
-const MESSAGE: &[u8] = b"vault-kms-proxy/local-key/v1/message";
+// The HKDF labels, one for each derived value.
+const KEY_LABEL: &[u8] = b"vault-kms-proxy/local-key/v1/key";
+const FINGERPRINT_LABEL: &[u8] = b"vault-kms-proxy/local-key/v1/fingerprint";
+const MESSAGE_LABEL: &[u8] = b"vault-kms-proxy/local-key/v1/message";
 
-/// The number of random bytes in a ciphertext.
-const RANDOM: usize = 32;
+/// The length of the random salt in a ciphertext, in bytes.
+const SALT_LEN: usize = 32;
 
-/// The local key of one version of a KEK.
+/// The length of a local key, in bytes.
+const KEY_LEN: usize = 32;
+
+/// The length of a fingerprint before hex encoding, in bytes.
+const FINGERPRINT_LEN: usize = 8;
+
+/// The local key of one version of a Transit key.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalKey {
     pub(super) secret: Plaintext,
@@ -57,7 +63,7 @@ pub(crate) struct LocalKey {
     pub(crate) fingerprint: String,
 }
 
-/// A ciphertext that a local key made.
+/// A ciphertext that was produced by a local key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalCiphertext {
     text: String,
@@ -65,19 +71,19 @@ pub(crate) struct LocalCiphertext {
     pub(crate) wrapped: VaultCiphertext,
 }
 
-/// Transit computes the HMAC of this text with a key version that was created at `created`. The
-/// local key is derived from the result.
+/// Returns the input to `transit/hmac` for the key version that was created at `created`. The local
+/// key is derived from the resulting HMAC.
 pub(crate) fn hmac_input(created: UnixSeconds) -> Vec<u8> {
     format!("vault-kms-proxy/local-key/v2/{}", created.0).into_bytes()
 }
 
-/// Whether a local key made the ciphertext with this `payload`.
+/// Whether `payload` belongs to a ciphertext that was produced by a local key.
 pub(crate) fn is_local(payload: &str) -> bool {
-    payload.split_once(':').is_some_and(|(form, _)| FORMS.contains(&form))
+    payload.split_once(':').is_some_and(|(tag, _)| FORMAT_TAGS.contains(&tag))
 }
 
-/// Whether `plaintext` is a local key in the form that Vault encrypts.
-pub(crate) fn is_wrapped_key(plaintext: &Plaintext) -> bool {
+/// Whether `plaintext` starts with [`MARKER`], which identifies it as a local key.
+pub(crate) fn has_key_marker(plaintext: &Plaintext) -> bool {
     plaintext.expose().starts_with(MARKER)
 }
 
@@ -86,148 +92,166 @@ pub(crate) fn is_wrapped_key(plaintext: &Plaintext) -> bool {
 impl LocalKey {
     /// Derives the local key from Transit's HMAC of [`hmac_input`].
     pub(crate) fn derive(hmac: &Plaintext) -> Self {
-        Self::new(expand(hmac, KEY))
+        Self::new(derive_bytes(hmac, KEY_LABEL))
     }
 
     pub(super) fn new(secret: Plaintext) -> Self {
-        let fingerprint = hex::encode(&expand(&secret, FINGERPRINT).expose()[..8]);
+        let fingerprint =
+            hex::encode(&derive_bytes(&secret, FINGERPRINT_LABEL).expose()[..FINGERPRINT_LEN]);
         Self { secret, fingerprint }
     }
 
-    /// The plaintext that Vault encrypts: [`MARKER`] and the local key.
-    pub(crate) fn wrap(&self) -> Plaintext {
+    /// Returns the plaintext for Vault to wrap: [`MARKER`] followed by the local key.
+    pub(crate) fn to_plaintext(&self) -> Plaintext {
         Plaintext::new([&MARKER[..], self.secret.expose()].concat())
     }
 
-    /// Reads a local key that Vault has decrypted. `None` if it has another `fingerprint`.
-    pub(crate) fn unwrap(wrapped: &Plaintext, fingerprint: &str) -> Option<Self> {
-        let bytes = wrapped.expose();
+    /// Parses a local key that Vault has decrypted. Returns `None` if it does not match
+    /// `fingerprint`.
+    pub(crate) fn from_plaintext(plaintext: &Plaintext, fingerprint: &str) -> Option<Self> {
+        let bytes = plaintext.expose();
         let key = Self::new(Plaintext::new(bytes.strip_prefix(MARKER).unwrap_or(bytes).to_vec()));
         (key.fingerprint == fingerprint).then_some(key)
     }
 
-    /// Encrypts `plaintext`. `wrapped` is this key, encrypted by Vault.
+    /// Encrypts `plaintext`. `wrapped` is this key, encrypted by Vault. Returns `None` if
+    /// encryption fails, or if the result does not decrypt to `plaintext`.
     pub(crate) fn seal(
         &self,
         kek: &KekName,
         wrapped: &VaultCiphertext,
         plaintext: &Plaintext,
     ) -> Option<LocalCiphertext> {
-        let mut random = [0; RANDOM];
-        // The random numbers of AWS-LC would take 300 ms in the first call on each thread.
-        OsRng.try_fill_bytes(&mut random).ok()?;
-        self.seal_with(random, kek, wrapped, plaintext)
+        let mut salt = [0; SALT_LEN];
+        // Avoid AWS-LC's random number generator, whose first call on each thread takes 300 ms.
+        OsRng.try_fill_bytes(&mut salt).ok()?;
+        self.seal_with_salt(salt, kek, wrapped, plaintext)
     }
 
-    fn seal_with(
+    fn seal_with_salt(
         &self,
-        random: [u8; RANDOM],
+        salt: [u8; SALT_LEN],
         kek: &KekName,
         wrapped: &VaultCiphertext,
         plaintext: &Plaintext,
     ) -> Option<LocalCiphertext> {
-        let (version, payload) = (wrapped.version(), wrapped.payload());
-        let [form, _] = FORMS;
-        let mut text = format!("{kek}:v{version}:{form}:{payload}:{}:", self.fingerprint);
-        let sealed = seal_with(&self.secret, random, text.as_bytes(), plaintext)?;
+        let version = wrapped.version();
+        let payload = wrapped.payload();
+        let [tag, _] = FORMAT_TAGS;
+        let mut text = format!("{kek}:v{version}:{tag}:{payload}:{}:", self.fingerprint);
+        let sealed = seal_with_salt(&self.secret, salt, text.as_bytes(), plaintext)?;
         text.push_str(&sealed);
         let ciphertext = LocalCiphertext { text, wrapped: wrapped.clone() };
-        // Without this check, a wrong ciphertext would be noticed only when a kube-apiserver
+
+        // Without this check, a corrupt ciphertext would go unnoticed until kube-apiserver
         // restarts.
         (self.open(&ciphertext).as_ref() == Some(plaintext)).then_some(ciphertext)
     }
 
-    /// Decrypts `ciphertext`. `None` if another key made it, or if it was damaged.
+    /// Decrypts `ciphertext`. Returns `None` if it is corrupted or was not produced by this key.
     pub(crate) fn open(&self, ciphertext: &LocalCiphertext) -> Option<Plaintext> {
-        let (head, sealed) = ciphertext.text.split_at(ciphertext.text.rfind(':')? + 1);
-        open(&self.secret, head.as_bytes(), sealed)
+        let (header, sealed) = ciphertext.text.split_at(ciphertext.text.rfind(':')? + 1);
+        open(&self.secret, header.as_bytes(), sealed)
     }
 }
 
-/// Encrypts a record of the state file with the seal key. `identity` is the associated data. The
-/// random bytes are derived from the record, so the same record gives the same text, and the file is
-/// written only after a change.
+/// Encrypts a state file record with the seal key (see [`super::seal_key`]; it is unrelated to
+/// Vault's seal).
+///
+/// The salt is derived from the record instead of being random. An unchanged record therefore
+/// produces the same ciphertext, and the file is written only when something has changed.
 pub(super) fn seal_record(
     seal_key: &Plaintext,
-    identity: &str,
+    associated_data: &str,
     record: &Plaintext,
 ) -> Option<String> {
-    let hash = hmac::Key::new(hmac::HMAC_SHA256, seal_key.expose());
-    let hash = hmac::sign(&hash, &[identity.as_bytes(), record.expose()].concat());
-    seal_with(seal_key, hash.as_ref().try_into().ok()?, identity.as_bytes(), record)
+    let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, seal_key.expose());
+    let digest = hmac::sign(&hmac_key, &[associated_data.as_bytes(), record.expose()].concat());
+    seal_with_salt(seal_key, digest.as_ref().try_into().ok()?, associated_data.as_bytes(), record)
 }
 
-/// Decrypts a record. `None` if another seal key made it, or if it was changed.
-pub(super) fn open_record(seal_key: &Plaintext, identity: &str, sealed: &str) -> Option<Plaintext> {
-    open(seal_key, identity.as_bytes(), sealed)
+/// Decrypts a state file record. Returns `None` if it was modified or was not encrypted with
+/// `seal_key`.
+pub(super) fn open_record(
+    seal_key: &Plaintext,
+    associated_data: &str,
+    sealed: &str,
+) -> Option<Plaintext> {
+    open(seal_key, associated_data.as_bytes(), sealed)
 }
 
-/// Encrypts `plaintext`. Returns the base64 of `random` and the result.
-fn seal_with(
+/// Encrypts `plaintext`, and returns the base64 encoding of `salt` followed by the ciphertext.
+fn seal_with_salt(
     secret: &Plaintext,
-    random: [u8; RANDOM],
-    associated: &[u8],
+    salt: [u8; SALT_LEN],
+    associated_data: &[u8],
     plaintext: &Plaintext,
 ) -> Option<String> {
     let mut sealed = Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len());
     sealed.extend_from_slice(plaintext.expose());
-    let key = message_key(secret, &random)?;
-    key.seal_in_place_append_tag(nonce(), Aad::from(associated), &mut sealed).ok()?;
-    Some(STANDARD.encode([&random[..], &sealed].concat()))
+    let key = message_key(secret, &salt)?;
+    key.seal_in_place_append_tag(zero_nonce(), Aad::from(associated_data), &mut sealed).ok()?;
+    Some(STANDARD.encode([&salt[..], &sealed].concat()))
 }
 
-fn open(secret: &Plaintext, associated: &[u8], sealed: &str) -> Option<Plaintext> {
-    let mut sealed = STANDARD.decode(sealed).ok()?;
-    let (random, sealed) = sealed.split_first_chunk_mut::<RANDOM>()?;
-    let key = message_key(secret, random)?;
-    let opened = key.open_in_place(nonce(), Aad::from(associated), sealed).ok()?;
+/// Decrypts the output of [`seal_with_salt`].
+fn open(secret: &Plaintext, associated_data: &[u8], sealed: &str) -> Option<Plaintext> {
+    let mut bytes = STANDARD.decode(sealed).ok()?;
+    let (salt, ciphertext) = bytes.split_first_chunk_mut::<SALT_LEN>()?;
+    let key = message_key(secret, salt)?;
+    let opened = key.open_in_place(zero_nonce(), Aad::from(associated_data), ciphertext).ok()?;
     let plaintext = Plaintext::new(opened.to_vec());
     (!plaintext.is_empty()).then_some(plaintext)
 }
 
-fn message_key(secret: &Plaintext, random: &[u8; RANDOM]) -> Option<LessSafeKey> {
-    let key = Salt::new(HKDF_SHA256, random).extract(secret.expose());
-    let key = key.expand(&[MESSAGE], &AES_256_GCM).ok()?;
-    Some(LessSafeKey::new(UnboundKey::from(key)))
+/// Derives the AES key for a single ciphertext.
+fn message_key(secret: &Plaintext, salt: &[u8; SALT_LEN]) -> Option<LessSafeKey> {
+    let prk = Salt::new(HKDF_SHA256, salt).extract(secret.expose());
+    let okm = prk.expand(&[MESSAGE_LABEL], &AES_256_GCM).ok()?;
+    Some(LessSafeKey::new(UnboundKey::from(okm)))
 }
 
-/// Derives 32 bytes from `secret`.
-fn expand(secret: &Plaintext, label: &[u8]) -> Plaintext {
-    let mut output = vec![0; 32];
-    let key = Salt::new(HKDF_SHA256, &[]).extract(secret.expose());
-    let filled = key.expand(&[label], HKDF_SHA256).and_then(|key| key.fill(&mut output));
-    filled.expect("HKDF-SHA256 can derive 32 bytes");
+/// Derives [`KEY_LEN`] bytes from `secret` with HKDF-SHA256.
+fn derive_bytes(secret: &Plaintext, label: &[u8]) -> Plaintext {
+    let mut output = vec![0; KEY_LEN];
+    let prk = Salt::new(HKDF_SHA256, &[]).extract(secret.expose());
+    prk.expand(&[label], HKDF_SHA256)
+        .and_then(|okm| okm.fill(&mut output))
+        .expect("HKDF-SHA256 can derive 32 bytes");
     Plaintext::new(output)
 }
 
-fn nonce() -> Nonce {
+/// Returns the all-zero nonce, which is safe because each ciphertext has its own AES key.
+fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
 // === impl LocalCiphertext ===
 
 impl LocalCiphertext {
-    /// Reads a ciphertext in the format at the top of this file. `None` if it has another format.
+    /// Parses a ciphertext in the format that the module documentation describes. Returns `None`
+    /// for any other input.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
-        let [_, version, form, payload, fingerprint, sealed] = parts[..] else { return None };
-        let is_fingerprint = fingerprint.len() == 16
-            && fingerprint.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        let least = RANDOM + AES_256_GCM.tag_len() + 1;
-        let is_sealed = STANDARD.decode(sealed).is_ok_and(|sealed| sealed.len() >= least);
-        if !FORMS.contains(&form) || !is_fingerprint || !is_sealed {
+        let [_, version, tag, payload, fingerprint, sealed] = parts[..] else { return None };
+        let is_fingerprint = fingerprint.len() == 2 * FINGERPRINT_LEN
+            && fingerprint.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let min_sealed_len = SALT_LEN + AES_256_GCM.tag_len() + 1;
+        let is_sealed = STANDARD.decode(sealed).is_ok_and(|sealed| sealed.len() >= min_sealed_len);
+        if !FORMAT_TAGS.contains(&tag) || !is_fingerprint || !is_sealed {
             return None;
         }
+
         let wrapped = VaultCiphertext::parse(&format!("vault:{version}:{payload}"))?;
         Some(Self { text: text.to_owned(), wrapped })
     }
 
-    /// The text that kube-apiserver stores.
+    /// Returns the string that kube-apiserver stores.
     pub(crate) fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Identifies the local key that made this ciphertext.
+    /// Returns the fingerprint of the local key that produced this ciphertext.
     pub(crate) fn fingerprint(&self) -> &str {
         self.text.rsplit(':').nth(1).unwrap_or_default()
     }
@@ -237,12 +261,13 @@ impl LocalCiphertext {
 mod tests {
     use super::*;
 
-    /// Computed with another program (python3, `cryptography`) from the description at the top of
-    /// this file.
+    /// Computed independently (Python, `cryptography`) from the description in the module
+    /// documentation.
     const FROZEN: &str = "kube:v12:local2:AAEC:c12736950ddf5e48:AgICAgICAgICAgICAgICAgICAgICAgIC\
         AgICAgICAgL9HT2Am3AVccxe/l1BTfKPaFl5jgUx3BizlQBMXQpMk6ZWJx2HTGWcV6x/x4mFBc4=";
 
-    const FIRST_FORM: &str = "kube:v12:local1:AAEC:c12736950ddf5e48:AgICAgICAgICAgICAgICAgICAgICAgIC\
+    /// The same value in the `local1` format of release 0.3.
+    const FROZEN_LOCAL1: &str = "kube:v12:local1:AAEC:c12736950ddf5e48:AgICAgICAgICAgICAgICAgICAgICAgIC\
         AgICAgICAgL9HT2Am3AVccxe/l1BTfKPaFl5jgUx3BizlQBMXQpMkwdoMQpOydFrvClKjB3ObMg=";
 
     fn key() -> LocalKey {
@@ -257,28 +282,29 @@ mod tests {
         KekName::try_new("kube").unwrap()
     }
 
-    fn seed() -> Plaintext {
+    fn dek_seed() -> Plaintext {
         Plaintext::new(vec![7; 32])
     }
 
     // Never change this value: every release must read the ciphertexts of all earlier ones.
     #[test]
     fn the_format_is_frozen() {
-        let sealed = key().seal_with([2; RANDOM], &kek(), &wrapped(), &seed()).unwrap();
+        let sealed = key().seal_with_salt([2; SALT_LEN], &kek(), &wrapped(), &dek_seed()).unwrap();
         assert_eq!(sealed.as_str(), FROZEN);
-        let read = LocalCiphertext::parse(FROZEN).unwrap();
-        assert_eq!((&read, &read.wrapped), (&sealed, &wrapped()));
-        assert_eq!(read.fingerprint(), key().fingerprint);
-        let first = LocalCiphertext::parse(FIRST_FORM).unwrap();
-        for ciphertext in [read, first] {
-            assert_eq!(key().open(&ciphertext), Some(seed()));
+        let parsed = LocalCiphertext::parse(FROZEN).unwrap();
+        assert_eq!((&parsed, &parsed.wrapped), (&sealed, &wrapped()));
+        assert_eq!(parsed.fingerprint(), key().fingerprint);
+        let legacy = LocalCiphertext::parse(FROZEN_LOCAL1).unwrap();
+        for ciphertext in [parsed, legacy] {
+            assert_eq!(key().open(&ciphertext), Some(dek_seed()));
         }
         assert_eq!(hmac_input(UnixSeconds(7)), b"vault-kms-proxy/local-key/v2/7");
     }
 
     #[test]
-    fn a_record_of_the_state_file_needs_its_seal_key() {
-        let (seal_key, record) = (Plaintext::new(vec![3; 32]), seed());
+    fn sealed_record_requires_its_seal_key() {
+        let seal_key = Plaintext::new(vec![3; 32]);
+        let record = dek_seed();
         let sealed = seal_record(&seal_key, "kube", &record).unwrap();
         assert_eq!(seal_record(&seal_key, "kube", &record).as_ref(), Some(&sealed));
         assert_eq!(open_record(&seal_key, "kube", &sealed), Some(record));
@@ -294,36 +320,40 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_local_key_is_unwrapped() {
-        let (key, first_form) = (key(), Plaintext::new(key().secret.expose().to_vec()));
-        assert!(is_wrapped_key(&key.wrap()) && !is_wrapped_key(&first_form));
-        for wrapped in [key.wrap(), first_form] {
-            assert!(LocalKey::unwrap(&wrapped, &key.fingerprint).is_some());
-            assert!(LocalKey::unwrap(&wrapped, "0000000000000000").is_none());
+    fn from_plaintext_checks_the_fingerprint() {
+        let key = key();
+        let unmarked_key = Plaintext::new(key.secret.expose().to_vec());
+        assert!(has_key_marker(&key.to_plaintext()) && !has_key_marker(&unmarked_key));
+        for plaintext in [key.to_plaintext(), unmarked_key] {
+            assert!(LocalKey::from_plaintext(&plaintext, &key.fingerprint).is_some());
+            assert!(LocalKey::from_plaintext(&plaintext, "0000000000000000").is_none());
         }
     }
 
     #[test]
-    fn every_ciphertext_is_different_and_fits_into_kms_v2() {
+    fn ciphertexts_are_unique_and_fit_kms_v2() {
+        // The worst case: the longest KEK name, the highest version, and the longest wrapped key
+        // (marker, local key, XChaCha20 nonce and tag).
         let kek = KekName::try_new(&"x".repeat(128)).unwrap();
         let wrapped = format!("vault:v4294967295:{}", STANDARD.encode([0; 16 + 32 + 24 + 16]));
         let wrapped = VaultCiphertext::parse(&wrapped).unwrap();
-        let seal = || key().seal(&kek, &wrapped, &seed()).unwrap();
-        let (one, other) = (seal(), seal());
+        let seal = || key().seal(&kek, &wrapped, &dek_seed()).unwrap();
+        let one = seal();
+        let other = seal();
         assert_ne!(one, other);
         assert!(one.as_str().len() < 512, "{}", one.as_str().len());
         assert!(key().open(&one).is_some() && key().open(&one) == key().open(&other));
     }
 
     #[test]
-    fn a_changed_byte_is_detected() {
+    fn detects_any_changed_byte() {
         for index in 0..FROZEN.len() {
             let mut changed = FROZEN.as_bytes().to_vec();
             changed[index] = if changed[index] == b'2' { b'3' } else { b'2' };
             let changed = LocalCiphertext::parse(std::str::from_utf8(&changed).unwrap());
             assert!(changed.is_none_or(|changed| key().open(&changed).is_none()), "{index}");
         }
-        let other = LocalKey::new(seed());
+        let other = LocalKey::new(dek_seed());
         assert!(other.open(&LocalCiphertext::parse(FROZEN).unwrap()).is_none());
     }
 }

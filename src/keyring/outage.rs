@@ -1,25 +1,30 @@
-//! Outage protection: which local keys there are, and what each of them may do.
+//! Outage protection: tracks the local keys of a key encryption key (KEK) and decides when each one
+//! may be used.
 //!
-//! With `outage.enabled`, the daemon encrypts and decrypts everything in memory with *local keys*,
-//! even while Vault answers. Once per `outage.testInterval`, it tests whether Vault still decrypts
-//! each local key. The last clear answer decides what the local key may do:
+//! When `outage.enabled` is set, the daemon encrypts and decrypts in memory with *local keys*, even
+//! while Vault is available. A local key is derived from one version of the Transit key. Once per
+//! `outage.testInterval`, the daemon tests whether Vault still decrypts each local key. The last
+//! conclusive result, called the `Verdict`, determines how the local key may be used:
 //!
-//! | Vault's last answer | the local key encrypts | it decrypts |
+//! | Last conclusive result | Encrypts | Decrypts |
 //! |---|---|---|
-//! | decrypted it | until `outage.maxAge` after this answer | the same |
-//! | denied it by policy | for 15 minutes, then it is erased | the same |
-//! | the Transit key or its version is lost or replaced | no | the same |
-//! | the version was archived or trimmed | no | the same |
+//! | Vault decrypted the local key | until it expires | until it expires |
+//! | A policy denied the request | for at most 15 minutes | for at most 15 minutes, then it is erased |
+//! | The Transit key or version was lost or replaced | no | until it expires |
+//! | The version is below `min_decryption_version`, or was trimmed | no | until it expires |
 //!
-//! Silence, a sealed node and a rejected login are no clear answers. While a loss of the key or a
-//! version is reported, local keys decrypt without a limit, unless a policy denies them.
+//! A local key expires, and is erased, `outage.maxAge` after Vault last decrypted it. A timeout, a
+//! sealed Vault node and a failed login are all inconclusive. While the Transit key or one of its
+//! versions is reported as lost, local keys keep decrypting indefinitely, unless a policy denies
+//! the test request.
 //!
-//! All control-plane nodes derive the same local key from a version of the Transit key. Every
-//! ciphertext also contains its local key, encrypted by Vault. So a node can also decrypt
-//! ciphertexts whose local key it does not have.
+//! All control plane nodes derive the same local key from a given version of the Transit key. Every
+//! ciphertext also embeds its local key, *wrapped* (encrypted) by Vault, so the daemon can decrypt
+//! a ciphertext even if it does not have that local key yet.
 //!
-//! With a *seal key* ([`OutageSettings::seal_key_file`]), the state file contains the local keys,
-//! encrypted. So they survive a reboot.
+//! If the control plane node has a *seal key* ([`OutageSettings::seal_key_file`], unrelated to
+//! Vault's seal), the local keys are encrypted with it and saved in the state file, so that they
+//! survive a reboot. A local key that is saved in this way is called a *sealed record*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,23 +40,24 @@ use crate::config::settings::OutageSettings;
 use crate::secret::Plaintext;
 use crate::transit::{Refusal, VaultCiphertext};
 
-/// The most local keys in memory. A cluster has one for each key version in use.
+/// The maximum number of local keys in memory. A Kubernetes cluster has one for each key version in
+/// use.
 const MAX_KEYS: usize = 100;
 
-/// How long a local key works after a policy has denied it. This is the time to repair a policy that
-/// was overwritten by mistake.
-const DENIED_FOR: Duration = Duration::from_secs(900);
+/// How long a local key keeps working after a Vault policy denies the request to decrypt it. This
+/// gives the operator time to fix a policy that was overwritten by mistake.
+const DENIAL_GRACE_PERIOD: Duration = Duration::from_secs(900);
 
-/// The pause before the next test while a local key is lost, or Vault is silent.
-const SOON: Duration = Duration::from_secs(10);
+/// The interval between tests while any local key is denied, lost or unconfirmed.
+const RETEST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The state file contains the age of the last success in steps of this many seconds, rounded up. So
-/// the file is rarely written, and restarts do not prolong `outage.maxAge`.
-const AGE_STEP: u64 = 60;
+/// The granularity of [`LocalKeyRecord::age`]. Coarse steps keep writes to the state file rare, and
+/// rounding up ensures that restarts cannot extend `outage.maxAge`.
+const AGE_STEP_SECONDS: u64 = 60;
 
-/// The settings of outage protection, with the content of the file that they name.
+/// The outage protection settings, together with the seal key that they refer to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outage {
+pub struct OutageProtection {
     pub(super) settings: OutageSettings,
     pub(super) seal_key: SealKey,
 }
@@ -59,145 +65,180 @@ pub struct Outage {
 /// The local keys of a KEK.
 #[derive(Debug, Default)]
 pub(super) struct LocalKeys {
-    /// `None` if outage protection is off. Then there are no local keys.
-    pub(super) outage: Option<Outage>,
-    /// Identifies the Transit key. A sealed record is only valid for the same one.
-    identity: String,
-    /// Whether the key or a version is reported as lost.
-    pub(super) has_loss: bool,
-    /// By fingerprint, because a version number can be used again after a restore of Vault.
-    known: BTreeMap<String, Known>,
-    /// Versions whose local key was erased, or lost in a restart. Status still reports its key_id, so
-    /// Vault must not encrypt instead of it. Each has a version. A record that this process cannot
-    /// decrypt stays in the state file, because the next one may have the seal key.
+    /// `None` if outage protection is disabled, in which case there are no local keys.
+    pub(super) protection: Option<OutageProtection>,
+    /// The associated data of the sealed records. It identifies the Transit key, so a record that
+    /// was saved for one Transit key cannot be used for another.
+    associated_data: String,
+    /// Whether the Transit key or one of its versions is reported as lost.
+    pub(super) is_loss_reported: bool,
+    /// The local keys in memory. They are indexed by fingerprint, because a version number can be
+    /// reused after Vault is restored from a backup.
+    entries: BTreeMap<String, LocalKeyEntry>,
+    /// Placeholders for local keys that were erased or did not survive a restart.
+    /// [`StoredKey::version`] is always set in a placeholder.
+    ///
+    /// Status still reports the key_id of a missing local key, and Vault must not produce
+    /// ciphertexts with that key_id. The placeholder therefore prevents a fallback to Vault. If
+    /// this process cannot decrypt a sealed record, the placeholder keeps that record in the state
+    /// file, because the next process may have the seal key.
     missing: Vec<StoredKey>,
     /// The fingerprints of the local keys that the next process could read from the state file.
-    saved: BTreeSet<String>,
-    /// When the last test began.
-    tested: Option<Instant>,
-    /// Why Vault refused to derive a local key.
-    pub(super) refused: Option<String>,
+    saved_fingerprints: BTreeSet<String>,
+    /// When the last test of the local keys started.
+    last_test: Option<Instant>,
+    /// The error with which Vault rejected the last attempt to derive a local key.
+    pub(super) derive_error: Option<String>,
 }
 
-/// A local key.
+/// A local key in memory, with the results of its tests.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct LocalKeyEntry {
     pub(super) key: LocalKey,
-    /// The same key, encrypted by Vault.
+    /// The same local key, encrypted by Vault.
     pub(super) wrapped: VaultCiphertext,
-    /// The Transit key version from which this node derived the key. `None` if another node did.
+    /// The Transit key version from which this daemon derived the local key, or `None` if the local
+    /// key came from a ciphertext that another control plane node wrote.
     pub(super) version: Option<KeyVersion>,
     pub(super) verdict: Verdict,
-    /// Vault's error. Empty if Vault has decrypted the key.
-    pub(super) why: String,
-    /// Since when Vault has given this verdict.
-    since: Instant,
-    /// Whether the last test brought no clear answer.
-    pub(super) is_silent: bool,
+    /// The error that caused the verdict. Empty if Vault decrypted the key.
+    pub(super) last_error: String,
+    /// When the verdict last changed.
+    verdict_since: Instant,
+    /// Whether the last test was inconclusive, or the key has not been tested since a restart.
+    pub(super) is_unconfirmed: bool,
+    /// When Vault last decrypted the key.
     last_success: Instant,
 }
 
-/// Vault's last clear answer about a local key. See the table at the top of this file.
+/// The last conclusive result of testing a local key. See the table in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Verdict {
+    /// Vault decrypted the local key.
     Decrypted,
+    /// A policy denied the request.
     Denied,
+    /// The Transit key or version was lost or replaced.
     Lost,
+    /// The version is below `min_decryption_version`, or was trimmed.
     Archived,
 }
 
-/// A local key in the state file.
+/// A local key's entry in the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKey {
     pub(super) version: Option<KeyVersion>,
-    /// A [`Record`], encrypted with the seal key. `None` without a seal key.
+    /// A [`LocalKeyRecord`], encrypted with the seal key. `None` if there is no seal key.
     sealed: Option<String>,
-    /// Why the local key was erased.
+    /// The reason that the local key was erased, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     erased: Option<String>,
 }
 
-/// What [`StoredKey::sealed`] contains.
+/// The plaintext of [`StoredKey::sealed`].
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct LocalKeyRecord {
     key: String,
     wrapped: String,
     verdict: Verdict,
-    why: String,
-    /// Seconds since the last success. The clock may be wrong after a power cut.
+    #[serde(rename = "why")]
+    last_error: String,
+    /// Seconds since Vault last decrypted the key. This is not a timestamp, because the clock may
+    /// be wrong after a power failure.
     age: u64,
-    /// [`StoredKey::version`]. Without this and `active`, a changed file could make the daemon encrypt
-    /// with an old key that has leaked. Both are missing in a file of version 0.3.
+    /// An authenticated copy of [`StoredKey::version`]. Without this field and `active`, an
+    /// attacker could edit the file to make the daemon encrypt with an old, leaked local key. Files
+    /// from release 0.3 have neither field.
     version: Option<KeyVersion>,
-    /// The version that encrypts.
+    /// The number of the active version (see [`super::rotation`]).
     active: Option<u32>,
 }
 
-// === impl Outage ===
+// === impl OutageProtection ===
 
-impl Outage {
-    /// Reads the seal key.
+impl OutageProtection {
+    /// Reads the seal key from the file that `settings` specifies.
     pub fn new(settings: &OutageSettings) -> Self {
         let seal_key = SealKey::read(&settings.seal_key_file);
         Self { settings: settings.clone(), seal_key }
     }
 }
 
-// === impl LocalKeys ===
+// === impl LocalKeys: persistence and reloads ===
 
 impl LocalKeys {
-    pub(super) fn new(outage: Option<Outage>, identity: String) -> Self {
-        Self { outage, identity, ..Self::default() }
+    pub(super) fn new(protection: Option<OutageProtection>, associated_data: String) -> Self {
+        Self { protection, associated_data, ..Self::default() }
     }
 
-    /// Changes the settings. A new seal key may open records that the old one could not: see
-    /// [`LocalKeys::recall`].
-    pub(super) fn protect(&mut self, outage: Option<&Outage>, active: &mut Option<u32>) {
-        if self.outage.as_ref() != outage {
-            self.outage = outage.cloned();
-            let missing = std::mem::take(&mut self.missing);
-            self.recall(missing, active);
-            self.known.retain(|_, _| outage.is_some());
+    /// Applies new settings. A new seal key may decrypt records that the old one could not, which
+    /// can update `active` as described in [`LocalKeys::restore`].
+    pub(super) fn set_outage_protection(
+        &mut self,
+        protection: Option<&OutageProtection>,
+        active: &mut Option<u32>,
+    ) {
+        if self.protection.as_ref() == protection {
+            return;
+        }
+        self.protection = protection.cloned();
+        let missing = std::mem::take(&mut self.missing);
+        self.restore(missing, active);
+        if protection.is_none() {
+            self.entries.clear();
         }
     }
 
     fn seal_key(&self) -> Option<&Plaintext> {
-        match &self.outage.as_ref()?.seal_key {
+        match &self.protection.as_ref()?.seal_key {
             SealKey::Present(key) => Some(key),
             SealKey::Absent(_) | SealKey::Lost(_) => None,
         }
     }
 
-    /// The local keys for the state file. `active` is the version that encrypts.
-    pub(super) fn stored(&self, active: Option<u32>) -> Vec<StoredKey> {
-        let known = self.known.values().map(|known| {
-            // A denied key must not work again after a restart.
-            let seal_key = self.seal_key().filter(|_| known.verdict != Verdict::Denied);
-            let sealed = seal_key
-                .and_then(|it| local_key::seal_record(it, &self.identity, &known.record(active)));
-            StoredKey { version: known.version, sealed, erased: None }
-        });
-        let known = known.filter(|it| it.version.is_some() || it.sealed.is_some());
-        self.missing.iter().cloned().chain(known).collect()
+    /// Returns the entries for the state file. `active` is the number of the active version.
+    pub(super) fn to_stored(&self, active: Option<u32>) -> Vec<StoredKey> {
+        let mut stored_keys = self.missing.clone();
+        for entry in self.entries.values() {
+            // Do not save a denied local key, because it must not start working again after a
+            // restart.
+            let seal_key = self.seal_key().filter(|_| entry.verdict != Verdict::Denied);
+            let sealed = seal_key.and_then(|seal_key| {
+                local_key::seal_record(
+                    seal_key,
+                    &self.associated_data,
+                    &entry.encode_record(active),
+                )
+            });
+            if entry.version.is_some() || sealed.is_some() {
+                stored_keys.push(StoredKey { version: entry.version, sealed, erased: None });
+            }
+        }
+        stored_keys
     }
 
-    /// Adds the local keys of the state file. Those that cannot be decrypted are derived again. Corrects
-    /// `active`, the version that encrypts, if the file names an older one than the sealed records.
-    pub(super) fn recall(&mut self, stored: Vec<StoredKey>, active: &mut Option<u32>) {
-        for stored in stored.into_iter().filter(|_| self.outage.is_some()) {
-            // The file may have been read late, after this process has derived the local key.
-            if stored.version.is_some_and(|version| self.has(version)) {
+    /// Adds the local keys from the state file. Keys that cannot be decrypted are marked as
+    /// missing, and are derived again later.
+    ///
+    /// `active` is the number of the active version. If a sealed record contains a higher number,
+    /// `active` is raised to that number. The number in the sealed record takes precedence because,
+    /// unlike the rest of the file, it is protected against tampering.
+    pub(super) fn restore(&mut self, stored_keys: Vec<StoredKey>, active: &mut Option<u32>) {
+        if self.protection.is_none() {
+            return;
+        }
+        for stored in stored_keys {
+            // If the state file could not be read until after startup, this process may have
+            // already derived the local key. In that case, ignore the saved copy.
+            if stored.version.is_some_and(|version| self.uses_local_key(version)) {
                 continue;
             }
-            let record = self.seal_key().zip(stored.sealed.as_ref());
-            let record =
-                record.and_then(|(key, text)| local_key::open_record(key, &self.identity, text));
-            let record: Option<Record> =
-                record.and_then(|record| serde_json::from_slice(record.expose()).ok());
+
+            let record = self.open_record(&stored);
             *active = record.as_ref().and_then(|record| record.active).max(*active);
-            match record.and_then(|record| Known::read(record, stored.version)) {
-                Some(known) => {
-                    self.known.entry(known.key.fingerprint.clone()).or_insert(known);
+            match record.and_then(|record| LocalKeyEntry::from_record(record, stored.version)) {
+                Some(entry) => {
+                    self.entries.entry(entry.key.fingerprint.clone()).or_insert(entry);
                 }
                 None if stored.version.is_some() => self.missing.push(stored),
                 None => {}
@@ -205,161 +246,211 @@ impl LocalKeys {
         }
     }
 
-    /// Tries what the next process could read from the state file, which contains `stored`.
-    pub(super) fn check_saved(&mut self, stored: Vec<StoredKey>) {
-        let mut next = Self::new(self.outage.clone(), self.identity.clone());
-        next.recall(stored, &mut None);
-        self.saved = next.known.into_keys().collect();
+    /// Decrypts and parses the sealed record of `stored`, or returns `None` if it has no record
+    /// that the seal key can decrypt.
+    fn open_record(&self, stored: &StoredKey) -> Option<LocalKeyRecord> {
+        let seal_key = self.seal_key()?;
+        let json =
+            local_key::open_record(seal_key, &self.associated_data, stored.sealed.as_ref()?)?;
+        serde_json::from_slice(json.expose()).ok()
     }
 
-    /// Whether the next process could use all local keys.
+    /// Simulates a restart to determine which local keys can be recovered from `stored_keys`, which
+    /// were read back from the state file.
+    pub(super) fn check_saved(&mut self, stored_keys: Vec<StoredKey>) {
+        let mut restarted = Self::new(self.protection.clone(), self.associated_data.clone());
+        restarted.restore(stored_keys, &mut None);
+        self.saved_fingerprints = restarted.entries.into_keys().collect();
+    }
+
+    /// Whether every local key would survive a restart.
     pub(super) fn is_saved(&self) -> bool {
-        self.known.keys().all(|fingerprint| self.saved.contains(fingerprint))
+        self.entries.keys().all(|fingerprint| self.saved_fingerprints.contains(fingerprint))
     }
 
-    /// Adds the local keys that this process has used with another configuration, if the Transit key
-    /// is the same.
-    pub(super) fn take_over(&mut self, before: &Self) {
-        if self.outage.is_some() && self.identity == before.identity {
-            self.known.extend(before.known.clone());
-            let known = &self.known;
-            self.missing.retain(|missing| known.values().all(|it| it.version != missing.version));
+    /// Copies the local keys from before a reload, provided that the Transit key is the same.
+    pub(super) fn inherit_from(&mut self, previous: &Self) {
+        if self.protection.is_some() && self.associated_data == previous.associated_data {
+            self.entries.extend(previous.entries.clone());
+            let entries = &self.entries;
+            self.missing
+                .retain(|missing| entries.values().all(|entry| entry.version != missing.version));
         }
     }
+}
 
-    /// The local key that this node has derived from `version`.
-    pub(super) fn of(&self, version: KeyVersion) -> Option<&Known> {
-        self.known.values().find(|known| known.version == Some(version))
+// === impl LocalKeys: queries ===
+
+impl LocalKeys {
+    /// Returns the local key that this daemon derived from `version`.
+    pub(super) fn get(&self, version: KeyVersion) -> Option<&LocalKeyEntry> {
+        self.entries.values().find(|entry| entry.version == Some(version))
     }
 
-    /// Why the local key of `version` cannot encrypt. `None` if it can, or if there never was one.
-    pub(super) fn why_not(&self, version: KeyVersion) -> Option<String> {
-        if let Some(known) = self.of(version) {
-            return self.encrypts(version).is_none().then(|| known.why_not());
+    /// Explains why the local key of `version` cannot encrypt. Returns `None` if it can, or if the
+    /// version has never had a local key.
+    pub(super) fn unavailable_reason(&self, version: KeyVersion) -> Option<String> {
+        if let Some(entry) = self.get(version) {
+            return (!self.can_encrypt(version)).then(|| entry.unavailable_reason());
         }
+
         let missing = self.missing.iter().find(|missing| missing.version == Some(version))?;
         Some(match &missing.erased {
-            Some(why) => format!("it was erased, because {why}"),
-            None => "Vault has not returned it since the restart".to_owned(),
+            Some(reason) => format!("it was erased because {reason}"),
+            None => "the daemon has not been able to derive it since the restart".to_owned(),
         })
     }
 
-    /// Whether `version` has a local key, even if it cannot encrypt now.
-    pub(super) fn has(&self, version: KeyVersion) -> bool {
-        self.encrypts(version).is_some() || self.why_not(version).is_some()
+    /// Whether `version` is meant to encrypt with a local key, even if that key is currently
+    /// unavailable.
+    pub(super) fn uses_local_key(&self, version: KeyVersion) -> bool {
+        self.can_encrypt(version) || self.unavailable_reason(version).is_some()
     }
 
-    /// For how long `known` works without an answer of Vault.
-    fn left(&self, known: &Known) -> Duration {
-        let max_age = self.outage.as_ref().map(|outage| outage.settings.max_age);
-        let left = max_age.unwrap_or_default().saturating_sub(known.last_success.elapsed());
-        match known.verdict {
-            Verdict::Denied => left.min(DENIED_FOR.saturating_sub(known.since.elapsed())),
-            _ => left,
+    /// Returns how much longer `entry` stays valid unless it passes another test.
+    fn remaining_lifetime(&self, entry: &LocalKeyEntry) -> Duration {
+        let max_age = self
+            .protection
+            .as_ref()
+            .map_or(Duration::ZERO, |protection| protection.settings.max_age);
+        let lifetime = max_age.saturating_sub(entry.last_success.elapsed());
+        match entry.verdict {
+            Verdict::Denied => {
+                lifetime.min(DENIAL_GRACE_PERIOD.saturating_sub(entry.verdict_since.elapsed()))
+            }
+            _ => lifetime,
         }
     }
 
-    /// For how long `version` can encrypt without Vault. `None` if it cannot.
-    pub(super) fn encrypts(&self, version: KeyVersion) -> Option<Duration> {
-        let known = self.of(version)?;
-        let may_encrypt = matches!(known.verdict, Verdict::Decrypted | Verdict::Denied);
-        Some(self.left(known)).filter(|left| may_encrypt && !left.is_zero())
+    /// Returns how much longer `version` can encrypt without Vault, or `None` if it cannot.
+    pub(super) fn encrypt_lifetime(&self, version: KeyVersion) -> Option<Duration> {
+        let entry = self.get(version)?;
+        let may_encrypt = matches!(entry.verdict, Verdict::Decrypted | Verdict::Denied);
+        let lifetime = self.remaining_lifetime(entry);
+        (may_encrypt && !lifetime.is_zero()).then_some(lifetime)
     }
 
-    fn decrypts(&self, known: &Known) -> bool {
-        !self.left(known).is_zero() || self.has_loss && known.verdict != Verdict::Denied
+    pub(super) fn can_encrypt(&self, version: KeyVersion) -> bool {
+        self.encrypt_lifetime(version).is_some()
     }
 
-    /// The local keys that decrypt, and for how long they do so without Vault.
-    pub(super) fn usable(&self) -> impl Iterator<Item = (&Known, Duration)> {
-        let usable = self.known.values().filter(|known| self.decrypts(known));
-        usable.map(|known| (known, self.left(known)))
+    fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
+        let is_needed_for_recovery = self.is_loss_reported && entry.verdict != Verdict::Denied;
+        !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
     }
 
-    /// Records Vault's answer to a test of `known`. Returns whether Vault has decrypted it.
-    pub(super) fn answered(
+    /// Returns the local keys that can decrypt, each with its remaining lifetime.
+    pub(super) fn usable_for_decrypt(&self) -> impl Iterator<Item = (&LocalKeyEntry, Duration)> {
+        self.entries
+            .values()
+            .filter(|entry| self.can_decrypt(entry))
+            .map(|entry| (entry, self.remaining_lifetime(entry)))
+    }
+}
+
+// === impl LocalKeys: tests and updates ===
+
+impl LocalKeys {
+    /// Records the result of asking Vault to decrypt `tested`. Returns whether the test passed.
+    pub(super) fn record_test(
         &mut self,
-        known: &Known,
-        answer: &Result<Plaintext, KeyringError>,
+        tested: &LocalKeyEntry,
+        result: &Result<Plaintext, KeyringError>,
     ) -> bool {
-        // It may have been erased meanwhile.
-        let known = self.known.get_mut(&known.key.fingerprint);
-        known.is_some_and(|known| known.answered(answer) == Some(Verdict::Decrypted))
+        // The key may have been erased while the test was running.
+        let entry = self.entries.get_mut(&tested.key.fingerprint);
+        entry.is_some_and(|entry| entry.record_test(result) == Some(Verdict::Decrypted))
     }
 
-    /// The time until the next test.
-    pub(super) fn until_test(&self) -> Duration {
-        let Some(outage) = &self.outage else { return Duration::MAX };
-        let is_settled = |known: &Known| {
-            !known.is_silent && matches!(known.verdict, Verdict::Decrypted | Verdict::Archived)
+    /// Returns the time until the next test is due.
+    pub(super) fn next_test_delay(&self) -> Duration {
+        let Some(protection) = &self.protection else { return Duration::MAX };
+        let needs_no_retest = |entry: &LocalKeyEntry| {
+            !entry.is_unconfirmed && matches!(entry.verdict, Verdict::Decrypted | Verdict::Archived)
         };
-        // A little early, so that this is also a self-test of the key.
-        let interval = outage.settings.test_interval * 9 / 10;
-        let pause = if self.known.values().all(is_settled) { interval } else { interval.min(SOON) };
-        self.tested.map_or(Duration::ZERO, |tested| pause.saturating_sub(tested.elapsed()))
+
+        // Test slightly early, so that a success makes the KEK's own self-test unnecessary.
+        let normal_interval = protection.settings.test_interval * 9 / 10;
+        let interval = if self.entries.values().all(needs_no_retest) {
+            normal_interval
+        } else {
+            normal_interval.min(RETEST_INTERVAL)
+        };
+        self.last_test.map_or(Duration::ZERO, |time| interval.saturating_sub(time.elapsed()))
     }
 
-    /// The local keys that Vault has to decrypt now, as a test.
-    pub(super) fn due(&mut self) -> Vec<Known> {
-        if !self.until_test().is_zero() {
+    /// If a test is due, records that it has started and returns the local keys to test.
+    pub(super) fn start_test_if_due(&mut self) -> Vec<LocalKeyEntry> {
+        if !self.next_test_delay().is_zero() {
             return Vec::new();
         }
-        self.tested = Some(Instant::now());
-        self.known.values().cloned().collect()
+        self.last_test = Some(Instant::now());
+        self.entries.values().cloned().collect()
     }
 
-    /// Adds a local key that Vault has just decrypted or encrypted. `version` is set if this node
-    /// has derived the local key.
-    pub(super) fn learn(
+    /// Adds a local key that Vault has just wrapped or unwrapped. `version` is set if this daemon
+    /// derived the key.
+    pub(super) fn insert(
         &mut self,
         key: &LocalKey,
         wrapped: &VaultCiphertext,
         version: Option<KeyVersion>,
     ) {
-        let before = self.known.get(&key.fingerprint);
-        let is_full = before.is_none() && version.is_none() && self.known.len() >= MAX_KEYS;
-        // A reload may have turned the protection off. Vault can decrypt the key of an object again.
-        if self.outage.is_none() || is_full {
+        let existing = self.entries.get(&key.fingerprint);
+        // When the limit is reached, do not cache another daemon's local key. This is safe, because
+        // Vault can unwrap it again when needed.
+        let is_full = existing.is_none() && version.is_none() && self.entries.len() >= MAX_KEYS;
+        // A reload may have disabled outage protection in the meantime.
+        if self.protection.is_none() || is_full {
             return;
         }
-        let (wrapped, version) = match before {
-            // The copy of another node was not verified, so new ciphertexts must not contain it.
-            Some(before) if version.is_none() => (before.wrapped.clone(), before.version),
-            _ => (wrapped.clone(), version),
+
+        let new_entry = match existing {
+            // Keep the existing wrapped copy. This daemon has not verified the other daemon's copy,
+            // so it must not embed that copy in new ciphertexts.
+            Some(existing) if version.is_none() => {
+                LocalKeyEntry::new(key.clone(), existing.wrapped.clone(), existing.version)
+            }
+            _ => LocalKeyEntry::new(key.clone(), wrapped.clone(), version),
         };
-        for known in self.known.values_mut().filter(|known| known.version == version) {
-            known.version = None;
+
+        // Only one local key may encrypt for each version.
+        for entry in self.entries.values_mut().filter(|entry| entry.version == new_entry.version) {
+            entry.version = None;
         }
-        self.stop_waiting(version);
-        let known = Known::new(key.clone(), wrapped, version);
-        self.known.insert(key.fingerprint.clone(), known);
+        self.clear_missing(new_entry.version);
+        self.entries.insert(key.fingerprint.clone(), new_entry);
     }
 
-    /// From now on, Vault may encrypt if `version` has no local key.
-    pub(super) fn stop_waiting(&mut self, version: Option<KeyVersion>) {
+    /// Removes the placeholder for `version`. After that, Encrypt falls back to Vault if the
+    /// version has no local key.
+    pub(super) fn clear_missing(&mut self, version: Option<KeyVersion>) {
         self.missing.retain(|missing| missing.version != version);
     }
 
-    /// Erases the local keys whose time is over.
-    pub(super) fn forget(&mut self) {
-        let known = std::mem::take(&mut self.known).into_iter();
-        let (known, over) = known.partition(|(_, known)| self.decrypts(known));
-        self.known = known;
-        for known in BTreeMap::into_values(over) {
-            let why = known.why_not();
-            tracing::warn!(version = known.wrapped.version(), "Erased a local key: {why}.");
-            if known.version.is_some() {
-                let (version, erased) = (known.version, Some(why));
-                self.missing.push(StoredKey { version, sealed: None, erased });
+    /// Erases the local keys that are no longer allowed to decrypt.
+    pub(super) fn erase_expired(&mut self) {
+        let entries = std::mem::take(&mut self.entries);
+        let (valid, expired): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            entries.into_iter().partition(|(_, entry)| self.can_decrypt(entry));
+        self.entries = valid;
+
+        for entry in expired.into_values() {
+            let reason = entry.unavailable_reason();
+            tracing::warn!(version = entry.wrapped.version(), "Erased a local key: {reason}.");
+            if entry.version.is_some() {
+                let placeholder =
+                    StoredKey { version: entry.version, sealed: None, erased: Some(reason) };
+                self.missing.push(placeholder);
             }
         }
     }
 }
 
-// === impl Known ===
+// === impl LocalKeyEntry ===
 
-impl Known {
-    /// A local key that Vault has just decrypted.
+impl LocalKeyEntry {
+    /// Creates an entry for a local key that Vault has just decrypted.
     fn new(key: LocalKey, wrapped: VaultCiphertext, version: Option<KeyVersion>) -> Self {
         let now = Instant::now();
         Self {
@@ -367,50 +458,78 @@ impl Known {
             wrapped,
             version,
             verdict: Verdict::Decrypted,
-            why: String::new(),
-            since: now,
-            is_silent: false,
+            last_error: String::new(),
+            verdict_since: now,
+            is_unconfirmed: false,
             last_success: now,
         }
     }
 
-    /// Reads a [`Record`]. `None` if it belongs to another version.
-    fn read(record: Record, version: Option<KeyVersion>) -> Option<Self> {
-        let Record { key, wrapped, verdict, why, age, version: own, .. } = record;
+    /// Restores an entry from the state file. Returns `None` if `record` is invalid or belongs to a
+    /// version other than `version`.
+    fn from_record(record: LocalKeyRecord, version: Option<KeyVersion>) -> Option<Self> {
+        let LocalKeyRecord {
+            key, wrapped, verdict, last_error, age, version: sealed_version, ..
+        } = record;
         let wrapped = VaultCiphertext::parse(&wrapped)?;
         if let Some(version) = version
-            && (wrapped.version() != version.number || own.is_some_and(|own| own != version))
+            && (wrapped.version() != version.number
+                || sealed_version.is_some_and(|sealed| sealed != version))
         {
             return None;
         }
+
         let last_success = Instant::now().checked_sub(Duration::from_secs(age))?;
         let key = LocalKey::new(Plaintext::new(hex::decode(key).ok()?));
-        let known = Self::new(key, wrapped, version);
-        Some(Self { verdict, why, is_silent: true, last_success, ..known })
+        let entry = Self::new(key, wrapped, version);
+        Some(Self { verdict, last_error, is_unconfirmed: true, last_success, ..entry })
     }
 
-    fn record(&self, active: Option<u32>) -> Plaintext {
-        let record = Record {
+    /// Serializes this entry as a [`LocalKeyRecord`], ready to be sealed.
+    fn encode_record(&self, active: Option<u32>) -> Plaintext {
+        let age_steps = self.last_success.elapsed().as_secs() / AGE_STEP_SECONDS + 1;
+        let record = LocalKeyRecord {
             key: hex::encode(self.key.secret.expose()),
             wrapped: self.wrapped.to_vault(),
             verdict: self.verdict,
-            why: self.why.clone(),
-            age: (self.last_success.elapsed().as_secs() / AGE_STEP + 1) * AGE_STEP,
+            last_error: self.last_error.clone(),
+            age: age_steps * AGE_STEP_SECONDS,
             version: self.version,
             active,
         };
         Plaintext::new(serde_json::to_vec(&record).unwrap_or_default())
     }
 
-    fn answered(&mut self, answer: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
+    /// Records the result of a test. Returns the verdict, or `None` if the test was inconclusive.
+    fn record_test(&mut self, result: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
         let now = Instant::now();
-        let verdict = match answer {
-            Ok(key) if LocalKey::unwrap(key, &self.key.fingerprint).is_some() => {
-                self.last_success = now;
+        let verdict = self.classify(result);
+        self.is_unconfirmed = verdict.is_none();
+        let verdict = verdict?;
+
+        if verdict == Verdict::Decrypted {
+            self.last_success = now;
+        }
+        if self.verdict != verdict {
+            self.verdict = verdict;
+            self.verdict_since = now;
+        }
+        self.last_error = match result {
+            Ok(_) if verdict == Verdict::Decrypted => String::new(),
+            Ok(_) => "it decrypts to a different value".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Some(verdict)
+    }
+
+    /// Maps the result of a test to a verdict, or to `None` if the result is inconclusive.
+    fn classify(&self, result: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
+        match result {
+            Ok(key) if LocalKey::from_plaintext(key, &self.key.fingerprint).is_some() => {
                 Some(Verdict::Decrypted)
             }
             Ok(_) => Some(Verdict::Lost),
-            Err(KeyringError::Transit { source, .. }) if source.was_rejected() => {
+            Err(KeyringError::Transit { source, .. }) if source.is_unconfirmed_rejection() => {
                 Some(Verdict::Lost)
             }
             Err(error) => match error.refusal() {
@@ -419,27 +538,17 @@ impl Known {
                 Some(Refusal::BadRequest(_) | Refusal::BelowMinimumEncryption) | None => None,
                 Some(_) => Some(Verdict::Lost),
             },
-        };
-        self.is_silent = verdict.is_none();
-        let verdict = verdict?;
-        if self.verdict != verdict {
-            (self.verdict, self.since) = (verdict, now);
         }
-        self.why = match answer {
-            Ok(_) if verdict == Verdict::Decrypted => String::new(),
-            Ok(_) => "Vault decrypts it to something else".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        Some(verdict)
     }
 
-    /// Why this local key does not encrypt.
-    pub(super) fn why_not(&self) -> String {
+    /// Explains why this local key cannot encrypt. The result is meaningless for a key that can
+    /// encrypt.
+    fn unavailable_reason(&self) -> String {
         match self.verdict {
-            Verdict::Decrypted => "Vault has not decrypted it for too long".to_owned(),
-            Verdict::Denied => format!("Vault denies it: {}", self.why),
+            Verdict::Decrypted => "Vault has not confirmed it within outage.maxAge".to_owned(),
+            Verdict::Denied => format!("Vault denies access to it: {}", self.last_error),
             Verdict::Lost | Verdict::Archived => {
-                format!("Vault can no longer decrypt it: {}", self.why)
+                format!("Vault can no longer decrypt it: {}", self.last_error)
             }
         }
     }
@@ -451,19 +560,20 @@ mod tests {
     use crate::clock::UnixSeconds;
 
     #[test]
-    fn the_copy_of_another_node_does_not_replace_the_own_one() {
-        let copy = |text| VaultCiphertext::parse(text).unwrap();
-        let (own, other) = (copy("vault:v1:AAEC"), copy("vault:v1:AAED"));
+    fn wrapped_copy_from_another_node_does_not_replace_ours() {
+        let our_copy = VaultCiphertext::parse("vault:v1:AAEC").unwrap();
+        let their_copy = VaultCiphertext::parse("vault:v1:AAED").unwrap();
         let key = LocalKey::derive(&Plaintext::new(vec![1; 32]));
         let version = KeyVersion { number: 1, created: UnixSeconds(7) };
         let settings = OutageSettings {
-            max_age: DENIED_FOR,
-            test_interval: SOON,
+            max_age: DENIAL_GRACE_PERIOD,
+            test_interval: RETEST_INTERVAL,
             seal_key_file: "/nowhere/seal-key".into(),
         };
-        let mut keys = LocalKeys::new(Some(Outage::new(&settings)), String::new());
-        keys.learn(&key, &own, Some(version));
-        keys.learn(&key, &other, None);
-        assert_eq!(keys.of(version).unwrap().wrapped, own);
+
+        let mut keys = LocalKeys::new(Some(OutageProtection::new(&settings)), String::new());
+        keys.insert(&key, &our_copy, Some(version));
+        keys.insert(&key, &their_copy, None);
+        assert_eq!(keys.get(version).unwrap().wrapped, our_copy);
     }
 }

@@ -1,7 +1,9 @@
-//! The outcomes of the latest Encrypt and Decrypt calls.
+//! Tracks the outcomes of recent Encrypt and Decrypt calls.
 //!
-//! All other findings come from the daemon's own tests, which can succeed while kube-apiserver's calls fail. This
-//! one comes from the calls themselves, so `status` cannot report that all is well while most of them fail.
+//! A finding reports the health of one component to operators. Other findings come from the
+//! daemon's own tests, which can pass while kube-apiserver's calls fail. The finding in this module
+//! comes from the calls themselves, so the `status` command cannot report a healthy daemon while
+//! most calls are failing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,32 +17,37 @@ use crate::telemetry::findings::{Finding, Level};
 /// The subject of the finding.
 pub(crate) const SUBJECT: &str = "calls";
 
-/// The number of calls that are remembered.
+/// The maximum number of calls to track.
 const MAX_CALLS: usize = 20;
 
-/// Older calls do not count. With KMS v2, the next call may be days away.
+/// Calls older than this are ignored. KMS v2 calls are so rare that old failures could otherwise
+/// stay in the window for days.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// Fewer failures are not reported, because one election can cause them.
+/// Fewer failures than this are not reported, because a single Vault leader election can cause one
+/// or two.
 const MIN_FAILURES: usize = 3;
 
+/// A sliding window of the most recent calls.
 #[derive(Debug, Default)]
 pub(crate) struct RecentCalls(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When each of the latest calls ended, and its error if it failed. The oldest call comes first.
+    /// The end time of each call, and its error if it failed. The oldest call comes first.
     calls: VecDeque<(Instant, Option<String>)>,
-    /// The argument of the last call of [`RecentCalls::finding`].
-    was_explained: bool,
+    /// Whether another finding reported an error the last time that [`RecentCalls::finding`] ran.
+    had_other_error: bool,
 }
 
 impl RecentCalls {
-    /// Records a call, with its error if it has failed. Ignores requests that no daemon could serve with these keys.
+    /// Records a call, along with its error if it failed. Failures that are caused by the request
+    /// itself are ignored.
     pub(super) fn record(&self, error: Option<&KeyringError>) {
         if error.is_some_and(KeyringError::is_caused_by_request) {
             return;
         }
+
         let call = (Instant::now(), error.map(ToString::to_string));
         let calls = &mut self.0.lock().calls;
         if calls.len() == MAX_CALLS {
@@ -49,15 +56,17 @@ impl RecentCalls {
         calls.push_back(call);
     }
 
-    /// A warning if at least half of the recent calls have failed.
+    /// Returns a warning if at least half of the recent calls failed.
     ///
-    /// `is_explained` says whether another finding reports an error now. Calls up to the end of that error are
-    /// forgotten, so that the report of an outage ends with the outage.
-    pub(crate) fn finding(&self, is_explained: bool) -> Option<Finding> {
-        let State { calls, was_explained } = &mut *self.0.lock();
-        if std::mem::replace(was_explained, is_explained) || is_explained {
+    /// `has_other_error` indicates whether another finding currently reports an error. Recorded
+    /// calls are discarded until that error has cleared, so that failures from an outage do not
+    /// raise a warning after the outage has ended.
+    pub(crate) fn finding(&self, has_other_error: bool) -> Option<Finding> {
+        let State { calls, had_other_error } = &mut *self.0.lock();
+        if std::mem::replace(had_other_error, has_other_error) || has_other_error {
             calls.clear();
         }
+
         let recent = calls.iter().filter(|(ended, _)| ended.elapsed() < MAX_AGE);
         let total = recent.clone().count();
         let errors: Vec<_> = recent.filter_map(|(_, error)| error.as_ref()).collect();
@@ -65,6 +74,7 @@ impl RecentCalls {
         if failed < MIN_FAILURES || 2 * failed < total {
             return None;
         }
+
         let text = format!(
             "{failed} of the last {total} Encrypt and Decrypt calls failed. The last error: {}",
             errors.last()?
@@ -77,53 +87,59 @@ impl RecentCalls {
 mod tests {
     use super::*;
 
-    fn record(calls: &RecentCalls, count: usize, error: Option<&KeyringError>) {
-        (0..count).for_each(|_| calls.record(error));
+    fn record_calls(calls: &RecentCalls, count: usize, error: Option<&KeyringError>) {
+        for _ in 0..count {
+            calls.record(error);
+        }
     }
 
-    fn outage() -> KeyringError {
-        KeyringError::Undecided("connection refused".to_owned())
+    fn outage_error() -> KeyringError {
+        KeyringError::DecryptInconclusive("connection refused".to_owned())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_are_reported_until_successes_outnumber_them() {
+    async fn reports_failures_until_successes_outnumber_them() {
         let calls = RecentCalls::default();
-        record(&calls, 1_000, None);
-        record(&calls, 9, Some(&outage()));
+        record_calls(&calls, 1_000, None);
+        record_calls(&calls, 9, Some(&outage_error()));
         assert_eq!(calls.finding(false), None);
-        record(&calls, 2, Some(&outage()));
+        record_calls(&calls, 2, Some(&outage_error()));
         let text = calls.finding(false).unwrap().text;
         assert!(
             text.starts_with("11 of the last 20 ") && text.ends_with("connection refused"),
             "{text}"
         );
-        record(&calls, 11, None);
+        record_calls(&calls, 11, None);
         assert_eq!(calls.finding(false), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_report_ends_without_further_calls() {
+    async fn warning_expires_without_further_calls() {
         let calls = RecentCalls::default();
-        record(&calls, MIN_FAILURES, Some(&outage()));
+        record_calls(&calls, MIN_FAILURES, Some(&outage_error()));
         assert!(calls.finding(false).is_some());
         tokio::time::advance(MAX_AGE).await;
         assert_eq!(calls.finding(false), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_failures_of_an_outage_are_not_reported_after_it() {
+    async fn does_not_report_failures_from_a_past_outage() {
         let calls = RecentCalls::default();
         assert_eq!(calls.finding(true), None);
-        record(&calls, MAX_CALLS, Some(&outage()));
+        record_calls(&calls, MAX_CALLS, Some(&outage_error()));
         assert_eq!(calls.finding(false), None);
-        record(&calls, MAX_CALLS, Some(&outage()));
+        record_calls(&calls, MAX_CALLS, Some(&outage_error()));
         assert!(calls.finding(false).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn invalid_requests_do_not_count() {
         let calls = RecentCalls::default();
-        record(&calls, MAX_CALLS, Some(&KeyringError::Unreadable("not a ciphertext".to_owned())));
+        record_calls(
+            &calls,
+            MAX_CALLS,
+            Some(&KeyringError::InvalidCiphertext("not a ciphertext".to_owned())),
+        );
         assert_eq!(calls.finding(false), None);
     }
 }

@@ -1,60 +1,70 @@
-//! Which version of a key encrypts.
+//! Selects the *active version* of a Transit key: the version that encrypts.
 //!
-//! A new version begins to encrypt when it is older than `rotation.activationDelay` by Vault's
-//! clock. So all nodes switch at the same moment, and Vault's standbys already know the version.
-//! For up to 30 s after a KMS v2 Status, an Encrypt still uses the version that Status reported.
+//! A new version becomes active once it is older than `rotation.activationDelay`, as measured by
+//! Vault's clock. This way, all control plane nodes switch at the same time, and the version has
+//! already been replicated to Vault's standbys. For up to 30 seconds after a KMS v2 Status call,
+//! Encrypt keeps using the version that Status reported.
 
 use serde::{Deserialize, Serialize};
 
 use crate::clock::UnixSeconds;
 use crate::transit::KeyMetadata;
 
-/// Identifies a version of a key. After a restore of Vault, a number can be used again, but with
-/// another creation time.
+/// Identifies a version of a key. After Vault is restored from a backup, a version number can be
+/// reused, but with a different creation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyVersion {
     pub number: u32,
-    /// By Vault's clock. For a key in an HSM, a negative number that identifies the version.
+    /// The creation time according to Vault's clock. The versions of an HSM-backed key have no
+    /// creation time, so for them this is a hash of the version's name. The hash is negative, so
+    /// that it cannot collide with a real time.
     pub created: UnixSeconds,
 }
 
-/// Transit's authenticated symmetric types. With these, decrypting with a wrong key always fails
-/// and never returns a wrong plaintext.
+/// Transit's authenticated symmetric key types. With these types, decrypting with the wrong key
+/// always fails instead of returning the wrong plaintext.
 ///
-/// A key in an HSM may be of another kind. [`super::kek`] tests it.
+/// An `external-key` in an HSM may use any cipher, so [`super::kek`] tests whether it is
+/// authenticated.
 const USABLE_TYPES: [&str; 5] =
     ["aes128-gcm96", "aes256-gcm96", "chacha20-poly1305", "xchacha20-poly1305", "external-key"];
 
-/// The version of `key` that encrypts now: the newest one that `is_due`, because its activation delay
-/// is over; if there is none, the oldest one. `last` is the version that encrypted before. A version
-/// older than `last` is returned only if `last` may no longer encrypt, or if a version is `pinned`.
+/// Selects the active version of `key`.
+///
+/// This is the newest version whose activation delay has passed according to `is_due`. If no
+/// version is due yet, it is the oldest usable one. The result is never older than the `previous`
+/// active version, unless that version can no longer encrypt or `pinned` specifies the version to
+/// use.
 ///
 /// # Errors
-/// Says why no version may encrypt, and what to do.
-pub(super) fn pick(
+/// Returns a message that explains why no version can encrypt and how to fix it.
+pub(super) fn select_version(
     key: &KeyMetadata,
-    last: Option<u32>,
+    previous: Option<u32>,
     pinned: Option<u32>,
     is_due: impl Fn(KeyVersion) -> bool,
 ) -> Result<KeyVersion, String> {
-    if let Some(why) = why_unusable(key) {
-        return Err(why);
+    if let Some(reason) = unusable_reason(key) {
+        return Err(reason);
     }
+
     let usable = usable_versions(key);
     let find = |wanted: u32| usable.iter().find(|version| version.number == wanted).copied();
-    let due = usable.iter().rfind(|version| is_due(**version)).copied();
-    let newest = due.into_iter().chain(last.and_then(find)).max_by_key(|version| version.number);
+    let newest_due = usable.iter().rfind(|version| is_due(**version)).copied();
+    let newest =
+        newest_due.into_iter().chain(previous.and_then(find)).max_by_key(|version| version.number);
     let active = match pinned {
         Some(pinned) => find(pinned),
         None => newest.or(usable.first().copied()),
     };
+
     active.ok_or_else(|| {
         let problem = match pinned {
             Some(pinned) => format!(
-                "activeVersion is v{pinned}, which does not exist or may not encrypt; correct or \
-                 remove it"
+                "activeVersion is v{pinned}, which does not exist or is not allowed to encrypt; \
+                 correct or remove the setting"
             ),
-            None => "no version may encrypt".to_owned(),
+            None => "no version is allowed to encrypt".to_owned(),
         };
         format!(
             "{problem} (latest v{}, min_encryption_version {}, min_decryption_version {})",
@@ -63,14 +73,16 @@ pub(super) fn pick(
     })
 }
 
-/// The versions that may encrypt. The caller must also check [`why_unusable`].
+/// Returns the versions that are allowed to encrypt, oldest first. The caller must also check
+/// [`unusable_reason`].
 pub(super) fn usable_versions(key: &KeyMetadata) -> Vec<KeyVersion> {
     let versions = key.versions.iter().filter(|(number, _)| key.may_encrypt(**number));
     versions.map(|(number, created)| KeyVersion { number: *number, created: *created }).collect()
 }
 
-/// Why the key must not encrypt, and what to do.
-pub fn why_unusable(key: &KeyMetadata) -> Option<String> {
+/// Returns a message that explains why the key must not be used to encrypt and how to fix it, or
+/// `None` if the key is usable.
+pub fn unusable_reason(key: &KeyMetadata) -> Option<String> {
     if key.soft_deleted {
         return Some("the key was deleted (soft delete); restore it in Vault".to_owned());
     }
@@ -81,18 +93,18 @@ pub fn why_unusable(key: &KeyMetadata) -> Option<String> {
             USABLE_TYPES.join(", ")
         ));
     }
-    // A convergent key is always derived.
+    // A convergent key is always derived, so this check covers both.
     key.derived
         .then(|| "the key is derived (or convergent); create one with derived=false".to_owned())
 }
 
-/// Whether this is an RSA key, which can decrypt old objects but must not encrypt.
-pub(crate) fn only_decrypts(key: &KeyMetadata) -> bool {
+/// Whether `key` is an RSA key, which can decrypt old objects but must not encrypt.
+pub(crate) fn is_legacy_rsa_key(key: &KeyMetadata) -> bool {
     key.key_type.starts_with("rsa-") && !key.soft_deleted
 }
 
-/// Whether decrypting a ciphertext of another key always fails and never returns a wrong plaintext.
-/// RSA keys detect a wrong key by the padding.
+/// Whether `key` always rejects a ciphertext that it did not produce, instead of returning the
+/// wrong plaintext. RSA keys detect this through their padding.
 pub(crate) fn detects_wrong_key(key: &KeyMetadata) -> bool {
     USABLE_TYPES.contains(&key.key_type.as_str()) || key.key_type.starts_with("rsa-")
 }
@@ -102,65 +114,69 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::keyring::fake::listed;
+    use crate::keyring::fake::key_with_versions;
 
     const NOW: UnixSeconds = UnixSeconds(1_800_000_000);
     const DELAY: Duration = Duration::from_secs(60);
 
-    /// A key whose versions have these ages in seconds, beginning with version 1.
-    fn key(ages: &[i64]) -> KeyMetadata {
-        listed((1..).zip(ages.iter().map(|age| UnixSeconds(NOW.0 - age))))
+    /// Builds a key whose versions have the given ages in seconds, starting with version 1.
+    fn key_with_ages(ages: &[i64]) -> KeyMetadata {
+        key_with_versions((1..).zip(ages.iter().map(|age| UnixSeconds(NOW.0 - age))))
     }
 
     fn is_due(version: KeyVersion) -> bool {
         version.created.plus(DELAY) <= NOW
     }
 
-    fn active(key: &KeyMetadata, last: Option<u32>) -> u32 {
-        pick(key, last, None, is_due).unwrap().number
+    fn active_number(key: &KeyMetadata, previous: Option<u32>) -> u32 {
+        select_version(key, previous, None, is_due).unwrap().number
     }
 
     #[test]
-    fn the_newest_version_past_the_delay_encrypts() {
-        assert_eq!(active(&key(&[900, 60, 59]), None), 2);
-        assert_eq!(active(&key(&[900, 800, 700]), None), 3);
-        assert_eq!(active(&key(&[5]), None), 1, "a new key has nothing else");
+    fn selects_the_newest_version_past_the_delay() {
+        assert_eq!(active_number(&key_with_ages(&[900, 60, 59]), None), 2);
+        assert_eq!(active_number(&key_with_ages(&[900, 800, 700]), None), 3);
+        assert_eq!(active_number(&key_with_ages(&[5]), None), 1, "a new key has no other version");
     }
 
     #[test]
     fn the_active_version_never_goes_back() {
-        assert_eq!(active(&key(&[900, 59]), Some(2)), 2);
-        assert_eq!(active(&key(&[900, 600, 60]), Some(2)), 3);
-        assert_eq!(active(&key(&[900]), Some(2)), 1, "unless it is gone");
+        assert_eq!(active_number(&key_with_ages(&[900, 59]), Some(2)), 2);
+        assert_eq!(active_number(&key_with_ages(&[900, 600, 60]), Some(2)), 3);
+        assert_eq!(
+            active_number(&key_with_ages(&[900]), Some(2)),
+            1,
+            "the previous version no longer exists"
+        );
     }
 
     #[test]
-    fn only_versions_that_may_encrypt_and_decrypt_are_used() {
-        let mut key = key(&[900, 800, 10]);
+    fn respects_the_minimum_versions() {
+        let mut key = key_with_ages(&[900, 800, 10]);
         key.min_encryption_version = 3;
-        assert_eq!(active(&key, Some(2)), 3);
+        assert_eq!(active_number(&key, Some(2)), 3);
         key.min_encryption_version = 0;
         key.min_decryption_version = 3;
-        assert_eq!(active(&key, Some(2)), 3);
+        assert_eq!(active_number(&key, Some(2)), 3);
     }
 
     #[test]
-    fn a_pinned_version_must_be_usable() {
-        let key = key(&[900, 800]);
-        let pinned = |version| pick(&key, Some(2), Some(version), is_due);
+    fn pinned_version_must_be_usable() {
+        let key = key_with_ages(&[900, 800]);
+        let pinned = |version| select_version(&key, Some(2), Some(version), is_due);
         assert_eq!(pinned(1).unwrap().number, 1);
         assert!(pinned(3).unwrap_err().contains("activeVersion is v3"));
     }
 
     #[test]
-    fn keys_of_other_kinds_are_refused() {
-        let derived = KeyMetadata { derived: true, ..key(&[900]) };
-        let deleted = KeyMetadata { soft_deleted: true, ..key(&[900]) };
-        let cbc = KeyMetadata { key_type: "aes256-cbc".into(), ..key(&[900]) };
-        for (key, why) in
+    fn rejects_unsupported_keys() {
+        let derived = KeyMetadata { derived: true, ..key_with_ages(&[900]) };
+        let deleted = KeyMetadata { soft_deleted: true, ..key_with_ages(&[900]) };
+        let cbc = KeyMetadata { key_type: "aes256-cbc".into(), ..key_with_ages(&[900]) };
+        for (key, expected) in
             [(derived, "derived=false"), (deleted, "restore it"), (cbc, "aes256-gcm96")]
         {
-            assert!(pick(&key, None, None, is_due).unwrap_err().contains(why));
+            assert!(select_version(&key, None, None, is_due).unwrap_err().contains(expected));
         }
     }
 }

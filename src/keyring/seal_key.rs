@@ -1,7 +1,9 @@
-//! Reads the seal key, which encrypts the local keys in `state.json`. It is unrelated to Vault's seal.
+//! Reads the seal key, which encrypts the local keys (see [`super::outage`]) that are saved in
+//! `state.json`. The seal key is unrelated to Vault's seal.
 //!
-//! The unit `vault-kms-proxy-seal` provides the key as a file. If it cannot, it writes the reason to one of two
-//! files next to the key, so that `status` can name the cause.
+//! The `vault-kms-proxy-seal` systemd unit provides the key as a file. If the unit fails, it writes
+//! the reason to an `.absent` or `.lost` file next to the key file, so that the `status` command
+//! can report the cause.
 
 use std::path::{Path, PathBuf};
 
@@ -11,23 +13,24 @@ use crate::secret::Plaintext;
 /// The length of a seal key in bytes.
 pub(crate) const LENGTH: usize = 32;
 
-/// The longest reason that is read, in bytes.
-const MAX_REASON: u64 = 1024;
+/// The maximum length of a reason file, in bytes.
+const MAX_REASON_LEN: u64 = 1024;
 
-/// What the daemon found at `outage.sealKeyFile`.
+/// The result of reading `outage.sealKeyFile`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SealKey {
     Present(Plaintext),
-    /// This node has never had a seal key, for example because it has no TPM. Contains the reason, if it is known.
+    /// This control plane node has never had a seal key, for example because it has no TPM.
+    /// Contains the reason, if known.
     Absent(Option<String>),
     /// This node should have a seal key, but it cannot be used. Contains the reason.
     Lost(String),
 }
 
 impl SealKey {
-    /// Reads the key, or the reason why there is none.
+    /// Reads the seal key, or the reason that it is unavailable.
     pub(super) fn read(path: &Path) -> Self {
-        let advice = "`systemctl status vault-kms-proxy-seal` says more";
+        let advice = "run `systemctl status vault-kms-proxy-seal` for details";
         let error = match file::read(path, LENGTH as u64 + 1) {
             Ok((bytes, _)) if bytes.len() == LENGTH => return Self::Present(Plaintext::new(bytes)),
             Ok(_) => {
@@ -36,13 +39,15 @@ impl SealKey {
             }
             Err(error) => error,
         };
+
         if let Some(reason) = read_reason(&lost_reason_file(path)) {
             return Self::Lost(reason);
         }
         if let Some(reason) = read_reason(&absent_reason_file(path)) {
             return Self::Absent(Some(reason));
         }
-        // Without the directory, the unit has never run.
+        // If the directory does not exist, the unit has never run, so there is no seal key that
+        // could have been lost.
         if path.parent().is_some_and(|directory| !directory.exists()) {
             return Self::Absent(None);
         }
@@ -50,17 +55,17 @@ impl SealKey {
     }
 }
 
-/// The file that says why no seal key could be created.
-pub(crate) fn absent_reason_file(key: &Path) -> PathBuf {
-    key.with_extension("absent")
+/// Returns the path of the file that explains why no seal key could be created.
+pub(crate) fn absent_reason_file(key_file: &Path) -> PathBuf {
+    key_file.with_extension("absent")
 }
 
-/// The file that says why the existing seal key cannot be decrypted.
-pub(crate) fn lost_reason_file(key: &Path) -> PathBuf {
-    key.with_extension("lost")
+/// Returns the path of the file that explains why the existing seal key cannot be decrypted.
+pub(crate) fn lost_reason_file(key_file: &Path) -> PathBuf {
+    key_file.with_extension("lost")
 }
 
 fn read_reason(path: &Path) -> Option<String> {
-    let (bytes, _) = file::read(path, MAX_REASON).ok()?;
+    let (bytes, _) = file::read(path, MAX_REASON_LEN).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -1,5 +1,9 @@
-//! Keeps the seal key on disk as a systemd credential that only this node's TPM can decrypt, and hands the key to
-//! the daemon. See systemd-creds(1).
+//! Stores the seal key (unrelated to Vault's seal) as a systemd credential that only this node's
+//! TPM can decrypt, and writes the decrypted key to a file for the daemon. See systemd-creds(1).
+//!
+//! Outage protection keeps the daemon working while Vault is unavailable, by using *local keys*
+//! that are derived from the Transit keys. The *seal key* encrypts the local keys in `state.json`,
+//! so that they survive a reboot.
 
 use std::io;
 use std::path::Path;
@@ -17,40 +21,55 @@ use crate::file::{self, Access};
 use crate::keyring::seal_key::{LENGTH, absent_reason_file, lost_reason_file};
 use crate::secret::Plaintext;
 
-/// The encrypted seal key.
-const CREDENTIAL: &str = "/etc/vault-kms-proxy/seal-key.cred";
+/// The path of the encrypted seal key.
+const CREDENTIAL_FILE: &str = "/etc/vault-kms-proxy/seal-key.cred";
 
-/// The decrypted seal key, and the default of `outage.sealKeyFile`.
+/// The path of the decrypted seal key, which is the default for `outage.sealKeyFile`.
 const KEY_FILE: &str = "/run/vault-kms-proxy-seal/key";
 
-/// The credential should not depend on the state of the firmware. Up to version 257, systemd binds it to PCR 7,
-/// which changes with each update of the Secure Boot databases. With an empty list of PCRs, systemd 252 creates a
-/// credential that it cannot decrypt. So this names a PCR that never changes: the firmware does not use PCR 22, and
-/// a TPM refuses to extend or reset it from the locality of the operating system (TCG PC Client Platform TPM Profile,
-/// "PCR Attributes").
-const PCRS: &str = "--tpm2-pcrs=22";
+/// Selects the TPM platform configuration register (PCR) that the credential is bound to.
+///
+/// The credential must survive firmware updates, so it should not depend on the firmware state. Up
+/// to version 257, systemd binds to PCR 7 by default, and that PCR changes with every update of the
+/// Secure Boot databases. An empty PCR list is not an option, because systemd 252 then creates a
+/// credential that it cannot decrypt. PCR 22 never changes: the firmware does not use it, and a TPM
+/// refuses to extend or reset it from the operating system's locality (TCG PC Client Platform TPM
+/// Profile, "PCR Attributes").
+const PCR_FLAG: &str = "--tpm2-pcrs=22";
 
-/// The time limit for one run of `systemd-creds`. A discrete TPM can need a minute to generate its primary key.
+/// The timeout for one run of `systemd-creds`. A discrete TPM can take a minute to generate its own
+/// root key (a "primary key" in TPM terms).
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The size limit for the credential. Ours have about 600 bytes.
+/// The size limit for the credential, which is normally about 600 bytes.
 const MAX_BYTES: u64 = 64 << 10;
 
-/// The result of [`provide`].
+/// What [`install_seal_key`] does with a credential that cannot be decrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnDecryptFailure {
+    /// Leave the credential in place, so that a later attempt can still decrypt it.
+    Keep,
+    /// Replace the credential with one that holds a new seal key.
+    Replace,
+}
+
+/// The result of [`install_seal_key`].
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// The daemon has the key from the existing credential.
+    /// The existing credential was decrypted.
     Decrypted,
-    /// The same, and the credential no longer depends on PCR 7.
+    /// The existing credential was decrypted, and re-encrypted so that it no longer depends on PCR
+    /// 7.
     Rebound,
-    /// The daemon has the key, but the credential still depends on PCR 7.
-    StillBound(Error),
-    /// The daemon has the key from a new credential.
+    /// The existing credential was decrypted, but could not be re-encrypted and still depends on
+    /// PCR 7.
+    RebindFailed(Error),
+    /// A new seal key and credential were created.
     Created,
     /// There is no credential, and none can be created.
-    Absent(Error),
-    /// The credential cannot be decrypted, and was kept.
-    Lost(Error),
+    CannotCreate(Error),
+    /// The credential cannot be decrypted. It was left in place.
+    CannotDecrypt(Error),
 }
 
 /// Why a credential could not be created or decrypted.
@@ -60,38 +79,50 @@ pub(crate) enum Error {
     Spawn(#[source] io::Error),
     #[error("systemd-creds did not finish within {} seconds", TIMEOUT.as_secs())]
     Timeout,
-    /// Contains what `systemd-creds` printed.
+    /// `systemd-creds` failed with this message.
     #[error("systemd-creds: {0}")]
     Failed(String),
-    #[error("the credential does not contain the expected key of {LENGTH} bytes")]
-    WrongKey,
+    /// The decrypted data has the wrong length, or differs from the key that was just encrypted.
+    #[error("the credential does not contain the expected {LENGTH}-byte key")]
+    UnexpectedContents,
     #[error("cannot generate a key: {0}")]
     Random(#[source] rand::rand_core::OsError),
-    #[error("{CREDENTIAL}: {0}")]
+    #[error("{CREDENTIAL_FILE}: {0}")]
     File(#[from] io::Error),
 }
 
-/// Decrypts the credential, or creates it if it is missing, and writes the key where the group `daemon_gid` can read
-/// it. If there is no key, writes the reason instead.
+/// Writes the seal key to [`KEY_FILE`], and makes that file readable by the group `daemon_gid`.
 ///
-/// A credential that cannot be decrypted is replaced only if `may_replace` is set, because the TPM may recover.
+/// The key comes from the existing credential. If there is no credential, a new key and credential
+/// are created. If no key can be obtained, the reason is written to a separate file, so that the
+/// daemon can report it.
+///
+/// A decryption failure may be a temporary TPM problem, and replacing the credential makes the
+/// local keys in `state.json` unreadable. A credential that cannot be decrypted is therefore
+/// replaced only if `on_failure` is [`OnDecryptFailure::Replace`].
 ///
 /// # Errors
-/// When the key or the reason cannot be written.
-pub(crate) async fn provide(daemon_gid: u32, may_replace: bool) -> io::Result<Outcome> {
-    let (key, outcome) = obtain(may_replace).await;
+/// Returns an error if the key or the reason cannot be written.
+pub(crate) async fn install_seal_key(
+    daemon_gid: u32,
+    on_failure: OnDecryptFailure,
+) -> io::Result<Outcome> {
+    let (key, outcome) = decrypt_or_create(on_failure).await;
     let key_file = Path::new(KEY_FILE);
     let absent_file = absent_reason_file(key_file);
     let lost_file = lost_reason_file(key_file);
 
-    // Write first and remove afterwards, so that the daemon always finds the key or a reason.
+    // `absent_file` holds the reason why no seal key can be created, and `lost_file` the reason why
+    // the credential cannot be decrypted. Only one of these two files and the key file should
+    // exist. Write the one that applies before removing the other two, so that the daemon always
+    // finds either the key or a reason.
     let written = match (&key, &outcome) {
         (Some(key), _) => {
             let access = Access { uid: None, gid: Some(daemon_gid), mode: 0o440 };
             file::replace(key_file, key.expose(), access)?;
             key_file
         }
-        (None, Outcome::Absent(_)) => write_reason(&absent_file, &outcome)?,
+        (None, Outcome::CannotCreate(_)) => write_reason(&absent_file, &outcome)?,
         (None, _) => write_reason(&lost_file, &outcome)?,
     };
     for stale in [key_file, &absent_file, &lost_file] {
@@ -105,89 +136,97 @@ pub(crate) async fn provide(daemon_gid: u32, may_replace: bool) -> io::Result<Ou
 /// Tests whether a credential could be created on this node, without storing one.
 ///
 /// # Errors
-/// When it could not.
+/// Returns the error that creating a credential would fail with.
 pub(crate) async fn test_tpm() -> Result<(), Error> {
-    encrypt_verified(&generate()?).await.map(drop)
+    encrypt_and_verify(&generate_key()?).await.map(drop)
 }
 
+/// Writes the reason why there is no seal key to `path`, and returns `path`.
 fn write_reason<'a>(path: &'a Path, outcome: &Outcome) -> io::Result<&'a Path> {
     file::replace(path, outcome.to_string().as_bytes(), Access::PUBLIC)?;
     Ok(path)
 }
 
-async fn obtain(may_replace: bool) -> (Option<Plaintext>, Outcome) {
-    let credential = match read() {
+/// Decrypts the credential, or creates one if it is missing. Returns the seal key, or `None` if the
+/// [`Outcome`] is `CannotCreate` or `CannotDecrypt`.
+async fn decrypt_or_create(on_failure: OnDecryptFailure) -> (Option<Plaintext>, Outcome) {
+    let credential = match read_credential() {
         Ok(Some(credential)) => credential,
         Ok(None) => {
-            return match create().await {
+            return match create_and_store_key().await {
                 Ok(key) => (Some(key), Outcome::Created),
-                Err(error) => (None, Outcome::Absent(error)),
+                Err(error) => (None, Outcome::CannotCreate(error)),
             };
         }
-        Err(error) => return (None, Outcome::Lost(error.into())),
+        Err(error) => return (None, Outcome::CannotDecrypt(error.into())),
     };
     match decrypt(&credential).await {
         Ok(key) if is_bound_to_secure_boot(&credential) => {
-            let outcome = store(&key).await.map_or_else(Outcome::StillBound, |()| Outcome::Rebound);
+            let outcome =
+                store_key(&key).await.map_or_else(Outcome::RebindFailed, |()| Outcome::Rebound);
             (Some(key), outcome)
         }
         Ok(key) => (Some(key), Outcome::Decrypted),
-        Err(_) if may_replace => match create().await {
+        Err(_) if on_failure == OnDecryptFailure::Replace => match create_and_store_key().await {
             Ok(key) => (Some(key), Outcome::Created),
-            Err(error) => (None, Outcome::Lost(error)),
+            Err(error) => (None, Outcome::CannotDecrypt(error)),
         },
-        Err(error) => (None, Outcome::Lost(error)),
+        Err(error) => (None, Outcome::CannotDecrypt(error)),
     }
 }
 
-fn read() -> io::Result<Option<Vec<u8>>> {
-    match file::read(&file::resolve_trusted(Path::new(CREDENTIAL))?, MAX_BYTES) {
+/// Reads [`CREDENTIAL_FILE`]. Returns `None` if it does not exist.
+fn read_credential() -> io::Result<Option<Vec<u8>>> {
+    match file::read(&file::resolve_trusted(Path::new(CREDENTIAL_FILE))?, MAX_BYTES) {
         Ok((credential, _)) => Ok(Some(credential)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-async fn create() -> Result<Plaintext, Error> {
-    let key = generate()?;
-    store(&key).await?;
+async fn create_and_store_key() -> Result<Plaintext, Error> {
+    let key = generate_key()?;
+    store_key(&key).await?;
     Ok(key)
 }
 
-fn generate() -> Result<Plaintext, Error> {
+fn generate_key() -> Result<Plaintext, Error> {
     let mut key = vec![0; LENGTH];
     OsRng.try_fill_bytes(&mut key).map_err(Error::Random)?;
     Ok(Plaintext::new(key))
 }
 
-async fn store(key: &Plaintext) -> Result<(), Error> {
-    let credential = encrypt_verified(key).await?;
-    Ok(file::replace(Path::new(CREDENTIAL), &credential, Access::PRIVATE)?)
+/// Encrypts the seal key with the TPM, and saves the result as [`CREDENTIAL_FILE`].
+async fn store_key(key: &Plaintext) -> Result<(), Error> {
+    let credential = encrypt_and_verify(key).await?;
+    Ok(file::replace(Path::new(CREDENTIAL_FILE), &credential, Access::PRIVATE)?)
 }
 
-/// Encrypts `key`, and checks that the result can be decrypted. Otherwise, a bad credential would be noticed only
-/// after a reboot.
-async fn encrypt_verified(key: &Plaintext) -> Result<Vec<u8>, Error> {
-    let credential = systemd_creds(&["encrypt", "--with-key=tpm2", PCRS], key.expose()).await?;
+/// Encrypts `key` and verifies that the result can be decrypted. Otherwise, a bad credential would
+/// go unnoticed until the next reboot.
+async fn encrypt_and_verify(key: &Plaintext) -> Result<Vec<u8>, Error> {
+    let credential =
+        run_systemd_creds(&["encrypt", "--with-key=tpm2", PCR_FLAG], key.expose()).await?;
     if decrypt(&credential).await? != *key {
-        return Err(Error::WrongKey);
+        return Err(Error::UnexpectedContents);
     }
     Ok(credential)
 }
 
 async fn decrypt(credential: &[u8]) -> Result<Plaintext, Error> {
-    let key = Plaintext::new(systemd_creds(&["decrypt"], credential).await?);
+    let key = Plaintext::new(run_systemd_creds(&["decrypt"], credential).await?);
     if key.len() != LENGTH {
-        return Err(Error::WrongKey);
+        return Err(Error::UnexpectedContents);
     }
     Ok(key)
 }
 
 /// Runs `systemd-creds` as a filter from standard input to standard output.
-async fn systemd_creds(arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Error> {
+async fn run_systemd_creds(arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Error> {
     let mut command = Command::new("systemd-creds");
     command.args(arguments).args(["--name=seal-key", "-", "-"]);
-    // Errors only: systemd warns that nothing was measured into the PCR, which is why it was chosen.
+    // We deliberately bind to an unused PCR. Log only errors, to suppress systemd's warning that
+    // nothing was measured into that PCR.
     command.env("SYSTEMD_LOG_LEVEL", "err").env("SYSTEMD_LOG_TARGET", "console");
     command.env("TSS2_LOG", "all+NONE");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -195,7 +234,8 @@ async fn systemd_creds(arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Erro
 
     let run = async {
         if let Some(mut stdin) = child.stdin.take() {
-            // If the program exits without reading its input, its own message says why.
+            // Ignore write errors. If `systemd-creds` exits without reading its input, its own
+            // error message is more useful.
             let _ = stdin.write_all(input).await;
         }
         child.wait_with_output().await
@@ -210,11 +250,14 @@ async fn systemd_creds(arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Erro
     Err(Error::Failed(message.trim_end_matches('.').to_owned()))
 }
 
-/// Whether the credential is bound to the TPM and to PCR 7 alone. Earlier versions of the package created those.
+/// Returns whether the credential is encrypted with the TPM alone and bound to PCR 7 (the Secure
+/// Boot state) and no other PCR. Earlier releases of the package created such credentials.
 ///
-/// `systemd-creds` cannot show this. The data begins with `encrypted_credential_header`, followed by
-/// `tpm2_credential_header`, in systemd's `creds-util.c`.
+/// `systemd-creds` cannot display the PCR binding, so we parse the credential's headers:
+/// `encrypted_credential_header` followed by `tpm2_credential_header`, both defined in systemd's
+/// `creds-util.c`.
 fn is_bound_to_secure_boot(credential: &[u8]) -> bool {
+    // The ID of the credential type that `--with-key=tpm2` creates.
     const TPM_ONLY: [u8; 16] = 0x0c7c_c07b_1176_4591_9c4b_0bea_08bc_20fe_u128.to_be_bytes();
     const PCR_MASK: std::ops::Range<usize> = 48..56;
     const PCR_7: [u8; 8] = (1_u64 << 7).to_le_bytes();
@@ -230,15 +273,15 @@ impl std::fmt::Display for Outcome {
         match self {
             Self::Decrypted => write!(f, "decrypted the seal key"),
             Self::Rebound => write!(f, "the seal key no longer depends on the Secure Boot state"),
-            Self::StillBound(error) => {
+            Self::RebindFailed(error) => {
                 write!(f, "the seal key still depends on the Secure Boot state ({error})")
             }
             Self::Created => write!(f, "created and verified a new seal key"),
-            Self::Absent(error) => write!(f, "no seal key can be created ({error})"),
-            Self::Lost(error) => write!(
+            Self::CannotCreate(error) => write!(f, "no seal key can be created ({error})"),
+            Self::CannotDecrypt(error) => write!(
                 f,
-                "the seal key cannot be decrypted ({error}). It is replaced automatically when the TPM \
-                 works and Vault has supplied the local keys"
+                "the seal key cannot be decrypted ({error}). It is replaced automatically when \
+                 the TPM works and Vault has supplied the local keys"
             ),
         }
     }

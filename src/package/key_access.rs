@@ -1,7 +1,9 @@
-//! Lets the daemon's group read the private key of its client certificate, for as long as it needs the key.
+//! Grants the daemon's group read access to the private key of the daemon's client certificate, and
+//! revokes that access when it is no longer needed.
 //!
-//! With kubeadm, that key also gives full access to etcd. kubeadm keeps the group and the mode of the file when it
-//! renews the certificate.
+//! Revocation matters because, on kubeadm clusters, the daemon normally uses kube-apiserver's etcd
+//! client certificate, whose private key also gives full access to etcd. Renewing the certificate
+//! does not end the group's access, because kubeadm preserves the key file's group and mode.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -12,18 +14,19 @@ use std::path::{Path, PathBuf};
 use crate::config::KUBEADM_KEY;
 use crate::file::{self, Access, User};
 
-/// The directory of the [`Grants`]. It is separate from `stateDir`, which the daemon's user owns.
-const DIRECTORY: &str = "/var/lib/vault-kms-proxy-package";
-const FILE: &str = "shared-keys.json";
+/// The directory that holds the [`Grants`] file. It is separate from `stateDir`, so that the
+/// daemon's user cannot modify the grants.
+const GRANTS_DIRECTORY: &str = "/var/lib/vault-kms-proxy-package";
+const GRANTS_FILE: &str = "shared-keys.json";
 
 const GROUP_READ: u32 = 0o040;
 const OWNER_BITS: u32 = 0o700;
 
-/// The keys that each configuration file needs. Several daemons on one node share a group, so a key stays readable
-/// while any of them needs it.
+/// The paths of the private keys that each daemon configuration file needs. All daemons on a node
+/// share one group, so a key stays readable as long as any of them needs it.
 type Grants = BTreeMap<PathBuf, BTreeSet<PathBuf>>;
 
-/// A file whose access could not be changed.
+/// A failure to change or record the access to a private key.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}: {source}", path.display())]
 pub(crate) struct Error {
@@ -32,28 +35,33 @@ pub(crate) struct Error {
     source: io::Error,
 }
 
-fn error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+/// Returns a function that wraps an I/O error with the action and path that failed.
+fn context(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |source| Error { action, path: path.to_owned(), source }
 }
 
-/// Checks that only root can change the configuration file. Otherwise, another user could name any file as the key.
+/// Checks that only root can modify the configuration file. Otherwise, another user could gain
+/// access to any file by configuring that file as the private key.
 ///
 /// # Errors
-/// When another user can change or replace the file.
-pub(crate) fn check_configuration(config: &Path) -> Result<(), Error> {
+/// Returns an error if a user other than root can modify or replace the file.
+pub(crate) fn ensure_config_is_protected(config: &Path) -> Result<(), Error> {
     let check = || {
         if file::is_protected(&file::resolve_trusted(config)?)? {
             return Ok(());
         }
-        Err(io::Error::other("another user can change it. Make root its owner, with mode 0640"))
+        Err(io::Error::other(
+            "another user can change it. Set its owner to root and its mode to 0640",
+        ))
     };
-    check().map_err(error("share the keys named in", config))
+    check().map_err(context("grant access to the keys listed in", config))
 }
 
-/// Lets the daemon's group read `key`, unless the daemon can read it already.
+/// Grants the daemon's group read access to `key`, unless the daemon can already read it.
 ///
 /// # Errors
-/// When the key is missing, another user could redirect its path, or another group reads it.
+/// Returns an error if the key is missing, if another user could redirect its path, or if another
+/// group has read access to it and would lose that access.
 pub(crate) fn grant(key: &Path, daemon: &User) -> Result<(), Error> {
     if key.exists() && daemon.why_unreadable(key).is_none() {
         return Ok(());
@@ -63,61 +71,65 @@ pub(crate) fn grant(key: &Path, daemon: &User) -> Result<(), Error> {
         let metadata = key.metadata()?;
         let has_other_group = ![Some(0), daemon.gid()].contains(&Some(metadata.gid()));
         if has_other_group && metadata.mode() & GROUP_READ != 0 {
-            return Err(io::Error::other("another group reads it, and would lose its access"));
+            return Err(io::Error::other("another group has read access and would lose it"));
         }
         chown(&key, None, daemon.gid())?;
         fs::set_permissions(&key, Permissions::from_mode(metadata.mode() & OWNER_BITS | GROUP_READ))
     };
-    grant().map_err(error("let the daemon read", key))
+    grant().map_err(context("grant the daemon access to", key))
 }
 
-/// Records that `config` needs exactly `keys`, and revokes access to the keys that no configuration needs any more.
-/// Returns those keys.
+/// Records that `config` needs exactly `keys`, and revokes access to any key that no configuration
+/// needs anymore. Returns the paths of those keys.
 ///
 /// # Errors
-/// When the record or a key cannot be changed. The next call tries again.
-pub(crate) fn retain(
+/// Returns an error if the grants file or a key cannot be updated. The next call tries again.
+pub(crate) fn revoke_unneeded(
     config: &Path,
     keys: BTreeSet<PathBuf>,
     daemon: &User,
 ) -> Result<Vec<PathBuf>, Error> {
-    update(daemon, |grants| {
+    update_grants(daemon, |grants| {
         grants.retain(|config, _| config.exists());
         grants.insert(config.to_owned(), keys);
     })
 }
 
-/// Revokes access to all keys, and returns them.
+/// Revokes access to all private keys, and returns their paths.
 ///
 /// # Errors
-/// When the record or a key cannot be changed.
+/// Returns an error if the grants file or a key cannot be updated.
 pub(crate) fn revoke_all(daemon: &User) -> Result<Vec<PathBuf>, Error> {
-    update(daemon, Grants::clear)
+    update_grants(daemon, Grants::clear)
 }
 
-fn update(daemon: &User, change: impl FnOnce(&mut Grants)) -> Result<Vec<PathBuf>, Error> {
-    let directory = Path::new(DIRECTORY);
-    let record = directory.join(FILE);
-    let _lock = lock(directory).map_err(error("lock", directory))?;
-    let mut grants = read(&record).map_err(error("read", &record))?;
+/// Applies `change` to the recorded grants under a lock, then revokes access to the keys that are
+/// no longer needed, and returns their paths.
+fn update_grants(daemon: &User, change: impl FnOnce(&mut Grants)) -> Result<Vec<PathBuf>, Error> {
+    let directory = Path::new(GRANTS_DIRECTORY);
+    let grants_file = directory.join(GRANTS_FILE);
+    let _lock = lock_directory(directory).map_err(context("lock", directory))?;
+    let mut grants = read_grants(&grants_file).map_err(context("read", &grants_file))?;
 
     let mut candidates: BTreeSet<PathBuf> = grants.values().flatten().cloned().collect();
-    // Earlier versions shared this key without recording it.
+    // Earlier releases granted access to `KUBEADM_KEY` (`apiserver-etcd-client.key`) without
+    // recording the grant, so always consider that key for revocation.
     candidates.insert(KUBEADM_KEY.into());
     change(&mut grants);
 
     let mut revoked = Vec::new();
     for key in candidates {
-        let is_needed = grants.values().flatten().any(|needed| file::is_same(needed, &key));
-        if !is_needed && revoke(&key, daemon).map_err(error("revoke access to", &key))? {
+        let is_needed = grants.values().flatten().any(|needed| file::is_same_file(needed, &key));
+        if !is_needed && revoke(&key, daemon).map_err(context("revoke access to", &key))? {
             revoked.push(key);
         }
     }
-    write(&record, &grants).map_err(error("write", &record))?;
+    write_grants(&grants_file, &grants).map_err(context("write", &grants_file))?;
     Ok(revoked)
 }
 
-/// Gives `key` back to root's group, if it has the daemon's. Returns whether it had.
+/// If `key` belongs to the daemon's group, resets it to root's group and removes group access.
+/// Returns whether anything changed.
 fn revoke(key: &Path, daemon: &User) -> io::Result<bool> {
     if !key.metadata().is_ok_and(|metadata| Some(metadata.gid()) == daemon.gid()) {
         return Ok(false);
@@ -128,21 +140,22 @@ fn revoke(key: &Path, daemon: &User) -> io::Result<bool> {
     Ok(true)
 }
 
-fn lock(directory: &Path) -> io::Result<File> {
+/// Creates `directory` if necessary, and locks it until the returned file is dropped.
+fn lock_directory(directory: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let lock = File::open(directory)?;
     lock.lock()?;
     Ok(lock)
 }
 
-fn read(record: &Path) -> io::Result<Grants> {
-    match fs::read(record) {
+fn read_grants(grants_file: &Path) -> io::Result<Grants> {
+    match fs::read(grants_file) {
         Ok(json) => Ok(serde_json::from_slice(&json)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Grants::new()),
         Err(error) => Err(error),
     }
 }
 
-fn write(record: &Path, grants: &Grants) -> io::Result<()> {
-    file::replace(record, &serde_json::to_vec_pretty(grants)?, Access::PRIVATE)
+fn write_grants(grants_file: &Path, grants: &Grants) -> io::Result<()> {
+    file::replace(grants_file, &serde_json::to_vec_pretty(grants)?, Access::PRIVATE)
 }

@@ -1,4 +1,6 @@
-//! Whether every kube-apiserver writes new objects as expected, so that re-encrypting is safe and its result lasts.
+//! Checks that every kube-apiserver stores new objects with the expected provider and key ID. If a
+//! kube-apiserver does not, it might be unable to read the re-encrypted objects, or it might write
+//! more objects that need re-encrypting.
 
 use std::fmt;
 
@@ -6,62 +8,72 @@ use crate::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::control_plane::expected::{Expected, Storage};
 use crate::encryption_config::hash;
 
-/// A reason not to trust what a kube-apiserver writes.
+/// A kube-apiserver that cannot be relied on to store objects as expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub(crate) node: String,
     pub(crate) cause: Cause,
 }
 
+/// What is wrong with a kube-apiserver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
+    /// The server runs without an EncryptionConfiguration.
     NoFile,
-    /// The file on this node is new, so the other one may just be slow to load it.
+    /// The server's EncryptionConfiguration differs from this node's, but this node's file changed
+    /// recently, so the server may simply not have reloaded yet.
     FileNotLoadedYet,
+    /// The server has loaded an EncryptionConfiguration that differs from this node's.
     DifferentFile,
-    /// It does not use this key ID.
+    /// The server is not yet using the current key ID, which this variant contains.
     OldKey(String),
-    /// These readiness checks fail.
+    /// The server is failing the given readiness checks.
     NotReady(String),
-    /// It does not respond, but may resume with an old key.
+    /// The server is not responding, but may still be running, so it could resume writing with an
+    /// old key.
     Unresponsive,
 }
 
-/// The files that the kube-apiservers may use.
+/// The EncryptionConfigurations that a kube-apiserver is allowed to have loaded.
 #[derive(Debug)]
 pub(super) struct AcceptedFiles {
-    /// The first digits of their hashes.
+    /// The SHA-256 hashes of the EncryptionConfigurations, or prefixes of those hashes.
     pub(super) hashes: Vec<String>,
-    /// Whether the file on this node has just changed.
-    pub(super) is_new: bool,
+    /// Whether the EncryptionConfiguration on this node changed recently.
+    pub(super) is_file_new: bool,
 }
 
-/// Lists the problems. A node that is off has none: when it starts, it asks for the current key.
-pub(super) fn problems(
+/// Lists the problems of all kube-apiservers. A stopped kube-apiserver is not a problem, because it
+/// requests the current key ID when it starts.
+pub(super) fn find_problems(
     servers: &ApiServers,
     files: &AcceptedFiles,
     expected: &Expected,
 ) -> Vec<Problem> {
     let responding = servers.responding.iter().filter_map(|server| {
-        Some(Problem { node: server.name.clone(), cause: cause(server, files, expected)? })
+        Some(Problem { node: server.name.clone(), cause: find_cause(server, files, expected)? })
     });
-    let frozen = servers.absent.iter().filter(|absent| absent.may_be_running);
-    let frozen =
-        frozen.map(|absent| Problem { node: absent.name.clone(), cause: Cause::Unresponsive });
-    responding.chain(frozen).collect()
+    let unresponsive = servers
+        .absent
+        .iter()
+        .filter(|absent| absent.may_be_running)
+        .map(|absent| Problem { node: absent.name.clone(), cause: Cause::Unresponsive });
+    responding.chain(unresponsive).collect()
 }
 
-fn cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) -> Option<Cause> {
+/// Returns what is wrong with a responding kube-apiserver, if anything.
+fn find_cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) -> Option<Cause> {
     let is_accepted = |loaded: &String| files.hashes.iter().any(|hash| loaded.starts_with(hash));
     let encrypts_nothing = expected.daemon_providers().next().is_none()
         && expected.covered.values().all(|storage| *storage == Storage::Unencrypted);
     match &server.file_hash {
         Some(loaded) if is_accepted(loaded) => {}
-        Some(_) if files.is_new => return Some(Cause::FileNotLoadedYet),
+        Some(_) if files.is_file_new => return Some(Cause::FileNotLoadedYet),
         Some(_) => return Some(Cause::DifferentFile),
         None if encrypts_nothing => {}
         None => return Some(Cause::NoFile),
     }
+
     let key_hash = hash(&expected.key_id);
     if expected.daemon_providers().any(|name| server.key_hashes.get(name) != Some(&key_hash)) {
         return Some(Cause::OldKey(expected.key_id.clone()));
@@ -72,9 +84,11 @@ fn cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) -> Opti
 // === impl Problem ===
 
 impl Problem {
-    /// Whether this server stores objects differently, so that it may be unable to read re-encrypted ones. Other
-    /// problems allow re-encrypting, but prevent success.
-    pub(super) fn forbids_writing(&self) -> bool {
+    /// Whether re-encryption must wait, because the server's EncryptionConfiguration or key ID
+    /// differs from this node's. Such a server might be unable to read the re-encrypted objects. If
+    /// this returns `false`, re-encryption proceeds, but the run cannot report success while the
+    /// problem lasts.
+    pub(super) fn blocks_reencryption(&self) -> bool {
         !matches!(self.cause, Cause::NotReady(_) | Cause::Unresponsive)
     }
 }
@@ -90,16 +104,16 @@ impl fmt::Display for Problem {
             Cause::DifferentFile => {
                 write!(
                     f,
-                    "has loaded a different EncryptionConfiguration than the file on this node"
+                    "has loaded a different EncryptionConfiguration than the one on this node"
                 )
             }
             Cause::OldKey(key_id) => write!(
                 f,
-                "does not use {key_id} yet (if this lasts for minutes, run `vault-kms-proxy status` \
-                 there)"
+                "is not using {key_id} yet (if this persists for several minutes, run \
+                 `vault-kms-proxy status` on that node)"
             ),
             Cause::NotReady(checks) => write!(f, "is not ready (failed checks: {checks})"),
-            Cause::Unresponsive => write!(f, "does not respond"),
+            Cause::Unresponsive => write!(f, "is not responding"),
         }
     }
 }
@@ -107,50 +121,56 @@ impl fmt::Display for Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control_plane::apiservers::membership::Absent;
+    use crate::control_plane::apiservers::membership::AbsentMember;
     use crate::control_plane::apiservers::tests::server;
     use crate::control_plane::expected::tests::{KEY_ID, expected};
 
-    fn healthy() -> ApiServer {
+    fn healthy_server() -> ApiServer {
         let key_hashes = [("vault-v2".to_owned(), hash(KEY_ID))].into();
         ApiServer { key_hashes, ..server("cp2", Some("file")) }
     }
 
-    fn causes(servers: &ApiServers, entries: &str, is_new: bool) -> Vec<Cause> {
-        let files = AcceptedFiles { hashes: vec![hash("file")], is_new };
-        let found = problems(servers, &files, &expected(entries, &[]).unwrap());
+    /// Returns the cause of each problem. `entries` is a shorthand for the EncryptionConfiguration,
+    /// in which `V2` is the daemon and `PLAIN` is the `identity` provider.
+    fn causes(servers: &ApiServers, entries: &str, is_file_new: bool) -> Vec<Cause> {
+        let files = AcceptedFiles { hashes: vec![hash("file")], is_file_new };
+        let found = find_problems(servers, &files, &expected(entries, &[]).unwrap());
         found.into_iter().map(|problem| problem.cause).collect()
     }
 
-    fn only(server: ApiServer) -> ApiServers {
+    fn single_server(server: ApiServer) -> ApiServers {
         ApiServers { responding: vec![server], absent: Vec::new() }
     }
 
     #[test]
-    fn a_server_needs_the_file_the_key_and_readiness() {
-        let unready = ApiServer { failed_checks: Some("etcd".into()), ..healthy() };
-        for (server, is_new, cause) in [
-            (healthy(), false, None),
+    fn a_server_must_be_ready_with_the_current_file_and_key() {
+        let unready = ApiServer { failed_checks: Some("etcd".into()), ..healthy_server() };
+        for (server, is_file_new, cause) in [
+            (healthy_server(), false, None),
             (server("cp2", None), false, Some(Cause::NoFile)),
             (server("cp2", Some("other")), false, Some(Cause::DifferentFile)),
             (server("cp2", Some("other")), true, Some(Cause::FileNotLoadedYet)),
+            // Unlike `healthy_server`, this server does not report the current key ID.
             (server("cp2", Some("file")), false, Some(Cause::OldKey(KEY_ID.into()))),
             (unready, false, Some(Cause::NotReady("etcd".into()))),
         ] {
-            assert_eq!(causes(&only(server), "secrets: V2", is_new), Vec::from_iter(cause));
+            assert_eq!(
+                causes(&single_server(server), "secrets: V2", is_file_new),
+                Vec::from_iter(cause)
+            );
         }
     }
 
     #[test]
-    fn a_server_without_a_file_is_fine_if_nothing_is_encrypted() {
-        assert_eq!(causes(&only(server("cp2", None)), "secrets: PLAIN, V2", false), []);
+    fn accepts_a_server_without_a_file_if_nothing_is_encrypted() {
+        assert_eq!(causes(&single_server(server("cp2", None)), "secrets: PLAIN, V2", false), []);
     }
 
     #[test]
-    fn a_node_that_is_off_is_no_problem_but_a_frozen_one_is() {
+    fn an_unresponsive_server_is_a_problem_but_a_stopped_one_is_not() {
         for (may_be_running, cause) in [(false, None), (true, Some(Cause::Unresponsive))] {
-            let absent = vec![Absent { name: "cp3".into(), may_be_running }];
-            let servers = ApiServers { absent, ..only(healthy()) };
+            let absent = vec![AbsentMember { name: "cp3".into(), may_be_running }];
+            let servers = ApiServers { absent, ..single_server(healthy_server()) };
             assert_eq!(causes(&servers, "secrets: V2", false), Vec::from_iter(cause));
         }
     }

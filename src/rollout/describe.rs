@@ -1,32 +1,36 @@
-//! The progress messages of a rollout.
+//! Formats the progress messages of a [rollout](super).
 
 use std::collections::BTreeMap;
 
-use super::files::{Direction, READ, START, Sequence, WRITE};
+use super::files::{Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
 use super::rules::Step;
 use crate::control_plane::apiservers::ApiServer;
 
-/// A line about the state of the kube-apiservers, and one about the next step. Either may be empty.
-pub(super) fn lines(
-    files: &Sequence,
+/// Returns two lines: the state of the kube-apiservers and the next step. Either may be empty.
+/// `absent` lists the nodes whose kube-apiserver did not respond.
+pub(super) fn progress_lines(
+    plan: &RolloutPlan,
     servers: &[ApiServer],
     absent: &[String],
     step: &Step,
 ) -> [String; 2] {
-    [summary(files, servers, absent), next_step(files, step)]
+    [describe_servers(plan, servers, absent), describe_step(plan, step)]
 }
 
-fn summary(files: &Sequence, servers: &[ApiServer], absent: &[String]) -> String {
+/// Describes all kube-apiservers, grouping nodes that are in the same state.
+fn describe_servers(plan: &RolloutPlan, servers: &[ApiServer], absent: &[String]) -> String {
     if servers.is_empty() {
         return String::new();
     }
+
     let mut nodes_by_state = BTreeMap::<String, Vec<&str>>::new();
     for server in servers {
-        nodes_by_state.entry(state(files, server)).or_default().push(&server.name);
+        nodes_by_state.entry(describe_server(plan, server)).or_default().push(&server.name);
     }
     for node in absent {
         nodes_by_state.entry("not responding".to_owned()).or_default().push(node);
     }
+
     let mut groups: Vec<_> = nodes_by_state
         .iter()
         .map(|(state, nodes)| format!("on {}: {state}", nodes.join(", ")))
@@ -35,39 +39,48 @@ fn summary(files: &Sequence, servers: &[ApiServer], absent: &[String]) -> String
     format!("State of kube-apiserver {}", groups.join("; "))
 }
 
-fn state(files: &Sequence, server: &ApiServer) -> String {
+/// Describes how far one kube-apiserver has progressed.
+fn describe_server(plan: &RolloutPlan, server: &ApiServer) -> String {
     let Some(hash) = &server.file_hash else { return "no encryption".to_owned() };
-    let position = files.position(hash);
-    let provider = &files.provider_name;
-    let has_switched =
-        position >= Some(WRITE) || (files.current == START && files.writes_with_goal);
-    match (files.direction, position) {
-        (_, None) => "another EncryptionConfiguration".to_owned(),
+    let stage = plan.stage_of(hash);
+    let provider = &plan.provider_name;
+    let has_switched = stage >= Some(WRITE_STAGE)
+        || (plan.current_stage == START_STAGE && plan.uses_target_for_writes);
+    match (plan.direction, stage) {
+        (_, None) => "unrecognized EncryptionConfiguration".to_owned(),
         (Direction::Enable, _) if has_switched => format!("encrypting with {provider}"),
-        (Direction::Enable, Some(READ)) => format!("able to decrypt with {provider}"),
+        (Direction::Enable, Some(READ_STAGE)) => format!("able to decrypt with {provider}"),
         (Direction::Enable, _) => "original EncryptionConfiguration".to_owned(),
         (Direction::Disable, _) if has_switched => "writing unencrypted objects".to_owned(),
         (Direction::Disable, _) => "still encrypting".to_owned(),
     }
 }
 
-fn next_step(files: &Sequence, step: &Step) -> String {
-    let provider = match files.direction {
-        Direction::Enable => &files.provider_name,
+/// Describes the next step, or what blocks it. Returns an empty string if the rollout is done.
+fn describe_step(plan: &RolloutPlan, step: &Step) -> String {
+    let provider = match plan.direction {
+        Direction::Enable => &plan.provider_name,
         Direction::Disable => "identity",
     };
     let action = match step {
         Step::Restart => "restart kube-apiserver on this node with the encryption flags",
-        Step::Repair => "restore the lost flags, and restart kube-apiserver on this node",
-        Step::Write(READ) => &format!("let this node read objects of the provider {provider}"),
-        Step::Write(WRITE) | Step::CatchUp => {
-            &format!("let this node write with the provider {provider}")
+        Step::Repair => {
+            "restore the missing encryption flags, and restart kube-apiserver on this node"
         }
-        Step::Write(_) => "remove a provider that no object needs",
-        Step::AddTemporaryIdentity => "add `identity` until unencrypted objects are re-encrypted",
+        Step::AdvanceTo(READ_STAGE) => {
+            &format!("configure this node to read with the {provider} provider")
+        }
+        Step::AdvanceTo(WRITE_STAGE) | Step::CatchUp => {
+            &format!("configure this node to write with the {provider} provider")
+        }
+        Step::AdvanceTo(_) => "remove a provider that is no longer needed",
+        Step::AddTemporaryIdentity => {
+            "temporarily add the `identity` provider, so that unencrypted objects stay readable \
+             until they are encrypted"
+        }
         Step::RemoveTemporaryIdentity => "remove the temporary `identity`",
         Step::Reencrypt => {
-            &format!("scan etcd, and move existing objects to the provider {provider}")
+            &format!("scan etcd and migrate existing objects to the {provider} provider")
         }
         Step::Blocked(blocker) if blocker.needs_operator() => {
             return format!("Action required: {blocker}");

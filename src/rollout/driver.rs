@@ -1,24 +1,30 @@
-//! Runs a rollout on this node: observes the cluster, asks the rules and the guards, and performs the step.
+//! Runs a [rollout](super) on this node: observes the cluster, applies the [rules](super::rules)
+//! and [`guards`], and performs the resulting step.
+//!
+//! See [`files`] for the terms *plan*, *stage*, *target provider* and *temporary `identity`*. *The
+//! file* is the EncryptionConfiguration. *Drift* is any way in which the control plane differs from
+//! its intended encryption setup; see [`drift`].
 
 use std::time::Duration;
 
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
-use super::files::{self, Direction, READ, START, Sequence, WRITE};
+use super::files::{self, Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
 use super::guards::{self, Conditions, NodeFacts, Warning};
+use super::host::BackupRetention;
 use super::restart::StaticPod;
-use super::rules::{Blocker, Objects, Step, View};
+use super::rules::{Blocker, ObjectSummary, Step, View};
 use super::{Error, Options, Outcome, describe, host, kubeadm};
 use crate::clock::node_time;
 use crate::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::control_plane::daemon::{self, Plugin};
-use crate::control_plane::data_keys::{self, Verdict};
+use crate::control_plane::dek_verification::{self, Verdict};
 use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
 use crate::control_plane::installer::Installer;
 use crate::control_plane::inventory::Inventory;
 use crate::control_plane::kubernetes::KUBEADM_CONFIG;
-use crate::control_plane::manifest::FILE_FLAG;
+use crate::control_plane::manifest::ENCRYPTION_CONFIG_FLAG;
 use crate::control_plane::node::{ConfigFile, Node};
 use crate::control_plane::process::Process;
 use crate::control_plane::progress::Progress;
@@ -28,93 +34,116 @@ use crate::file::{self, Access, User};
 use crate::reencrypt::engine::{self, Engine, Job, Scope};
 use crate::telemetry::scan_report::ScanReport;
 
-/// The delay between two observations.
-pub(super) const POLL: Duration = Duration::from_secs(2);
+/// The interval between observations of the cluster.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a daemon that has just started may take to get its key.
-const DAEMON_START: Duration = Duration::from_secs(30);
+/// How long to wait for a newly started daemon to report a key ID.
+const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often re-encryption may fail before the command gives up.
-const MAX_ATTEMPTS: u32 = 4;
+/// The number of failed re-encryption attempts after which the command gives up.
+const MAX_REENCRYPTION_ATTEMPTS: u32 = 4;
 
-/// The delay before the next attempt.
+/// The delay between re-encryption attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the result of a scan is used. In this time, a kube-apiserver cannot load another file and then the old one
-/// again.
+/// How long a scan result remains valid. The lifetime is deliberately too short for a
+/// kube-apiserver to load a different file and switch back. Such a switch would invalidate the
+/// result without being noticed.
 const SCAN_LIFETIME: Duration = Duration::from_secs(30);
 
-/// How long a problem that needs the operator must last before the command ends. It may just have been fixed, and
-/// kube-apiserver takes a minute to load a file.
-const OPERATOR_GRACE: Duration = Duration::from_secs(90);
+/// How long a problem that requires operator action must persist before the command exits. The
+/// operator may have just fixed it, and kube-apiserver takes up to a minute to reload its
+/// EncryptionConfiguration.
+const OPERATOR_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
-/// How long all kube-apiservers must have been ready before one restarts. A load balancer needs time to use one again.
-const STEADY: Duration = Duration::from_secs(20);
+/// How long all kube-apiservers must have been ready before the next one restarts. This gives a
+/// load balancer time to put the previously restarted server back into service.
+const MIN_STABLE_TIME: Duration = Duration::from_secs(20);
 
-/// A rollout on this node.
+/// How long the command may go without completing a step, as a multiple of
+/// [`Limits::wait`](engine::Limits::wait). This bounds the wait even if the observed state keeps
+/// changing.
+const MAX_STALL_FACTOR: u32 = 3;
+
+/// The state of a rollout on this node.
 pub(crate) struct Rollout<'a> {
     pub(super) options: &'a Options<'a>,
     progress: Progress,
     pub(super) node: Node,
     pub(super) clients: Clients,
-    /// `None` if this run leaves the manifest alone.
+    /// The kube-apiserver static pod. `None` if this run does not manage the manifest.
     pub(super) pod: Option<StaticPod>,
-    /// The EncryptionConfiguration as this command last read or wrote it. If it does not exist, its first content.
+    /// The EncryptionConfiguration as this command last read or wrote it. If the file does not
+    /// exist yet, this is the content that it will be created with.
     pub(super) file: ConfigFile,
-    pub(super) files: Sequence,
-    /// The latest comparison of etcd with the file, and its time.
-    objects: Option<(Objects, Instant)>,
+    pub(super) plan: RolloutPlan,
+    /// The latest comparison of etcd with the EncryptionConfiguration, and when it was made.
+    object_summary: Option<(ObjectSummary, Instant)>,
     reencryption: Option<Reencryption>,
+    /// Whether this run advanced the file from a stage before [`WRITE_STAGE`]. If so, objects may
+    /// have been stored with another provider until this run.
     has_changed_file: bool,
+    /// Whether this run found unencrypted objects that needed encrypting.
     found_unencrypted: bool,
+    /// Whether this run permanently removed the `identity` provider.
     removed_identity: bool,
 }
 
-/// The last successful re-encryption. It is dropped as soon as a kube-apiserver may write differently.
+/// The record of the last successful re-encryption. The record is discarded as soon as any
+/// kube-apiserver might be writing with a different provider.
 struct Reencryption {
     result: engine::Outcome,
-    finished: Instant,
-    /// The address and file of each kube-apiserver at that time. `None` after this node has changed its file.
+    finished_at: Instant,
+    /// For each kube-apiserver, its address and the hash of the file that it had loaded during the
+    /// re-encryption. `None` if this node's file has changed since the re-encryption.
     servers: Option<Vec<(String, Option<String>)>>,
 }
 
-/// One observation, and the decision that follows from it.
+/// An observation of the cluster and the step chosen from it.
 pub(super) struct Decision {
     pub(super) step: Step,
-    /// The kube-apiservers that respond.
+    /// The kube-apiservers that responded.
     pub(super) servers: Vec<ApiServer>,
-    /// The nodes whose kube-apiserver does not.
+    /// The nodes whose kube-apiserver did not respond.
     pub(super) absent: Vec<String>,
+    /// The name of this node.
     own_name: String,
     /// The nodes on which the command still has to run.
     unfinished: Vec<String>,
+    /// Whether this node holds the [restart Lease](super::restart), which allows only one
+    /// kube-apiserver to restart at a time.
     holds_lease: bool,
 }
 
 // === impl Rollout ===
 
 impl<'a> Rollout<'a> {
-    /// Reads the files of this node, and refuses what could not be changed. Contacts no server.
+    /// Reads this node's manifest and EncryptionConfiguration, and prepares the rollout. Does not
+    /// contact any server.
+    ///
+    /// # Errors Fails if those files cannot be read or cannot be changed safely.
     pub(crate) fn try_new(options: &'a Options<'a>, progress: Progress) -> Result<Self, Error> {
         let Options { request, location, settings, .. } = options;
         let node = Node::inspect(location.file.as_deref(), &settings.socket.path)?;
         let facts = node_facts(&node, options);
-        let has_file_flag = facts.has_file_flag;
+        let has_encryption_config_flag = facts.has_encryption_config_flag;
         guards::check_node(request.direction, facts)?;
 
         let file = match node.read_file()? {
             Some(file) => file,
-            None if has_file_flag == Some(false) && options.manages_flags => {
-                first_file(options, &node)?
+            None if has_encryption_config_flag == Some(false) && options.manages_flags => {
+                initial_file(options, &node)?
             }
             None => return Err(control_plane::Error::MissingFile(node.file).into()),
         };
-        let files = request.sequence(&file.text, &node)?;
+        let plan = request.compute_plan(&file.text, &node)?;
         let mut clients = Clients::try_new(location, &node)?;
-        let pod = match options.manages_flags {
-            true => StaticPod::try_new(&node, &mut clients.kubernetes)?,
-            false => None,
+        let pod = if options.manages_flags {
+            StaticPod::try_new(&node, &mut clients.kubernetes)?
+        } else {
+            None
         };
+
         Ok(Self {
             options,
             progress,
@@ -122,8 +151,8 @@ impl<'a> Rollout<'a> {
             clients,
             pod,
             file,
-            files,
-            objects: None,
+            plan,
+            object_summary: None,
             reencryption: None,
             has_changed_file: false,
             found_unencrypted: false,
@@ -131,12 +160,12 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    /// Whether the file on this node already writes with the goal's provider.
-    pub(crate) fn has_switched(&self) -> bool {
-        self.files.writes_with_goal
+    /// Whether this node's EncryptionConfiguration already writes with the target provider.
+    pub(crate) fn has_switched_provider(&self) -> bool {
+        self.plan.uses_target_for_writes
     }
 
-    /// Takes one step at a time until the goal is reached, or waiting no longer helps.
+    /// Performs one step at a time until the goal is reached or the wait for a blocker times out.
     pub(crate) async fn apply(mut self) -> Result<Outcome, Error> {
         let path = self.node.file.clone();
         if let Some(pod) = &self.pod {
@@ -147,63 +176,65 @@ impl<'a> Rollout<'a> {
             self.progress.report(format_args!("Warning: {warning}"));
         }
 
-        host::create_directory(&path).map_err(control_plane::Error::at(&path))?;
+        host::create_parent_directory(&path).map_err(control_plane::Error::at(&path))?;
         let _lock = lock::acquire(&path).await.map_err(control_plane::Error::at(&path))?;
-        self.start_daemon().await?;
+        self.prepare_services().await?;
         if !path.exists() {
             file::replace(&path, self.file.text.as_bytes(), Access::PRIVATE)
                 .map_err(control_plane::Error::at(&path))?;
-            host::journal(&path.to_string_lossy(), "", &self.file.text);
+            host::log_change(&path.to_string_lossy(), "", &self.file.text);
             self.progress.report(format_args!("Created {}", path.display()));
         }
+
         let result = Box::pin(self.take_steps()).await;
         if result.is_err() {
-            self.record(None).await;
+            self.save_scan_report(None).await;
         }
         result
     }
 
+    /// The main loop: observes the cluster, chooses a step, and performs it.
     async fn take_steps(&mut self) -> Result<Outcome, Error> {
-        let mut reported = [String::new(), String::new()];
+        let mut reported_lines = [String::new(), String::new()];
         let mut unchanged_since = Instant::now();
-        // A kube-apiserver in a crash loop would reset `unchanged_since` forever.
-        let mut last_work = Instant::now();
+        // Track the time of the last step separately. A crash-looping kube-apiserver keeps
+        // resetting `unchanged_since`, so a timeout based on that alone would never expire.
+        let mut last_step_at = Instant::now();
         let mut attempts = 0;
         loop {
-            // The kube-apiserver of this node may be restarting.
+            // An error here is not fatal, because the local kube-apiserver may be restarting.
             let decision =
                 Box::pin(self.decide()).await.unwrap_or_else(|error| Decision::unavailable(&error));
-            let lines =
-                describe::lines(&self.files, &decision.servers, &decision.absent, &decision.step);
-            if lines != reported {
-                let changed =
-                    lines.iter().zip(&reported).filter(|(new, old)| new != old && !new.is_empty());
-                changed.for_each(|(line, _)| self.progress.report(line));
-                reported = lines;
+            let lines = describe::progress_lines(
+                &self.plan,
+                &decision.servers,
+                &decision.absent,
+                &decision.step,
+            );
+            if lines != reported_lines {
+                self.report_changed_lines(&lines, &reported_lines);
+                reported_lines = lines;
                 unchanged_since = Instant::now();
             }
+
             self.check_file_unchanged()?;
             if let Some(pod) = self.pod.as_ref().filter(|_| decision.holds_lease) {
-                pod.update_own_turn().await?;
+                pod.release_or_reset_lease().await?;
             }
 
             match &decision.step {
                 Step::Done => return self.finish().await,
                 Step::Blocked(blocker) => {
-                    let wait = self.options.limits.wait;
-                    let is_hopeless =
-                        blocker.needs_operator() || matches!(blocker, Blocker::RestartFailed(_));
-                    let limit = if is_hopeless { OPERATOR_GRACE.min(wait) } else { wait };
-                    if unchanged_since.elapsed() >= limit || last_work.elapsed() >= 3 * wait {
-                        let drift = self.record(None).await;
+                    if self.has_timed_out(blocker, unchanged_since, last_step_at) {
+                        let drift = self.save_scan_report(None).await;
                         let blocker = blocker.clone();
                         return Ok(Outcome::Blocked { blocker, nodes: decision.unfinished, drift });
                     }
-                    sleep(POLL).await;
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                Step::Restart if unchanged_since.elapsed() < STEADY => {
-                    sleep(POLL).await;
+                Step::Restart if unchanged_since.elapsed() < MIN_STABLE_TIME => {
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 Step::Reencrypt => {
@@ -211,16 +242,16 @@ impl<'a> Rollout<'a> {
                     match Box::pin(self.reencrypt(&decision.servers)).await {
                         Ok(None) => {
                             attempts = 0;
-                            last_work = Instant::now();
+                            last_step_at = Instant::now();
                             continue;
                         }
-                        Ok(Some(failed)) if attempts == MAX_ATTEMPTS => {
-                            self.record(Some(&failed)).await;
-                            return Ok(Outcome::Incomplete(Box::new(failed)));
+                        Ok(Some(incomplete)) if attempts == MAX_REENCRYPTION_ATTEMPTS => {
+                            self.save_scan_report(Some(&incomplete)).await;
+                            return Ok(Outcome::Incomplete(Box::new(incomplete)));
                         }
-                        Err(error) if attempts == MAX_ATTEMPTS => return Err(error),
+                        Err(error) if attempts == MAX_REENCRYPTION_ATTEMPTS => return Err(error),
                         Err(error) => {
-                            self.progress.report(format_args!("Trying again after: {error}"))
+                            self.progress.report(format_args!("Retrying after an error: {error}"))
                         }
                         Ok(Some(_)) => {}
                     }
@@ -228,77 +259,111 @@ impl<'a> Rollout<'a> {
                 }
                 step => self.change_node(step, &decision.own_name).await?,
             }
-            last_work = Instant::now();
+            last_step_at = Instant::now();
         }
+    }
+
+    /// Reports each non-empty progress line that differs from its previous version.
+    fn report_changed_lines(&self, lines: &[String], previous_lines: &[String]) {
+        for (line, previous_line) in lines.iter().zip(previous_lines) {
+            if line != previous_line && !line.is_empty() {
+                self.progress.report(line);
+            }
+        }
+    }
+
+    /// Whether to stop waiting for `blocker` to clear.
+    fn has_timed_out(
+        &self,
+        blocker: &Blocker,
+        unchanged_since: Instant,
+        last_step_at: Instant,
+    ) -> bool {
+        let wait = self.options.limits.wait;
+        let needs_intervention =
+            blocker.needs_operator() || matches!(blocker, Blocker::RestartFailed(_));
+        let timeout = if needs_intervention { OPERATOR_GRACE_PERIOD.min(wait) } else { wait };
+        unchanged_since.elapsed() >= timeout || last_step_at.elapsed() >= MAX_STALL_FACTOR * wait
     }
 
     /// Performs a step that edits the manifest or the EncryptionConfiguration.
     async fn change_node(&mut self, step: &Step, own_name: &str) -> Result<(), Error> {
-        let text = match *step {
-            Step::Write(position) => {
-                if position == WRITE {
+        let next_text = match *step {
+            Step::AdvanceTo(stage) => {
+                if stage == WRITE_STAGE {
                     self.store_flags_in_kubeadm().await?;
                 }
-                self.removed_identity |= self.files.removes_identity(position);
-                self.files.text(position)
+                self.removed_identity |= self.plan.removes_identity(stage);
+                self.plan.text_at(stage)
             }
-            Step::CatchUp => self.files.text(WRITE),
-            Step::AddTemporaryIdentity => self.files.with_temporary_identity(),
+            Step::CatchUp => self.plan.text_at(WRITE_STAGE),
+            Step::AddTemporaryIdentity => self.plan.with_temporary_identity(),
             Step::RemoveTemporaryIdentity => {
-                self.files.without_temporary_identity().map(str::to_owned)
+                self.plan.without_temporary_identity().map(str::to_owned)
             }
             _ => {
-                let pod = self.pod.as_mut().expect("the rules restart only a static pod");
+                let pod = self.pod.as_mut().expect("the rules only restart static pods");
                 pod.restart(own_name, self.progress).await?;
                 self.node.manifest = Some(pod.current.clone());
                 return Ok(());
             }
         };
-        let text = text.expect("the rules choose only files of the sequence");
+        let text = next_text.expect("the rules only choose files in the plan");
+
         let path = &self.node.file;
-        let is_generated_file = matches!(step, Step::Write(_) | Step::CatchUp);
-        let keep_copy = is_generated_file && self.files.current == START;
-        host::replace_file(path, &text, keep_copy, &self.node.socket)
+        let is_generated_file = matches!(step, Step::AdvanceTo(_) | Step::CatchUp);
+        let retention = if is_generated_file && self.plan.current_stage == START_STAGE {
+            BackupRetention::Keep
+        } else {
+            BackupRetention::Delete
+        };
+        host::replace_file(path, &text, retention, &self.node.socket)
             .map_err(control_plane::Error::at(path))?;
-        host::journal(&path.to_string_lossy(), &self.file.text, &text);
+        host::log_change(&path.to_string_lossy(), &self.file.text, &text);
         self.progress.report(format_args!("Updated {}", path.display()));
 
-        self.has_changed_file |= is_generated_file && self.files.current < WRITE;
-        self.files = self.options.request.sequence(&text, &self.node)?;
-        self.file = config_file(text, &self.node)?;
-        self.objects = None;
+        self.has_changed_file |= is_generated_file && self.plan.current_stage < WRITE_STAGE;
+        self.plan = self.options.request.compute_plan(&text, &self.node)?;
+        self.file = parse_config_file(text, &self.node)?;
+        self.object_summary = None;
         if let Some(reencryption) = &mut self.reencryption {
             reencryption.servers = None;
         }
         Ok(())
     }
 
-    /// Observes the cluster, and applies the rules and the guards.
+    /// Observes the cluster and chooses the next step by applying the rules and guards.
     pub(super) async fn decide(&mut self) -> Result<Decision, Error> {
         let node = &mut self.node;
         node.process = Node::inspect(Some(&node.file), &node.socket)?.process;
         let own_address = node.apiserver_address();
         let observed = ApiServers::observe(&mut self.clients.kubernetes, own_address).await?;
-        let Some(own) = observed.own(own_address).cloned() else {
-            return Ok(Decision::unavailable(&"kube-apiserver on this node does not respond"));
+        let Some(own) = observed.local(own_address).cloned() else {
+            return Ok(Decision::unavailable(&"kube-apiserver on this node is not responding"));
         };
         let others: Vec<_> =
             observed.responding.iter().filter(|server| **server != own).cloned().collect();
         let absent: Vec<_> = observed.absent.iter().map(|absent| absent.name.clone()).collect();
+
         let objects = self.compare_objects(&own).await?;
-        let is_reencrypted = self.review_reencryption(&observed);
-        let turn = match &self.pod {
-            Some(pod) => pod.turn().await?.map(|turn| (pod.holds(&turn), turn)),
+        let is_reencrypted = self.revalidate_reencryption(&observed);
+        let lease_holder = match &self.pod {
+            Some(pod) => pod.lease_holder().await?,
             None => None,
         };
-        let holds_lease = turn.as_ref().is_some_and(|(is_own, _)| *is_own);
+        let holds_lease = match (&self.pod, &lease_holder) {
+            (Some(pod), Some(holder)) => pod.is_holder(holder),
+            _ => false,
+        };
 
         let view = View {
-            files: &self.files,
+            plan: &self.plan,
             removals: self.options.request.removals,
-            // A file that this command has generated is recognized by its hash, however new it is.
-            is_file_new: self.files.current == START
-                && self.node.read_file()?.is_some_and(|file| file.is_new),
+            // The file's age helps distinguish a pending reload from an unrelated file. That is
+            // only necessary for the starting file: a generated file lists the hashes of its
+            // predecessors, which identify a kube-apiserver that has not reloaded yet.
+            is_file_new: self.plan.current_stage == START_STAGE
+                && self.node.read_file()?.is_some_and(|file| file.recently_modified),
             own: &own,
             others: &others,
             absent: &absent,
@@ -306,21 +371,13 @@ impl<'a> Rollout<'a> {
             objects,
             is_reencrypted,
         };
-        let step = view.next_step();
-        let mut conditions = self.conditions(&step).await;
-        conditions.other_turn = turn.filter(|_| !holds_lease).map(|(_, turn)| turn);
-        let step = guards::hold(&step, &view, &conditions).map_or(step, Step::Blocked);
+        let proposed_step = view.next_step();
+        let mut conditions = self.gather_conditions(&proposed_step).await;
+        conditions.other_lease_holder = lease_holder.filter(|_| !holds_lease);
+        let blocker = guards::find_blocker(&proposed_step, &view, &conditions);
+        let step = blocker.map_or(proposed_step, Step::Blocked);
 
-        let last = Some(self.files.last(view.removals));
-        let is_unfinished = |server: &&ApiServer| {
-            let is_temporary =
-                server.file_hash.as_ref().is_some_and(|hash| self.files.is_temporary(hash));
-            **server == own || view.position(server) < last || is_temporary
-        };
-        let mut unfinished: Vec<_> =
-            view.servers().filter(is_unfinished).map(|server| server.name.clone()).collect();
-        unfinished.extend(absent.iter().cloned());
-        unfinished.sort();
+        let unfinished = unfinished_nodes(&view);
         Ok(Decision {
             step,
             servers: observed.responding,
@@ -331,56 +388,70 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    async fn conditions(&self, step: &Step) -> Conditions {
-        if !matches!(step, Step::Restart | Step::Repair | Step::Write(_)) {
+    /// Gathers the facts that the guards need to check `step`.
+    async fn gather_conditions(&self, step: &Step) -> Conditions {
+        if !matches!(step, Step::Restart | Step::Repair | Step::AdvanceTo(_)) {
             return Conditions::default();
         }
         let socket = &self.node.socket;
-        let running = self.node.process.as_ref().zip(self.pod.as_ref());
+        let process_and_pod = self.node.process.as_ref().zip(self.pod.as_ref());
         Conditions {
-            other_turn: None,
+            other_lease_holder: None,
             etcd_error: self.clients.etcd.check_health().await.err().map(|error| error.to_string()),
             key_id: daemon::current_key_id(socket).await.ok(),
-            is_socket_hidden: socket.exists()
-                && Process::find_apiservers(socket).iter().any(|process| !process.sees(socket)),
-            is_foreign_process: running.is_some_and(|(process, pod)| {
-                guards::is_foreign_process(&pod.current.split_command_line(), &process.command_line)
+            is_socket_unmounted: socket.exists()
+                && Process::find_apiservers(socket)
+                    .iter()
+                    .any(|process| !process.can_reach(socket)),
+            differs_from_manifest: process_and_pod.is_some_and(|(process, pod)| {
+                guards::differs_from_manifest(
+                    &pod.current.split_command_line(),
+                    &process.command_line,
+                )
             }),
         }
     }
 
-    /// Compares etcd with the file on this node, if the rules may need the result.
-    async fn compare_objects(&mut self, own: &ApiServer) -> Result<Objects, Error> {
+    /// Compares the objects in etcd with this node's EncryptionConfiguration. The rules only need
+    /// the result if the local kube-apiserver lacks the encryption flags or an entry in the file
+    /// lacks the `identity` provider, so the scan is skipped in all other cases.
+    async fn compare_objects(&mut self, own: &ApiServer) -> Result<ObjectSummary, Error> {
         let has_no_flags = own.file_hash.is_none();
-        if !has_no_flags && !self.files.lacks_identity() {
-            return Ok(Objects::default());
+        if !has_no_flags && !self.plan.lacks_identity() {
+            return Ok(ObjectSummary::default());
         }
-        if let Some((objects, _)) = self.objects.filter(|(_, time)| time.elapsed() < SCAN_LIFETIME)
+        if let Some((objects, _)) =
+            self.object_summary.filter(|(_, time)| time.elapsed() < SCAN_LIFETIME)
         {
             return Ok(objects);
         }
-        let inventory = self.scan(has_no_flags).await?;
+
+        let inventory =
+            if has_no_flags { self.scan_with_deks().await? } else { self.scan().await? };
         let mut objects = self.summarize(&inventory);
-        let of_daemon = inventory
-            .only(|stored| drift::needs_daemon(stored, &self.file.config, &self.node.socket));
-        if has_no_flags && of_daemon.count(|_| true).objects > 0 {
+        let daemon_objects = inventory.filtered(|category| {
+            drift::needs_daemon(category, &self.file.config, &self.node.socket)
+        });
+        if has_no_flags && daemon_objects.count(|_| true).objects > 0 {
             let plugin = Plugin::connect(&self.node.socket).await?;
-            match data_keys::verify(&of_daemon, &plugin).await.verdict() {
+            match dek_verification::verify(&daemon_objects, &plugin).await.verdict() {
                 Verdict::Decryptable => {}
                 Verdict::Undecryptable => objects.are_undecryptable = true,
                 Verdict::NotTested => return Err(Error::VaultUnavailable),
             }
         }
-        self.objects = Some((objects, Instant::now()));
+
+        self.object_summary = Some((objects, Instant::now()));
         Ok(objects)
     }
 
-    fn summarize(&self, inventory: &Inventory) -> Objects {
+    /// Reduces an inventory to the facts that the rules use.
+    fn summarize(&self, inventory: &Inventory) -> ObjectSummary {
         let facts =
             Facts { node: &self.node, file: &self.file, cluster: None, objects: Some(inventory) };
         let drift = drift::detect(facts);
-        Objects {
-            are_encrypted: inventory.count(|stored| !stored.is_unencrypted()).objects > 0,
+        ObjectSummary {
+            are_encrypted: inventory.count(|category| !category.is_unencrypted()).objects > 0,
             are_undecryptable: drift
                 .iter()
                 .any(|drift| matches!(drift, Drift::MissingProvider { .. })),
@@ -390,10 +461,13 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// The names in etcd of the resources that could not be read without the temporary `identity`.
-    fn needing_identity(&self, inventory: &Inventory) -> Result<Vec<String>, Error> {
-        let Some(original) = self.files.without_temporary_identity() else { return Ok(Vec::new()) };
-        let file = config_file(original.to_owned(), &self.node)?;
+    /// Returns the resources that would be unreadable without the temporary `identity` provider,
+    /// named as they are in etcd keys.
+    fn resources_needing_identity(&self, inventory: &Inventory) -> Result<Vec<String>, Error> {
+        let Some(original) = self.plan.without_temporary_identity() else {
+            return Ok(Vec::new());
+        };
+        let file = parse_config_file(original.to_owned(), &self.node)?;
         let drift = drift::detect(Facts {
             node: &self.node,
             file: &file,
@@ -407,99 +481,119 @@ impl<'a> Rollout<'a> {
         Ok(resources.collect())
     }
 
-    /// The resources to re-encrypt. If empty, everything that the file covers.
+    /// Returns the resources to re-encrypt. An empty list means every resource in the
+    /// EncryptionConfiguration.
     async fn select_resources(&mut self) -> Result<Vec<String>, Error> {
         let discovery = self.clients.kubernetes.discover().await?;
-        // The file may name a custom resource that is not installed.
-        let unknown = discovery.unknown(self.files.resources.iter().map(String::as_str));
-        let mut resources = self.files.resources.clone();
+        // Skip resources that kube-apiserver does not serve. The EncryptionConfiguration may list a
+        // custom resource that is not installed.
+        let unknown = discovery.unknown_resources(self.plan.resources.iter().map(String::as_str));
+        let mut resources = self.plan.resources.clone();
         resources.retain(|name| unknown.iter().all(|unknown| unknown.name != *name));
 
-        if self.files.has_temporary_identity() {
-            let inventory = self.scan(false).await?;
-            let unreadable = self.needing_identity(&inventory)?;
+        if self.plan.has_temporary_identity() {
+            let inventory = self.scan().await?;
+            let unreadable = self.resources_needing_identity(&inventory)?;
             let apis = unreadable.iter().filter_map(|stored_name| discovery.api(stored_name));
             resources.extend(apis.map(|api| api.name.clone()));
-        } else if self.files.has_wildcard && self.options.request.resource == SECRETS {
+        } else if self.plan.has_wildcard && self.options.request.resource == SECRETS {
             resources.clear();
         }
         Ok(resources)
     }
 
-    pub(super) async fn scan(&mut self, keep_data_keys: bool) -> Result<Inventory, Error> {
-        let empty = Inventory::new(keep_data_keys, self.file.config.prefixes());
-        Ok(scan::scan(&mut self.clients.etcd, &empty).await?.0)
+    /// Scans all of etcd.
+    pub(super) async fn scan(&mut self) -> Result<Inventory, Error> {
+        let empty_inventory = Inventory::new(self.file.config.prefixes());
+        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
     }
 
-    /// Forgets the last re-encryption if a kube-apiserver may have written differently since. Returns whether it is
-    /// recent, and no kube-apiserver has changed its file.
-    fn review_reencryption(&mut self, observed: &ApiServers) -> bool {
-        let equivalent = self.files.equivalent_hashes();
+    /// Like [`Self::scan`], but also collects the encrypted data encryption keys (DEKs), so that
+    /// they can be verified.
+    async fn scan_with_deks(&mut self) -> Result<Inventory, Error> {
+        let empty_inventory = Inventory::new(self.file.config.prefixes()).collect_deks(true);
+        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
+    }
+
+    /// Returns whether the last re-encryption is still valid: it must be recent, and no
+    /// kube-apiserver may have loaded another file since. Also discards the record if any
+    /// kube-apiserver might be writing with a different provider.
+    fn revalidate_reencryption(&mut self, observed: &ApiServers) -> bool {
+        let equivalent_hashes = self.plan.equivalent_hashes();
         let writes_as_expected = |server: &ApiServer| match &server.file_hash {
-            Some(loaded) => equivalent.iter().any(|hash| loaded.starts_with(hash)),
-            None => self.files.ends_unencrypted,
+            Some(loaded) => equivalent_hashes.iter().any(|hash| loaded.starts_with(hash)),
+            None => self.plan.ends_unencrypted,
         };
         if !observed.absent.is_empty() || !observed.responding.iter().all(writes_as_expected) {
             self.reencryption = None;
         }
+
         self.reencryption.as_ref().is_some_and(|last| {
-            last.finished.elapsed() < SCAN_LIFETIME
+            last.finished_at.elapsed() < SCAN_LIFETIME
                 && last.servers == Some(loaded_files(&observed.responding))
         })
     }
 
-    /// Returns the result if it is not complete.
+    /// Re-encrypts the objects that are not stored with the current provider and key. Returns
+    /// `None` on success, or the outcome if re-encryption is incomplete.
     async fn reencrypt(&mut self, servers: &[ApiServer]) -> Result<Option<engine::Outcome>, Error> {
-        // The objects come first. If the ConfigMap stays without the flags, that is reported as drift.
+        // Re-encrypting matters more than updating kubeadm's ConfigMap, so a failure here is only a
+        // warning. If the ConfigMap still lacks the flags later, that is reported as drift.
         if let Err(error) = self.store_flags_in_kubeadm().await {
             self.progress.report(format_args!("Warning: {error}"));
         }
+
         let resources = self.select_resources().await?;
         let previous = self.reencryption.take();
         let job = Job {
             resources: &resources,
-            equivalent_files: &self.files.equivalent_hashes(),
-            settled_key: previous.as_ref().map(|last| last.result.expected.key_id.as_str()),
+            equivalent_file_hashes: &self.plan.equivalent_hashes(),
+            settled_key_id: previous.as_ref().map(|last| last.result.expected.key_id.as_str()),
             scope: Scope::Everything,
         };
         let Options { settings, limits, .. } = self.options;
         let engine = Engine { node: &self.node, settings, limits, progress: self.progress };
-        self.objects = None;
+        self.object_summary = None;
         let result = engine.run(&mut self.clients, &job).await?;
+
         self.found_unencrypted |= result.found_unencrypted;
         if !result.is_complete() {
             return Ok(Some(result));
         }
-        if let Some(resource) = self.needing_identity(&result.objects)?.pop() {
+        if let Some(resource) = self.resources_needing_identity(&result.objects)?.pop() {
             return Err(Error::StillUnencrypted(resource));
         }
-        self.objects = Some((self.summarize(&result.objects), Instant::now()));
+
+        self.object_summary = Some((self.summarize(&result.objects), Instant::now()));
         let servers = Some(loaded_files(servers));
-        self.reencryption = Some(Reencryption { result, finished: Instant::now(), servers });
+        self.reencryption = Some(Reencryption { result, finished_at: Instant::now(), servers });
         Ok(None)
     }
 
+    /// Cleans up after the last step and builds the outcome.
     async fn finish(&mut self) -> Result<Outcome, Error> {
         let result = self.reencryption.take().expect("the rules finish only after a scan").result;
         let has_kms_provider =
             self.file.config.providers().any(|provider| provider.kms_name().is_some());
-        let encrypted = result.objects.count(|stored| !stored.is_unencrypted()).objects;
-        if self.files.writes_unencrypted && !has_kms_provider && encrypted == 0 {
+        let encrypted_count = result.objects.count(|category| !category.is_unencrypted()).objects;
+        if self.plan.writes_unencrypted && !has_kms_provider && encrypted_count == 0 {
             self.update_kubeadm(Direction::Disable).await?;
         }
-        let drift = self.record(Some(&result)).await;
+
+        let drift = self.save_scan_report(Some(&result)).await;
         Ok(Outcome::Finished {
             result: Box::new(result),
             has_kms_provider,
-            // Another node may have re-encrypted the objects.
-            leaves_unencrypted_revisions: self.files.direction == Direction::Enable
+            // `found_unencrypted` alone is not enough, because another node may have encrypted the
+            // objects before this node scanned them.
+            leaves_unencrypted_revisions: self.plan.direction == Direction::Enable
                 && (self.found_unencrypted || self.has_changed_file),
             removed_identity: self.removed_identity,
             drift,
         })
     }
 
-    /// Detects drift with whatever can be observed.
+    /// Detects drift on a best-effort basis, skipping anything that cannot be observed.
     pub(super) async fn detect_drift(&mut self, objects: Option<&Inventory>) -> Vec<Drift> {
         let file = self.node.read_file().ok().flatten().unwrap_or_default();
         let cluster =
@@ -507,94 +601,110 @@ impl<'a> Rollout<'a> {
         drift::detect(Facts { node: &self.node, file: &file, cluster: cluster.as_ref(), objects })
     }
 
-    /// Leaves the state of the cluster for `status` and the alerts, so that they need not wait for the timer. Returns the
-    /// drift.
-    async fn record(&mut self, result: Option<&engine::Outcome>) -> Vec<Drift> {
+    /// Writes the scan report, so that the `status` command and the alerts reflect the rollout
+    /// without waiting for the next scheduled run of `reencrypt`. Returns the detected drift.
+    async fn save_scan_report(&mut self, result: Option<&engine::Outcome>) -> Vec<Drift> {
         let drift = match result {
             Some(result) => self.detect_drift(Some(&result.objects)).await,
             None => {
-                let objects = self.scan(false).await.ok();
+                let objects = self.scan().await.ok();
                 self.detect_drift(objects.as_ref()).await
             }
         };
+
         let state_dir = &self.options.settings.state_dir;
         let mut report = ScanReport::default();
-        if self.file.names_daemon(&self.node.socket) || !drift.is_empty() {
+        if self.file.references_daemon(&self.node.socket) || !drift.is_empty() {
             let now = node_time();
             report = ScanReport { baseline: None, ..ScanReport::read(state_dir) };
             report.set_drift(drift.iter().map(Drift::to_report), now);
             report.last_scan = result.map(|result| result.completed_scan(now)).or(report.last_scan);
         }
+
         if let Err(error) = report.write(state_dir) {
             self.progress.report(format_args!(
-                "Warning: `status` and the alerts cannot show this result: {}: {error}",
+                "Warning: failed to save the scan result in {}, so `status` and the alerts will \
+                 not reflect it: {error}",
                 state_dir.display()
             ));
         }
         drift
     }
 
-    /// Waits for a kube-apiserver that is restarting. If none responds in time, the next request reports why.
+    /// Waits for the Kubernetes API, in case kube-apiserver is restarting. A timeout is not an
+    /// error here, because the next request reports the cause.
     async fn wait_for_api(&self) {
         let start = Instant::now();
-        let limit = OPERATOR_GRACE.min(self.options.limits.wait);
+        let limit = OPERATOR_GRACE_PERIOD.min(self.options.limits.wait);
         while self.clients.kubernetes.discover().await.is_err() && start.elapsed() < limit {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Refuses a rollout that could not be finished. Returns a warning if another tool may undo it.
+    /// Rejects a rollout that would be unable to finish. Returns a warning if a cluster installer,
+    /// such as Kubespray, might undo the changes.
     pub(super) async fn check_cluster(&self) -> Result<Option<Warning>, Error> {
         let request = &self.options.request;
         let kubernetes = &self.clients.kubernetes;
         let discovery = kubernetes.discover().await?;
-        let is_already_enabled = self.files.last(request.removals) == self.files.current;
-        let (kubeadm_change, kubeadm_error) = match self.kubeadm_change(Direction::Enable).await {
-            Ok(change) => (change, None),
-            // A kube-apiserver that needs a repair may be unable to read the ConfigMap, or the Nodes.
-            Err(_) if is_already_enabled => (None, None),
-            Err(Error::Kubeadm(error)) => (None, Some(error)),
-            Err(error) => return Err(error),
-        };
+        let is_already_enabled = self.plan.last_stage(request.removals) == self.plan.current_stage;
+        let (kubeadm_change, kubeadm_error) =
+            match self.compute_kubeadm_change(Direction::Enable).await {
+                Ok(change) => (change, None),
+                // Ignore errors if encryption is already enabled, because a kube-apiserver that has
+                // lost its flags may be unable to read the ConfigMap or the Nodes.
+                Err(_) if is_already_enabled => (None, None),
+                Err(Error::Kubeadm(error)) => (None, Some(error)),
+                Err(error) => return Err(error),
+            };
         let installer = match Installer::detect(kubernetes).await {
             Err(_) if is_already_enabled => None,
             result => result?,
         };
+
         let facts = guards::ClusterFacts {
             minor_version: kubernetes.minor_version().await?,
-            unknown_option: discovery.unknown([request.resource.as_str()].into_iter()).pop(),
-            unknown_in_file: discovery.unknown(self.file.config.named_resources()),
+            unknown_resource_option: discovery
+                .unknown_resources([request.resource.as_str()].into_iter())
+                .pop(),
+            unknown_resources_in_file: discovery
+                .unknown_resources(self.file.config.named_resources()),
             kubeadm_error,
             is_already_enabled,
             installer,
         };
         guards::check_cluster(request.direction, facts)?;
+
         let adds_flags =
             kubeadm_change.is_some() || self.pod.as_ref().is_some_and(StaticPod::lacks_flags);
-        Ok(guards::warning(request.direction, installer, adds_flags))
+        Ok(guards::installer_warning(request.direction, installer, adds_flags))
     }
 
-    /// kube-apiserver cannot start with a provider whose plugin does not work.
-    async fn start_daemon(&self) -> Result<(), Error> {
+    /// Stops any re-encryption that the systemd timer has started. For `enable`, also starts the
+    /// daemon and waits until it reports a key ID, because kube-apiserver cannot start while a
+    /// configured KMS plugin is down.
+    async fn prepare_services(&self) -> Result<(), Error> {
         if self.options.manages_units {
             host::systemctl("stop vault-kms-proxy-reencrypt.service")?;
         }
-        if self.files.direction == Direction::Disable {
+        if self.plan.direction == Direction::Disable {
             return Ok(());
         }
         if self.options.manages_units {
             host::systemctl("enable --now vault-kms-proxy.socket vault-kms-proxy.service")?;
         }
+
         let start = Instant::now();
         while let Err(error) = daemon::current_key_id(&self.node.socket).await {
-            if start.elapsed() >= DAEMON_START {
+            if start.elapsed() >= DAEMON_START_TIMEOUT {
                 return Err(error.into());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
+    /// Fails if another program has modified the EncryptionConfiguration.
     fn check_file_unchanged(&self) -> Result<(), Error> {
         if self.node.require_file()?.text != self.file.text {
             return Err(Error::FileChanged(self.node.file.clone()));
@@ -602,43 +712,50 @@ impl<'a> Rollout<'a> {
         Ok(())
     }
 
-    /// How kubeadm's ConfigMap must change. `None` if it need not, or if this run leaves it alone.
-    pub(super) async fn kubeadm_change(
+    /// Computes the required change to kubeadm's ConfigMap. Returns `None` if no change is needed
+    /// or this run does not manage the flags.
+    pub(super) async fn compute_kubeadm_change(
         &self,
         direction: Direction,
     ) -> Result<Option<kubeadm::Change>, Error> {
         let Some(pod) = &self.pod else { return Ok(None) };
         let config_map = self.clients.kubernetes.find(KUBEADM_CONFIG).await?.unwrap_or_default();
         Ok(match direction {
-            Direction::Enable => kubeadm::add_flags(&config_map, &pod.wanted, &self.node.socket)?,
-            Direction::Disable => kubeadm::remove_flags(&config_map)?,
+            Direction::Enable => {
+                kubeadm::change_to_add_flags(&config_map, &pod.desired, &self.node.socket)?
+            }
+            Direction::Disable => kubeadm::change_to_remove_flags(&config_map)?,
         })
     }
 
+    /// For `enable`, adds the encryption flags to kubeadm's ConfigMap. For `disable`, does nothing,
+    /// because the flags are needed until [`Self::finish`].
     async fn store_flags_in_kubeadm(&self) -> Result<(), Error> {
-        match self.files.direction {
+        match self.plan.direction {
             Direction::Enable => self.update_kubeadm(Direction::Enable).await,
             Direction::Disable => Ok(()),
         }
     }
 
+    /// Adds the encryption flags to kubeadm's ConfigMap, or removes them.
     async fn update_kubeadm(&self, direction: Direction) -> Result<(), Error> {
-        let Some(change) = self.kubeadm_change(direction).await? else { return Ok(()) };
-        let patched = self
-            .clients
-            .kubernetes
-            .any(async |client| client.change(Method::PATCH, KUBEADM_CONFIG, &change.patch).await);
-        if let Err(error) = patched.await {
-            // Another node may have been faster.
-            let is_done = self.kubeadm_change(direction).await?.is_none();
-            return if is_done { Ok(()) } else { Err(error.about("kubeadm-config").into()) };
+        let Some(change) = self.compute_kubeadm_change(direction).await? else { return Ok(()) };
+        let request = self.clients.kubernetes.try_each(async |client| {
+            client.mutate(Method::PATCH, KUBEADM_CONFIG, &change.patch).await
+        });
+        if let Err(error) = request.await {
+            // The failure is harmless if another node made the same change first.
+            let is_done = self.compute_kubeadm_change(direction).await?.is_none();
+            return if is_done { Ok(()) } else { Err(error.context("kubeadm-config").into()) };
         }
-        host::journal("kubeadm's ClusterConfiguration", &change.before, &change.after);
+
+        host::log_change("kubeadm's ClusterConfiguration", &change.before, &change.after);
         self.progress.report(match direction {
             Direction::Enable => {
-                "Stored the flags in the ConfigMap kubeadm-config, for upgrades and new nodes"
+                "Stored the flags in the kubeadm-config ConfigMap, so that upgrades and new nodes \
+                 keep them"
             }
-            Direction::Disable => "Removed the flags from the ConfigMap kubeadm-config",
+            Direction::Disable => "Removed the flags from the kubeadm-config ConfigMap",
         });
         Ok(())
     }
@@ -647,6 +764,7 @@ impl<'a> Rollout<'a> {
 // === impl Decision ===
 
 impl Decision {
+    /// Returns a decision to wait, for use when the cluster cannot be observed.
     fn unavailable(cause: &dyn std::fmt::Display) -> Self {
         Self {
             step: Step::Blocked(Blocker::Unavailable(cause.to_string())),
@@ -659,34 +777,57 @@ impl Decision {
     }
 }
 
+/// Returns the sorted names of the nodes on which the command still has to run. The local node is
+/// always included.
+fn unfinished_nodes(view: &View<'_>) -> Vec<String> {
+    let last = Some(view.plan.last_stage(view.removals));
+    let is_unfinished = |server: &&ApiServer| {
+        let has_temporary_identity =
+            server.file_hash.as_ref().is_some_and(|hash| view.plan.is_temporary_file(hash));
+        *server == view.own || view.stage_of(server) < last || has_temporary_identity
+    };
+
+    let mut nodes: Vec<_> =
+        view.servers().filter(is_unfinished).map(|server| server.name.clone()).collect();
+    nodes.extend(view.absent.iter().cloned());
+    nodes.sort();
+    nodes
+}
+
+/// Returns the address of each kube-apiserver and the hash of the file that it has loaded.
 fn loaded_files(servers: &[ApiServer]) -> Vec<(String, Option<String>)> {
     servers.iter().map(|server| (server.address.clone(), server.file_hash.clone())).collect()
 }
 
+/// Gathers the facts for [`guards::check_node`].
 fn node_facts(node: &Node, options: &Options<'_>) -> NodeFacts {
     let can_see_flags = node.manifest.is_some() || node.process.is_some();
-    let non_root = node.manifest.as_ref().and_then(|manifest| manifest.non_root_user());
-    let without_access = non_root.filter(|(uid, groups)| {
+    let non_root_user = node.manifest.as_ref().and_then(|manifest| manifest.non_root_user());
+    let user_without_access = non_root_user.filter(|(uid, groups)| {
         let user = User::with_ids(*uid, groups.clone());
         !user.can_connect(&node.socket) || !user.can_read_mounted(&node.file)
     });
     NodeFacts {
         has_apiserver: node.has_apiserver(&options.location),
-        has_file_flag: can_see_flags.then(|| node.apiserver_flag(FILE_FLAG).is_some()),
+        has_encryption_config_flag: can_see_flags
+            .then(|| node.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_some()),
         has_manifest: node.manifest.is_some(),
-        second_manifest: node.manifest.as_ref().and_then(|_| host::second_manifest()),
-        user_without_access: without_access.map(|(uid, _)| uid),
+        second_manifest: node.manifest.as_ref().and_then(|_| host::find_second_manifest()),
+        user_without_access: user_without_access.map(|(uid, _)| uid),
     }
 }
 
-/// The file for a kube-apiserver that has none yet. It writes unencrypted objects, and can read what the daemon encrypts.
-fn first_file(options: &Options<'_>, node: &Node) -> Result<ConfigFile, Error> {
-    let sequence = options.request.sequence(files::UNENCRYPTED, node)?;
-    config_file(sequence.text(READ).expect("every sequence has this file"), node)
+/// Returns the initial EncryptionConfiguration for a kube-apiserver that does not have one. This
+/// file keeps new objects unencrypted, but allows kube-apiserver to read objects that the daemon
+/// has encrypted.
+fn initial_file(options: &Options<'_>, node: &Node) -> Result<ConfigFile, Error> {
+    let plan = options.request.compute_plan(files::UNENCRYPTED, node)?;
+    parse_config_file(plan.text_at(READ_STAGE).expect("every plan has this file"), node)
 }
 
-fn config_file(text: String, node: &Node) -> Result<ConfigFile, Error> {
+/// Parses `text` as `node`'s EncryptionConfiguration, and marks it as recently modified.
+fn parse_config_file(text: String, node: &Node) -> Result<ConfigFile, Error> {
     let config = EncryptionConfig::parse(&text)
         .map_err(|source| control_plane::Error::InvalidFile { path: node.file.clone(), source })?;
-    Ok(ConfigFile { text, config, is_new: true })
+    Ok(ConfigFile { text, config, recently_modified: true })
 }

@@ -1,24 +1,35 @@
-//! The sequence of EncryptionConfigurations that leads from the current one to the goal.
+//! Computes the *plan* of a [rollout](super): the successive versions of the
+//! EncryptionConfiguration that lead from the current one to the goal. Each version is called a
+//! *file*, and replaces its predecessor on disk.
 //!
-//! All nodes begin with the same bytes, and each following file depends only on the previous one and the goal. So every
-//! node computes the same files, and recognizes those of other nodes by the hash that kube-apiserver reports.
+//! All control plane nodes start from an identical file, and each later file depends only on its
+//! predecessor and the goal. Every node therefore computes the same plan. To see how far another
+//! node has progressed, a node looks up the file hash that the other node's kube-apiserver reports.
+//!
+//! Each file in the plan is one *stage*, and stages are numbered from 0. The *target provider* is
+//! the one that should write objects in the end: the daemon's KMS provider for `enable`, and the
+//! `identity` provider (no encryption) for `disable`. A *temporary `identity`* is an `identity`
+//! provider that is added to keep unencrypted objects readable, and is removed once they have been
+//! encrypted; see [`temporary_identity`].
 
-use crate::encryption_config::header::{FileId, Header};
+use crate::encryption_config::header::{FileHashes, Header};
 use crate::encryption_config::{
     EncryptionConfig, Entry, ParseError, Provider, SECRETS, temporary_identity,
 };
 
-/// The position of the file with which all nodes begin.
-pub(crate) const START: usize = 0;
+/// The stage that all nodes start from: the file as it was before the rollout.
+pub(crate) const START_STAGE: usize = 0;
 
-/// The position of the file in which the goal's provider only decrypts.
-pub(crate) const READ: usize = 1;
+/// The stage that adds the target provider to the file, so that every kube-apiserver can read
+/// objects with it before any kube-apiserver writes with it.
+pub(crate) const READ_STAGE: usize = 1;
 
-/// The position of the file in which the goal's provider encrypts. Each later file removes providers.
-pub(crate) const WRITE: usize = 2;
+/// The stage that moves the target provider to the front, so that kube-apiserver writes objects
+/// with it. Each later stage removes providers.
+pub(crate) const WRITE_STAGE: usize = 2;
 
-/// The start of a cluster that has no file. Never change a byte: nodes with different releases must compute the same
-/// sequence from it.
+/// The starting file for a cluster that has no EncryptionConfiguration. Do not change a single
+/// byte: nodes running different releases must compute the same plan from it.
 pub(crate) const UNENCRYPTED: &str = "\
 apiVersion: apiserver.config.k8s.io/v1
 kind: EncryptionConfiguration
@@ -27,102 +38,120 @@ resources:
     providers: [identity: {}]
 ";
 
+/// Whether a rollout enables or disables encryption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum Direction {
-    /// To the daemon's KMS v2 provider.
+    /// Migrate to the daemon's KMS v2 provider.
     Enable,
-    /// To `identity`.
+    /// Migrate to `identity`.
     Disable,
 }
 
-/// Where a rollout leads.
+/// The desired end state of a rollout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Goal<'a> {
     pub(crate) direction: Direction,
-    /// The resource whose entry changes.
+    /// The Kubernetes resource, such as `secrets`, whose entry in the file changes.
     pub(crate) resource: &'a str,
     /// The path of the daemon's socket.
     pub(crate) socket: &'a str,
-    /// The name of the daemon's provider. `None` keeps the one in the file.
+    /// The name of the daemon's provider. `None` keeps the name that is already in the file.
     pub(crate) provider_name: Option<&'a str>,
 }
 
-/// The optional last steps. Static keys are never removed, because older snapshots of etcd need them.
+/// The providers to remove in the optional final steps. Providers with static keys, such as
+/// `aescbc`, are never removed, because older etcd snapshots need them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Removals {
-    /// Remove all other KMS providers.
+    /// Remove all KMS providers other than the target provider.
     pub(crate) old_plugins: bool,
+    /// Remove the `identity` provider.
     pub(crate) identity: bool,
 }
 
-/// All files of a rollout, as far as this node can know them. It has no `Debug`, because they may contain static keys.
-pub(crate) struct Sequence {
+/// The files of a rollout. Every file is identified by its hash, but only the current and later
+/// files are available as text. This type does not implement `Debug`, because the files may contain
+/// static keys.
+pub(crate) struct RolloutPlan {
     pub(crate) direction: Direction,
-    /// The position of the file on this node.
-    pub(crate) current: usize,
-    ids: Vec<FileId>,
-    /// The current file and those after it, without a temporary `identity`.
-    texts: Vec<String>,
+    /// The stage of the file on this node.
+    pub(crate) current_stage: usize,
+    /// The hashes of every file, indexed by stage.
+    ids: Vec<FileHashes>,
+    /// The text of the current file and of those after it, without any temporary `identity`.
+    file_texts: Vec<String>,
     has_temporary_identity: bool,
-    /// The position of the last file that needs no [`Removals`].
-    last_required: usize,
-    /// The positions of the files for the [`Removals`]. `None` if there is nothing to remove.
-    without_old_plugins: Option<usize>,
-    without_identity: Option<usize>,
-    /// Whether the entry has a wildcard, so that it cannot be changed.
+    /// The last stage if no [`Removals`] are requested.
+    last_required_stage: usize,
+    /// The stage that removes other KMS providers. `None` if the entry has no such providers.
+    old_plugins_removed_at: Option<usize>,
+    /// The stage that removes `identity`. `None` if there is nothing to remove.
+    identity_removed_at: Option<usize>,
+    /// Whether the entry for the goal's resource has a wildcard, such as `*.*`. A rollout cannot
+    /// change such an entry.
     pub(crate) has_wildcard: bool,
-    /// Whether the file on this node already writes with the goal's provider.
-    pub(crate) writes_with_goal: bool,
+    /// Whether the file on this node already writes with the target provider.
+    pub(crate) uses_target_for_writes: bool,
     /// Whether the file on this node writes every resource unencrypted.
     pub(crate) writes_unencrypted: bool,
-    /// Whether the last file does.
+    /// Whether the file at [`WRITE_STAGE`] and later writes every resource unencrypted.
     pub(crate) ends_unencrypted: bool,
     /// The name of the daemon's provider.
     pub(crate) provider_name: String,
-    /// The resources to re-encrypt: those of the entry that changes, and all others that the daemon encrypts.
+    /// The resources to re-encrypt: those in the entry being changed, plus any others that the
+    /// daemon encrypts.
     pub(crate) resources: Vec<String>,
 }
 
-/// Why there is no safe sequence. No variant contains a key.
+/// Why no safe plan exists. The messages never contain key material.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SequenceError {
+pub(crate) enum PlanError {
     #[error(transparent)]
     Parse(#[from] ParseError),
     #[error(
-        "the entry for this resource has a wildcard, so not all of its objects can be re-encrypted. \
-         List the resources by name, or give this resource its own entry before the wildcard"
+        "the entry for this resource has a wildcard, so not all of its objects can be \
+         re-encrypted. List the resources by name, or give this resource its own entry before the \
+         wildcard"
     )]
     Wildcard,
     #[error(
         "two providers or keys have the prefix {0:?}, so kube-apiserver cannot tell their objects \
-         apart. Remove the one that no object needs, or choose another --name"
+         apart. Remove the unused one, or choose a different --name"
     )]
     DuplicatePrefix(String),
     #[error(
-        "two KMS providers would have the name {0:?}, which kube-apiserver rejects. Choose another \
-         --name"
+        "two KMS providers would have the name {0:?}, which kube-apiserver rejects. Choose a \
+         different --name"
     )]
     DuplicateName(String),
-    #[error("the entry has other KMS providers, so --remove-identity needs --remove-old-plugins")]
+    #[error(
+        "the entry has other KMS providers, so --remove-identity requires --remove-old-plugins"
+    )]
     IdentityBeforePlugins,
 }
 
-// === impl Sequence ===
+// === impl RolloutPlan ===
 
-impl Sequence {
-    /// Computes the files that follow from the text `on_disk`.
-    pub(crate) fn new(on_disk: &str, goal: Goal<'_>) -> Result<Self, SequenceError> {
+impl RolloutPlan {
+    /// Computes the plan that continues from `on_disk`, the text of this node's current file.
+    ///
+    /// # Errors Fails if the text is invalid, or if provider names or etcd value prefixes would be
+    /// ambiguous.
+    pub(crate) fn new(on_disk: &str, goal: Goal<'_>) -> Result<Self, PlanError> {
         let original = temporary_identity::remove(on_disk);
         let text = original.as_deref().unwrap_or(on_disk);
         let mut config = EncryptionConfig::parse(text)?;
         let writes_unencrypted = config.writes_unencrypted();
+
         let index = config.entry_index(goal.resource).unwrap_or_else(|| {
-            // This entry changes nothing yet.
+            // No entry covers the resource, so add one. It contains only `identity`, so it does not
+            // yet change how objects are stored.
             let resources = vec![goal.resource.to_owned()];
             config.entries.push(Entry { resources, providers: vec![Provider::identity()] });
             config.entries.len() - 1
         });
+
         let entry = config.entries[index].clone();
         let daemon = goal.daemon_provider(&entry);
         let provider_name = daemon.kms_name().unwrap_or_default().to_owned();
@@ -135,162 +164,178 @@ impl Sequence {
             }
         };
 
-        // With another goal, or after an edit, the file is a new start.
+        // A file that was edited, or generated for a different goal, starts a new plan.
         let header = Header::parse(text).filter(|header| header.command == command);
         let mut ids = header.map(|header| header.earlier).unwrap_or_default();
-        let current = ids.len();
-        ids.push(FileId::of(text));
-        let mut sequence = Self {
+        let current_stage = ids.len();
+        ids.push(FileHashes::for_text(text));
+
+        let mut plan = Self {
             direction: goal.direction,
-            current,
+            current_stage,
             ids,
-            texts: vec![text.to_owned()],
+            file_texts: vec![text.to_owned()],
             has_temporary_identity: original.is_some(),
-            last_required: WRITE,
-            without_old_plugins: None,
-            without_identity: None,
+            last_required_stage: WRITE_STAGE,
+            old_plugins_removed_at: None,
+            identity_removed_at: None,
             has_wildcard: entry.has_wildcard(),
-            writes_with_goal: *entry.writer() == target,
+            uses_target_for_writes: *entry.write_provider() == target,
             writes_unencrypted,
             ends_unencrypted: false,
             provider_name,
-            resources: goal.resources(&config, index),
+            resources: goal.affected_resources(&config, index),
         };
-        sequence.generate(config, index, &target, goal, &command)?;
-        Ok(sequence)
+        plan.append_remaining_files(config, index, &target, goal, &command)?;
+        Ok(plan)
     }
 
-    /// Appends the files after the current one, by editing the providers of the entry at `index`.
-    fn generate(
+    /// Appends the files that follow the current one, by editing the providers of the entry at
+    /// `index`.
+    fn append_remaining_files(
         &mut self,
         mut config: EncryptionConfig,
         index: usize,
         target: &Provider,
         goal: Goal<'_>,
         command: &str,
-    ) -> Result<(), SequenceError> {
+    ) -> Result<(), PlanError> {
         if !config.entries[index].providers.contains(target) {
             config.entries[index].providers.push(target.clone());
         }
-        check_names(&config, index)?;
-        if self.current < READ {
-            self.push(&config, command);
+        check_providers_are_distinct(&config, index)?;
+        if self.current_stage < READ_STAGE {
+            self.append_file(&config, command);
         }
-        // The sort is stable, so the other providers keep their order.
+
+        // Move the target provider to the front. The sort is stable, so the other providers keep
+        // their order.
         config.entries[index].providers.sort_by_key(|provider| provider != target);
-        if self.current < WRITE {
-            self.push(&config, command);
+        if self.current_stage < WRITE_STAGE {
+            self.append_file(&config, command);
         }
         self.ends_unencrypted = config.writes_unencrypted();
 
-        let mut remove = |is_obsolete: &dyn Fn(&Provider) -> bool| {
+        // Appends a file without the obsolete providers, if there are any, and returns its stage.
+        let mut append_without = |is_obsolete: &dyn Fn(&Provider) -> bool| {
             let providers = &mut config.entries[index].providers;
             let count = providers.len();
             providers.retain(|provider| provider == target || !is_obsolete(provider));
-            (providers.len() < count).then(|| self.push(&config, command))
+            (providers.len() < count).then(|| self.append_file(&config, command))
         };
-        let without_daemon = match goal.direction {
-            Direction::Disable => remove(&|provider| provider.socket() == Some(goal.socket)),
+        let daemon_removed_at = match goal.direction {
+            Direction::Disable => {
+                append_without(&|provider| provider.socket() == Some(goal.socket))
+            }
             Direction::Enable => None,
         };
-        let without_old_plugins = remove(&|provider| provider.kms_name().is_some());
-        let without_identity = remove(&Provider::is_identity);
-        self.last_required = without_daemon.unwrap_or(WRITE.max(self.current));
-        self.without_old_plugins = without_old_plugins;
-        self.without_identity = without_identity;
+        let old_plugins_removed_at = append_without(&|provider| provider.kms_name().is_some());
+        let identity_removed_at = append_without(&Provider::is_identity);
+
+        self.last_required_stage = daemon_removed_at.unwrap_or(WRITE_STAGE.max(self.current_stage));
+        self.old_plugins_removed_at = old_plugins_removed_at;
+        self.identity_removed_at = identity_removed_at;
         Ok(())
     }
 
-    /// Appends a file, and returns its position.
-    fn push(&mut self, config: &EncryptionConfig, command: &str) -> usize {
+    /// Appends a file and returns its stage.
+    fn append_file(&mut self, config: &EncryptionConfig, command: &str) -> usize {
         let header = Header { command: command.to_owned(), earlier: self.ids.clone() };
         let text = header.prepend_to(&config.to_yaml());
-        self.ids.push(FileId::of(&text));
-        self.texts.push(text);
+        self.ids.push(FileHashes::for_text(&text));
+        self.file_texts.push(text);
         self.ids.len() - 1
     }
 
-    /// Checks that the files for these `removals` may be written.
-    pub(crate) fn check(&self, removals: Removals) -> Result<(), SequenceError> {
-        if self.has_wildcard && self.last(removals) > self.current {
-            return Err(SequenceError::Wildcard);
+    /// Checks that it is safe to roll out the plan with these `removals`.
+    pub(crate) fn check(&self, removals: Removals) -> Result<(), PlanError> {
+        if self.has_wildcard && self.last_stage(removals) > self.current_stage {
+            return Err(PlanError::Wildcard);
         }
-        let would_keep_plugins = self.without_old_plugins.is_some() && !removals.old_plugins;
-        if removals.identity && self.without_identity.is_some() && would_keep_plugins {
-            return Err(SequenceError::IdentityBeforePlugins);
+        let would_keep_plugins = self.old_plugins_removed_at.is_some() && !removals.old_plugins;
+        if removals.identity && self.identity_removed_at.is_some() && would_keep_plugins {
+            return Err(PlanError::IdentityBeforePlugins);
         }
         Ok(())
     }
 
-    /// The position at which the rollout ends. It is [`START`] if that file needs no change.
-    pub(crate) fn last(&self, removals: Removals) -> usize {
+    /// Returns the stage at which the rollout ends. Returns [`START_STAGE`] if the starting file
+    /// needs no change.
+    pub(crate) fn last_stage(&self, removals: Removals) -> usize {
         let requested = [
-            self.without_old_plugins.filter(|_| removals.old_plugins),
-            self.without_identity.filter(|_| removals.identity),
+            self.old_plugins_removed_at.filter(|_| removals.old_plugins),
+            self.identity_removed_at.filter(|_| removals.identity),
         ];
-        let last = requested.into_iter().flatten().max().unwrap_or(self.last_required);
-        let needs_no_change = self.current == START && self.writes_with_goal && last == WRITE;
-        if needs_no_change { START } else { last }
+        let last = requested.into_iter().flatten().max().unwrap_or(self.last_required_stage);
+        let needs_no_change =
+            self.current_stage == START_STAGE && self.uses_target_for_writes && last == WRITE_STAGE;
+        if needs_no_change { START_STAGE } else { last }
     }
 
-    /// The position of the file with this SHA-256. `None` if it does not belong to this rollout.
-    pub(crate) fn position(&self, hash: &str) -> Option<usize> {
+    /// Returns the stage of the file with this SHA-256 hash, or `None` if the file is not part
+    /// of this rollout.
+    pub(crate) fn stage_of(&self, hash: &str) -> Option<usize> {
         self.ids.iter().position(|id| id.matches(hash))
     }
 
-    /// Whether the file with this SHA-256 has a temporary `identity`.
-    pub(crate) fn is_temporary(&self, hash: &str) -> bool {
+    /// Whether the file with this SHA-256 hash has a temporary `identity`.
+    pub(crate) fn is_temporary_file(&self, hash: &str) -> bool {
         self.ids.iter().any(|id| id.matches_with_identity(hash))
     }
 
-    /// The text to write for the current or a later position. A temporary `identity` is carried along.
-    pub(crate) fn text(&self, position: usize) -> Option<String> {
-        let text = self.permanent_text(position)?;
+    /// Returns the text to write for the current or a later stage. If the current file has a
+    /// temporary `identity`, the returned text keeps it.
+    pub(crate) fn text_at(&self, stage: usize) -> Option<String> {
+        let text = self.permanent_text_at(stage)?;
         let temporary = self.has_temporary_identity.then(|| temporary_identity::add(text));
         Some(temporary.flatten().unwrap_or_else(|| text.to_owned()))
     }
 
-    /// Like [`Self::text`], without a temporary `identity`.
-    pub(crate) fn permanent_text(&self, position: usize) -> Option<&str> {
-        self.texts.get(position.checked_sub(self.current)?).map(String::as_str)
+    /// Like [`Self::text_at`], but without a temporary `identity`.
+    pub(crate) fn permanent_text_at(&self, stage: usize) -> Option<&str> {
+        self.file_texts.get(stage.checked_sub(self.current_stage)?).map(String::as_str)
     }
 
+    /// Whether the file on this node has a [temporary `identity`](temporary_identity).
     pub(crate) fn has_temporary_identity(&self) -> bool {
         self.has_temporary_identity
     }
 
-    /// Whether an entry of the file on this node lacks `identity`.
+    /// Whether any entry in the file on this node lacks the `identity` provider.
     pub(crate) fn lacks_identity(&self) -> bool {
-        !self.has_temporary_identity && self.ids[self.current].with_identity.is_some()
+        !self.has_temporary_identity && self.ids[self.current_stage].hash_with_identity.is_some()
     }
 
-    /// The file on this node with a temporary `identity`. `None` unless it [lacks one](Self::lacks_identity).
+    /// Returns the file on this node with a temporary `identity` added, or `None` if every entry
+    /// already has `identity`.
     pub(crate) fn with_temporary_identity(&self) -> Option<String> {
-        temporary_identity::add(&self.texts[0]).filter(|_| !self.has_temporary_identity)
+        temporary_identity::add(&self.file_texts[0]).filter(|_| !self.has_temporary_identity)
     }
 
-    /// The file from before a temporary `identity` was added. `None` if there is none.
+    /// Returns the file as it was before the temporary `identity` was added, or `None` if it has no
+    /// temporary `identity`.
     pub(crate) fn without_temporary_identity(&self) -> Option<&str> {
-        self.has_temporary_identity.then_some(&self.texts[0])
+        self.has_temporary_identity.then_some(&self.file_texts[0])
     }
 
-    /// Whether the file at `position` is the one from which `identity` was removed.
-    pub(crate) fn removes_identity(&self, position: usize) -> bool {
-        self.without_identity == Some(position)
+    /// Whether the file at `stage` is the one that removes `identity`.
+    pub(crate) fn removes_identity(&self, stage: usize) -> bool {
+        self.identity_removed_at == Some(stage)
     }
 
-    /// The short hashes of the files that write with the goal's provider, once this node does.
+    /// Returns the abbreviated SHA-256 hashes of all files that write with the target provider. The
+    /// result is only meaningful once the file on this node writes with that provider.
     pub(crate) fn equivalent_hashes(&self) -> Vec<String> {
-        let first = if self.current == START { START } else { WRITE };
+        let first = if self.current_stage == START_STAGE { START_STAGE } else { WRITE_STAGE };
         let ids = self.ids[first..].iter();
-        ids.flat_map(|id| id.with_identity.iter().chain([&id.hash])).cloned().collect()
+        ids.flat_map(|id| id.hash_with_identity.iter().chain([&id.hash])).cloned().collect()
     }
 }
 
 // === impl Goal ===
 
 impl Goal<'_> {
-    /// The daemon's provider for `entry`. One that is already there keeps its name and its timeout.
+    /// Returns the daemon's provider for `entry`. An existing provider keeps its name and timeout.
     fn daemon_provider(&self, entry: &Entry) -> Provider {
         let has_name = |provider: &&Provider| {
             self.provider_name.is_none_or(|name| provider.kms_name() == Some(name))
@@ -307,16 +352,22 @@ impl Goal<'_> {
         })
     }
 
-    /// Compares the text of the path, because the result must not depend on this node's symbolic links.
+    /// Whether `provider` is the daemon's KMS v2 provider. Socket paths are compared as text,
+    /// without resolving symbolic links, because every node must compute the same plan.
     fn is_daemon(&self, provider: &Provider) -> bool {
         provider.is_kms_v2() && provider.socket() == Some(self.socket)
     }
 
-    fn resources(&self, config: &EncryptionConfig, index: usize) -> Vec<String> {
+    /// Returns the resources to re-encrypt: the goal's resource, those in the entry at `index`, and
+    /// any others that the daemon encrypts.
+    fn affected_resources(&self, config: &EncryptionConfig, index: usize) -> Vec<String> {
         let entries = config.entries.iter().enumerate();
-        let relevant = entries.filter(|(n, entry)| *n == index || self.is_daemon(entry.writer()));
+        let affected_entries = entries.filter(|(entry_index, entry)| {
+            *entry_index == index || self.is_daemon(entry.write_provider())
+        });
+
         let mut resources = vec![self.resource.to_owned()];
-        for name in relevant.flat_map(|(_, entry)| entry.named_resources()) {
+        for name in affected_entries.flat_map(|(_, entry)| entry.named_resources()) {
             if !resources.iter().any(|known| known == name) {
                 resources.push(name.to_owned());
             }
@@ -325,20 +376,21 @@ impl Goal<'_> {
     }
 }
 
-/// Checks that kube-apiserver can tell the providers of the entry at `index` apart.
-fn check_names(config: &EncryptionConfig, index: usize) -> Result<(), SequenceError> {
+/// Checks that kube-apiserver can distinguish the providers of the entry at `index`.
+fn check_providers_are_distinct(config: &EncryptionConfig, index: usize) -> Result<(), PlanError> {
     let providers = &config.entries[index].providers;
     let prefixes: Vec<_> = providers.iter().flat_map(Provider::prefixes).collect();
     let is_repeated =
         |prefix: &&String| prefixes.iter().filter(|other| other == prefix).count() > 1;
     if let Some(prefix) = prefixes.iter().find(is_repeated) {
-        return Err(SequenceError::DuplicatePrefix(prefix.clone()));
+        return Err(PlanError::DuplicatePrefix(prefix.clone()));
     }
+
     let is_shared = |name: &&str| {
         config.providers().filter(|provider| provider.kms_name() == Some(name)).count() > 1
     };
     match providers.iter().filter_map(Provider::kms_name).find(is_shared) {
-        Some(name) => Err(SequenceError::DuplicateName(name.to_owned())),
+        Some(name) => Err(PlanError::DuplicateName(name.to_owned())),
         None => Ok(()),
     }
 }

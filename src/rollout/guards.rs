@@ -1,13 +1,17 @@
-//! The checks that refuse a rollout before it changes anything, or hold back one of its steps.
+//! Safety checks that reject a [rollout](super) before it changes anything, or delay one of its
+//! steps.
 //!
-//! A guard can only delay the step that the [`rules`](super::rules) have chosen. It never chooses another one, so it
-//! cannot undermine the safety that their tests show.
+//! A guard can only delay the step that the [`rules`](super::rules) chose. A guard never chooses a
+//! different step, so it cannot break the safety properties that were model checked for the rules.
+//!
+//! A *repair* is a run of `enable` in a cluster where encryption is already enabled, for example to
+//! restore lost [encryption flags](super).
 
 use std::path::PathBuf;
 
-use super::files::{Direction, READ, WRITE};
+use super::files::{Direction, READ_STAGE, WRITE_STAGE};
 use super::kubeadm::KubeadmError;
-use super::restart::Turn;
+use super::restart::LeaseHolder;
 use super::rules::{Blocker, Step, View};
 use crate::control_plane::MIN_MINOR_VERSION;
 use crate::control_plane::apiservers::ApiServer;
@@ -20,135 +24,146 @@ use crate::encryption_config::hash;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "this node has no kube-apiserver. To prepare a new control plane node, copy vault-plugin.yaml \
-         and the EncryptionConfiguration from an existing one, and enable vault-kms-proxy.service"
+        "this node has no kube-apiserver. To prepare a new control plane node, copy \
+         vault-plugin.yaml and the EncryptionConfiguration from an existing node, and enable \
+         vault-kms-proxy.service"
     )]
     NoApiServer,
     #[error(
-        "kube-apiserver on this node is not kubeadm's static pod, so this command cannot add its \
-         flags. Add the flags and the file that `vault-kms-proxy enable --print` shows with the tool \
-         that starts kube-apiserver. Then run this command again, with --kubeconfig if necessary"
+        "kube-apiserver on this node is not a kubeadm static pod, so this command cannot add the \
+         encryption flags. Use the tool that manages kube-apiserver to add the flags and the file \
+         shown by `vault-kms-proxy enable --print`. Then rerun this command, with --kubeconfig if \
+         necessary"
     )]
     NotKubeadm,
     #[error(
-        "{0} also defines kube-apiserver, and kubelet starts every file in that directory, so it may \
-         ignore the edited manifest. Move the file to another directory. kubelet then stops \
-         kube-apiserver, so run `systemctl restart kubelet` right afterwards"
+        "{0} also defines kube-apiserver. kubelet loads every file in that directory, so it might \
+         ignore the edited manifest. Move the file to another directory. This makes kubelet stop \
+         kube-apiserver, so run `systemctl restart kubelet` immediately afterward"
     )]
     SecondManifest(PathBuf),
     #[error(
-        "kube-apiserver runs as user {0}, who cannot read the EncryptionConfiguration or connect to \
-         the daemon, so it would not start. Install the file that `vault-kms-proxy enable --print` \
-         shows with access for that user. Set SocketGroup and SocketMode=0660 in \
-         vault-kms-proxy.socket, start it, and run this command again"
+        "kube-apiserver runs as user {0}, which cannot read the EncryptionConfiguration or \
+         connect to the daemon, so kube-apiserver would fail to start. Install the file shown by \
+         `vault-kms-proxy enable --print` and make it readable by that user. Set SocketGroup and \
+         SocketMode=0660 in vault-kms-proxy.socket, start the socket, and rerun this command"
     )]
     NonRoot(u32),
     #[error(
-        "kube-apiserver on this node runs without an EncryptionConfiguration, so there is nothing to \
-         disable here. If it has lost its flags, run `vault-kms-proxy enable --apply` first"
+        "kube-apiserver on this node runs without an EncryptionConfiguration, so there is nothing \
+         to disable here. If it has lost its flags, run `vault-kms-proxy enable --apply` first"
     )]
     NothingToDisable,
-    #[error("kube-apiserver uses {0}. Omit --file")]
+    #[error("kube-apiserver is configured to use {0}. Omit --file")]
     OtherFile(PathBuf),
     #[error(
-        "this command needs Kubernetes 1.{MIN_MINOR_VERSION} or later. With earlier versions, apply \
-         the files that --print shows one at a time"
+        "this command requires Kubernetes 1.{MIN_MINOR_VERSION} or later. On earlier versions, \
+         use --print to generate the files, and apply them one at a time"
     )]
     OldKubernetes,
     #[error(
-        "--resource: {0} is not a resource. Use a name that `kubectl api-resources -o name` prints"
+        "--resource: {0} is not a resource. Use a name listed by `kubectl api-resources -o name`"
     )]
-    UnknownOption(UnknownResource),
+    UnknownResourceOption(UnknownResource),
     #[error(
-        "the EncryptionConfiguration names {0}, which is not a resource, so nothing would be \
-         encrypted for it. Remove the name on every control plane node. To encrypt the intended \
-         resource, run this command with --resource"
+        "the EncryptionConfiguration lists {0}, which is not a resource, so that name encrypts \
+         nothing. Remove it on every control plane node. To encrypt the resource that you \
+         intended, run this command with --resource"
     )]
-    UnknownInFile(UnknownResource),
+    UnknownResourceInFile(UnknownResource),
     #[error(
-        "{0} manages this control plane, and would undo changes to kube-apiserver's flags and files \
-         {when}. kube-apiserver could then not read the encrypted Secrets. Nothing was changed. \
-         Declare encryption in the configuration of {0} instead: see {page}",
-        when = .0.next_run(),
-        page = .0.page()
+        "{0} manages this control plane and would undo changes to kube-apiserver's flags and \
+         files {when}, leaving kube-apiserver unable to read encrypted Secrets. Nothing was \
+         changed. Configure encryption through {0} instead: see {page}",
+        when = .0.reverts_when(),
+        page = .0.docs_page()
     )]
     Managed(Installer),
     #[error(transparent)]
     Kubeadm(KubeadmError),
 }
 
-/// Why the changes of a rollout may not last.
+/// A warning that the tool that installed the cluster, such as Kubespray, might undo the changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Warning {
     #[error(
-        "This command restores the encryption flags, but {0} will remove them again {when}. Add them \
-         to the configuration of {0}: see {page}.",
-        when = .0.next_run(),
-        page = .0.page()
+        "This command restores the encryption flags, but {0} will remove them again {when}. Add \
+         them to your {0} configuration: see {page}.",
+        when = .0.reverts_when(),
+        page = .0.docs_page()
     )]
     RepairWillBeUndone(Installer),
     #[error(
-        "{0} will restore its own flags and files {when}. After this command has finished on every \
-         control plane node, and not earlier, remove encryption from the configuration of {0} as \
+        "{0} will restore its own flags and files {when}. Wait until this command has finished on \
+         every control plane node, and only then remove encryption from your {0} configuration as \
          well: see {page}.",
-        when = .0.next_run(),
-        page = .0.page()
+        when = .0.reverts_when(),
+        page = .0.docs_page()
     )]
     RollbackWillBeUndone(Installer),
     #[error(
-        "If an installer regenerates kubeadm's configuration for this cluster, give it the same flags \
-         and volumes. Otherwise its next upgrade removes them, and kube-apiserver cannot read \
-         Secrets. See docs/get-started/declared-clusters.md."
+        "If an installer regenerates kubeadm's configuration for this cluster, add the same flags \
+         and volumes to the installer's settings. Otherwise its next upgrade will remove them, \
+         and kube-apiserver will be unable to read Secrets. See \
+         docs/get-started/declared-clusters.md."
     )]
     UnknownInstaller,
 }
 
-/// What is known about this node without contacting a server.
+/// Facts about this node that are available without contacting a server.
 #[derive(Debug, Default)]
 pub(super) struct NodeFacts {
     pub(super) has_apiserver: bool,
-    /// Whether kube-apiserver has the flag for a file. `None` if its flags cannot be seen.
-    pub(super) has_file_flag: Option<bool>,
-    /// Whether kubeadm's manifest exists.
+    /// Whether kube-apiserver has `--encryption-provider-config`. `None` if its flags cannot be
+    /// determined.
+    pub(super) has_encryption_config_flag: Option<bool>,
+    /// Whether kubeadm's static pod manifest for kube-apiserver exists.
     pub(super) has_manifest: bool,
     /// Another file from which kubelet would start kube-apiserver.
     pub(super) second_manifest: Option<PathBuf>,
-    /// The user of kube-apiserver, if that is not root and lacks access to the file or the socket.
+    /// The UID that kube-apiserver runs as. Only set if that user is not root and cannot access the
+    /// EncryptionConfiguration or the daemon's socket.
     pub(super) user_without_access: Option<u32>,
 }
 
-/// What the Kubernetes API shows before the first step.
+/// Facts gathered from the Kubernetes API before the first step.
 #[derive(Debug, Default)]
 pub(super) struct ClusterFacts {
     pub(super) minor_version: Option<u32>,
-    /// The value of `--resource`, if it is unknown.
-    pub(super) unknown_option: Option<UnknownResource>,
-    pub(super) unknown_in_file: Vec<UnknownResource>,
-    /// Why the flags could not be stored in kubeadm's ConfigMap.
+    /// The value of `--resource`, if kube-apiserver does not serve that resource.
+    pub(super) unknown_resource_option: Option<UnknownResource>,
+    /// Resources in the EncryptionConfiguration that kube-apiserver does not serve.
+    pub(super) unknown_resources_in_file: Vec<UnknownResource>,
+    /// Why the encryption flags cannot be stored in kubeadm's ConfigMap.
     pub(super) kubeadm_error: Option<KubeadmError>,
-    /// Whether the file needs no change, so that the command only repairs.
+    /// Whether the EncryptionConfiguration needs no change, in which case this run is a repair.
     pub(super) is_already_enabled: bool,
+    /// The tool that manages this control plane, if one was detected.
     pub(super) installer: Option<Installer>,
 }
 
-/// What can hold back a step, in addition to the [`View`].
+/// Facts that can delay a step, in addition to those in the [`View`].
 #[derive(Debug, Default)]
 pub(super) struct Conditions {
-    /// The holder of the Lease for restarts, if that is another node.
-    pub(super) other_turn: Option<Turn>,
-    /// Why etcd is unhealthy.
+    /// The holder of the [restart Lease](super::restart), which allows only one kube-apiserver to
+    /// restart at a time. `None` if the Lease is free or this node holds it.
+    pub(super) other_lease_holder: Option<LeaseHolder>,
+    /// The error from etcd's health check, if the check failed.
     pub(super) etcd_error: Option<String>,
-    /// The key ID of this node's daemon. `None` if it cannot encrypt.
+    /// The key ID that this node's daemon reports. `None` if the daemon cannot encrypt.
     pub(super) key_id: Option<String>,
-    pub(super) is_socket_hidden: bool,
-    pub(super) is_foreign_process: bool,
+    /// Whether the daemon's socket exists but is not visible inside the kube-apiserver pod.
+    pub(super) is_socket_unmounted: bool,
+    /// Whether the running kube-apiserver was started from something other than the manifest.
+    pub(super) differs_from_manifest: bool,
 }
 
+/// Checks that this node can take part in a rollout.
 pub(super) fn check_node(direction: Direction, facts: NodeFacts) -> Result<(), Refusal> {
     if !facts.has_apiserver {
         return Err(Refusal::NoApiServer);
     }
-    match (direction, facts.has_file_flag) {
+    match (direction, facts.has_encryption_config_flag) {
         (Direction::Disable, Some(false)) => return Err(Refusal::NothingToDisable),
         (Direction::Disable, _) => return Ok(()),
         (Direction::Enable, Some(false)) if !facts.has_manifest => return Err(Refusal::NotKubeadm),
@@ -160,29 +175,32 @@ pub(super) fn check_node(direction: Direction, facts: NodeFacts) -> Result<(), R
     facts.user_without_access.map_or(Ok(()), |uid| Err(Refusal::NonRoot(uid)))
 }
 
+/// Checks that a rollout can finish in this cluster.
 pub(super) fn check_cluster(direction: Direction, facts: ClusterFacts) -> Result<(), Refusal> {
     if facts.minor_version.is_some_and(|minor| minor < MIN_MINOR_VERSION) {
         return Err(Refusal::OldKubernetes);
     }
-    if let Some(unknown) = facts.unknown_option {
-        return Err(Refusal::UnknownOption(unknown));
+    if let Some(unknown) = facts.unknown_resource_option {
+        return Err(Refusal::UnknownResourceOption(unknown));
     }
-    // Nothing else may prevent a repair, or a rollback.
+    // The remaining checks must never prevent a repair or a rollback with `disable`.
     if direction == Direction::Disable || facts.is_already_enabled {
         return Ok(());
     }
     if let Some(installer) = facts.installer {
         return Err(Refusal::Managed(installer));
     }
-    if let Some(misspelt) = facts.unknown_in_file.into_iter().find(|name| !name.may_be_custom()) {
-        return Err(Refusal::UnknownInFile(misspelt));
+    if let Some(misspelled) =
+        facts.unknown_resources_in_file.into_iter().find(|name| !name.may_be_custom())
+    {
+        return Err(Refusal::UnknownResourceInFile(misspelled));
     }
     facts.kubeadm_error.map_or(Ok(()), |error| Err(Refusal::Kubeadm(error)))
 }
 
-/// What to tell the operator about a rollout that was not refused. `adds_flags` is whether it adds the encryption flags
-/// to the manifest or to kubeadm's ConfigMap.
-pub(super) fn warning(
+/// Returns a warning if an installer might undo the rollout. `adds_flags` indicates whether the
+/// rollout adds the encryption flags to the manifest or to kubeadm's ConfigMap.
+pub(super) fn installer_warning(
     direction: Direction,
     installer: Option<Installer>,
     adds_flags: bool,
@@ -196,39 +214,49 @@ pub(super) fn warning(
     }
 }
 
-/// Why `step` must wait. `None` if it may be taken.
-pub(super) fn hold(step: &Step, view: &View<'_>, conditions: &Conditions) -> Option<Blocker> {
-    // These steps only let this node read more.
+/// Returns the reason why `step` must wait, or `None` if it can proceed.
+pub(super) fn find_blocker(
+    step: &Step,
+    view: &View<'_>,
+    conditions: &Conditions,
+) -> Option<Blocker> {
+    // These steps never wait, because this node may be unable to read some objects until they are
+    // done.
     if matches!(step, Step::CatchUp | Step::AddTemporaryIdentity) {
         return None;
     }
-    // That node may still roll back its manifest, so no node may start to encrypt.
-    if let Some(Turn { node, has_failed, .. }) = &conditions.other_turn {
-        return Some(match has_failed {
-            true => Blocker::RestartFailed(node.clone()),
-            false => Blocker::Restarting(node.clone()),
+    // Wait while another node holds the restart Lease. That node might still roll back its
+    // manifest, and would then be unable to read objects that were encrypted in the meantime.
+    if let Some(LeaseHolder { node, has_failed, .. }) = &conditions.other_lease_holder {
+        return Some(if *has_failed {
+            Blocker::RestartFailed(node.clone())
+        } else {
+            Blocker::Restarting(node.clone())
         });
     }
-    let is_enabling = view.files.direction == Direction::Enable;
+
+    let is_enabling = view.plan.direction == Direction::Enable;
     match step {
-        Step::Restart | Step::Repair if conditions.is_foreign_process => {
+        Step::Restart | Step::Repair if conditions.differs_from_manifest => {
             Some(Blocker::NotFromManifest)
         }
-        Step::Restart => unhealthy(view.servers(), conditions),
-        Step::Write(_) if is_enabling && conditions.is_socket_hidden => {
+        Step::Restart => health_blocker(view.servers(), conditions),
+        Step::AdvanceTo(_) if is_enabling && conditions.is_socket_unmounted => {
             Some(Blocker::SocketNotMounted)
         }
-        Step::Write(position) => cannot_reload(view).or_else(|| match *position {
-            // `disable` is also the way out for a cluster that is not healthy.
-            READ if is_enabling => unhealthy(view.servers(), conditions),
-            WRITE if is_enabling => different_key(view, conditions),
+        Step::AdvanceTo(stage) => reload_blocker(view).or_else(|| match *stage {
+            // `disable` skips the health check, because operators also use `disable` to recover an
+            // unhealthy cluster.
+            READ_STAGE if is_enabling => health_blocker(view.servers(), conditions),
+            WRITE_STAGE if is_enabling => key_blocker(view, conditions),
             _ => None,
         }),
         _ => None,
     }
 }
 
-fn unhealthy<'a>(
+/// Blocks while a kube-apiserver is not ready or etcd is unhealthy.
+fn health_blocker<'a>(
     mut servers: impl Iterator<Item = &'a ApiServer>,
     conditions: &Conditions,
 ) -> Option<Blocker> {
@@ -238,31 +266,35 @@ fn unhealthy<'a>(
     not_ready.or_else(|| conditions.etcd_error.clone().map(Blocker::Unavailable))
 }
 
-fn cannot_reload(view: &View<'_>) -> Option<Blocker> {
+/// Blocks while any kube-apiserver would fail to load a new EncryptionConfiguration.
+fn reload_blocker(view: &View<'_>) -> Option<Blocker> {
     view.servers().filter(|server| server.file_hash.is_some()).find_map(|server| {
-        if !server.reloads {
+        if !server.auto_reloads {
             return Some(Blocker::NoAutomaticReload(server.name.clone()));
         }
         server.has_unhealthy_plugin().then(|| Blocker::PluginUnhealthy(server.name.clone()))
     })
 }
 
-/// Another node whose daemon has a different key could not read what this node would write.
-fn different_key(view: &View<'_>, conditions: &Conditions) -> Option<Blocker> {
+/// Blocks until every daemon reports the same key ID. A node whose Transit key differs from this
+/// node's would be unable to read the objects that this node writes.
+fn key_blocker(view: &View<'_>, conditions: &Conditions) -> Option<Blocker> {
     let Some(key_id) = &conditions.key_id else {
         return Some(Blocker::PluginUnhealthy(view.own.name.clone()));
     };
     let key_hash = hash(key_id);
-    let provider = &view.files.provider_name;
+    let provider = &view.plan.provider_name;
     let other =
         view.others.iter().find(|other| other.key_hashes.get(provider) != Some(&key_hash))?;
     Some(Blocker::DifferentKey { node: other.name.clone(), key_id: key_id.clone() })
 }
 
-/// Whether the `running` kube-apiserver lacks a flag of the `manifest`. kubelet expands `$(NAME)`, so such flags are not
-/// compared.
-pub(super) fn is_foreign_process(manifest: &CommandLine, running: &CommandLine) -> bool {
-    let mut flags = manifest.0.iter().filter(|word| word.starts_with("--") && !word.contains("$("));
+/// Whether the `running` kube-apiserver lacks any flag that the `manifest` has, which suggests that
+/// the process was not started from that manifest. Flags containing `$(NAME)` are ignored, because
+/// kubelet expands such variables before it starts the process.
+pub(super) fn differs_from_manifest(manifest: &CommandLine, running: &CommandLine) -> bool {
+    let mut flags =
+        manifest.0.iter().filter(|argument| argument.starts_with("--") && !argument.contains("$("));
     flags.any(|flag| !running.0.contains(flag))
 }
 

@@ -1,4 +1,5 @@
-//! The changes that a rollout makes on this machine: files, systemd units, and the journal.
+//! Operations on the local host during a [rollout](super): writing files, controlling systemd
+//! units, and logging to the journal.
 
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -15,44 +16,58 @@ use crate::encryption_config::header::short_hash;
 use crate::file::{self, Access, User};
 use crate::text::one_line;
 
-/// Whether systemd runs this machine, and has the units of the package.
-pub(crate) fn has_units() -> bool {
+/// The number of kube-apiserver log lines to show after a failed restart.
+const LOG_TAIL_LINES: usize = 5;
+
+/// The number of hash digits in the name of an EncryptionConfiguration backup.
+const BACKUP_HASH_DIGITS: usize = 8;
+
+/// What happens to the backup once [`replace_file`] has written the new file.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BackupRetention {
+    /// Keep the backup, to preserve any handwritten comments in the old file.
+    Keep,
+    Delete,
+}
+
+/// Whether this host runs systemd and has the units of the vault-kms-proxy OS package installed.
+pub(crate) fn has_systemd_units() -> bool {
     let paths = ["/run/systemd/system", "/usr/lib/systemd/system/vault-kms-proxy.service"];
     paths.iter().all(|path| Path::new(path).exists())
 }
 
-/// Runs `systemctl` with arguments that are separated by spaces.
+/// Runs `systemctl` with the given space-separated arguments.
 pub(super) fn systemctl(arguments: &str) -> Result<(), Error> {
     let status = Command::new("systemctl").arg("--quiet").args(arguments.split(' ')).status();
-    let result = status.and_then(|status| match status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(status.to_string())),
+    let result = status.and_then(|status| {
+        if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
     });
     result.map_err(|source| Error::Systemctl { arguments: arguments.to_owned(), source })
 }
 
-/// Records in the journal that `what` was changed, with the hashes of its old and new content.
-pub(super) fn journal(what: &str, old: &str, new: &str) {
-    if !has_units() {
+/// Logs a change to `subject` in the systemd journal, with the hashes of the old and new content.
+pub(super) fn log_change(subject: &str, old: &str, new: &str) {
+    if !has_systemd_units() {
         return;
     }
-    let old = if old.is_empty() { "nothing".to_owned() } else { short_hash(old) };
-    let message = format!("changed {what}: SHA-256 {old} -> {}", short_hash(new));
+    let old_hash = if old.is_empty() { "nothing".to_owned() } else { short_hash(old) };
+    let message = format!("changed {subject}: SHA-256 {old_hash} -> {}", short_hash(new));
     let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy\nMESSAGE={}\n", one_line(&message));
     let _ = UnixDatagram::unbound()
         .and_then(|socket| socket.send_to(entry.as_bytes(), "/run/systemd/journal/socket"));
 }
 
-/// Another manifest of kube-apiserver, such as a backup. kubelet reads every file whose name does not begin with a dot.
-pub(super) fn second_manifest() -> Option<PathBuf> {
+/// Finds a second kube-apiserver manifest, such as a backup, in the static pod directory. kubelet
+/// loads every file there whose name does not start with a dot.
+pub(super) fn find_second_manifest() -> Option<PathBuf> {
     let entries = fs::read_dir(MANIFESTS).into_iter().flatten().flatten();
     let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
     let mut others = visible.map(|entry| entry.path()).filter(|path| path != Path::new(MANIFEST));
     others.find(|path| matches!(Manifest::read(path), Ok(Some(_))))
 }
 
-/// The end of the newest log of kube-apiserver's pod.
-pub(super) fn last_log_lines() -> String {
+/// Returns the last lines of the most recent kube-apiserver container log.
+pub(super) fn apiserver_log_tail() -> String {
     let logs = fs::read_dir("/var/log/containers").into_iter().flatten().flatten();
     let newest = logs
         .filter(|log| log.file_name().to_string_lossy().starts_with("kube-apiserver-"))
@@ -60,45 +75,59 @@ pub(super) fn last_log_lines() -> String {
         .max_by_key(|log| log.metadata().map(|metadata| metadata.mtime()).ok());
     let bytes = newest.and_then(|path| fs::read(path).ok()).unwrap_or_default();
     let log = String::from_utf8_lossy(&bytes);
-    let mut lines: Vec<_> = log.lines().rev().take(5).collect();
+
+    let mut lines: Vec<_> = log.lines().rev().take(LOG_TAIL_LINES).collect();
     lines.reverse();
     if lines.is_empty() { "none; see `journalctl -u kubelet`".to_owned() } else { lines.join("\n") }
 }
 
-/// Creates the directory of the EncryptionConfiguration, for root only.
-pub(super) fn create_directory(file: &Path) -> io::Result<()> {
+/// Creates the directory that will contain the EncryptionConfiguration at `file`, if it does not
+/// exist. Only root can access the new directory.
+pub(super) fn create_parent_directory(file: &Path) -> io::Result<()> {
     file::resolve_trusted(file)?;
     let directory = file.parent().unwrap_or(file);
-    // This may be /etc/kubernetes, in which the daemon reads its certificate.
-    if let Some(above) = directory.parent().filter(|above| !above.exists()) {
-        fs::create_dir_all(above)?;
-        fs::set_permissions(above, Permissions::from_mode(0o755))?;
+    // The directory one level up must be world-readable, because it may be /etc/kubernetes, from
+    // which the daemon reads its client certificate.
+    if let Some(parent) = directory.parent().filter(|parent| !parent.exists()) {
+        fs::create_dir_all(parent)?;
+        fs::set_permissions(parent, Permissions::from_mode(0o755))?;
     }
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-/// Replaces the EncryptionConfiguration at `path`. With `keep_copy`, the old file stays next to it, because it may have a
-/// person's comments.
+/// Replaces the EncryptionConfiguration at `path` with `text`. The old file is first copied to a
+/// backup in the same directory.
+///
+/// # Errors
+/// Fails on I/O errors, if the daemon's user can modify the file, or if [`file::resolve_trusted`]
+/// rejects the path.
 pub(super) fn replace_file(
     path: &Path,
     text: &str,
-    keep_copy: bool,
+    retention: BackupRetention,
     socket: &Path,
 ) -> io::Result<()> {
     if User::find(DAEMON_USER).is_some_and(|user| user.can_change(path)) {
         return Err(io::Error::other(format!(
-            "the user {DAEMON_USER} can change this file, so an attacker who controls the daemon could \
-             turn encryption off. Give the file and its directory to root, with modes 0600 and 0700"
+            "the user {DAEMON_USER} can change this file, so an attacker who controls the daemon \
+             could disable encryption. Make root the owner of the file and its directory, with \
+             modes 0600 and 0700"
         )));
     }
     file::resolve_trusted(path)?;
+
     let path = &path.canonicalize()?;
-    let access = Access::like(&fs::metadata(path)?);
+    let access = Access::from_metadata(&fs::metadata(path)?);
     let old_text = fs::read_to_string(path)?;
-    let copy = PathBuf::from(format!("{}.before-{}", path.display(), &short_hash(&old_text)[..8]));
-    file::replace(&copy, old_text.as_bytes(), access)?;
+    let old_hash = short_hash(&old_text);
+    let backup =
+        PathBuf::from(format!("{}.before-{}", path.display(), &old_hash[..BACKUP_HASH_DIGITS]));
+    file::replace(&backup, old_text.as_bytes(), access)?;
+
     if Process::find_apiservers(socket).iter().any(|process| process.mounts_file(path)) {
-        // This is not atomic. After a power failure, only the copy may be complete.
+        // The pod mounts the file rather than its directory, so the pod would not see a new file
+        // that is renamed into place. Overwrite the existing file instead. This is not atomic:
+        // after a power failure, the backup may be the only complete copy.
         let mut file = OpenOptions::new().write(true).open(path)?;
         file.write_all(text.as_bytes())?;
         file.set_len(text.len() as u64)?;
@@ -106,7 +135,10 @@ pub(super) fn replace_file(
     } else {
         file::replace(path, text.as_bytes(), access)?;
     }
-    if keep_copy { Ok(()) } else { fs::remove_file(copy) }
+    match retention {
+        BackupRetention::Keep => Ok(()),
+        BackupRetention::Delete => fs::remove_file(backup),
+    }
 }
 
 #[cfg(test)]
@@ -115,20 +147,20 @@ mod tests {
     use crate::control_plane::lock;
 
     #[tokio::test]
-    async fn no_link_of_another_user_is_followed() {
+    async fn does_not_follow_untrusted_symlinks() {
         let directory = tempfile::tempdir().unwrap();
-        let open = directory.path().join("open");
+        let world_writable = directory.path().join("open");
         let victim = directory.path().join("victim");
-        fs::create_dir(&open).unwrap();
-        fs::set_permissions(&open, Permissions::from_mode(0o777)).unwrap();
+        fs::create_dir(&world_writable).unwrap();
+        fs::set_permissions(&world_writable, Permissions::from_mode(0o777)).unwrap();
         fs::create_dir(&victim).unwrap();
         fs::write(victim.join("config.yaml"), "old").unwrap();
-        std::os::unix::fs::symlink(&victim, open.join("encryption")).unwrap();
+        std::os::unix::fs::symlink(&victim, world_writable.join("encryption")).unwrap();
 
-        let path = open.join("encryption/config.yaml");
+        let path = world_writable.join("encryption/config.yaml");
         lock::acquire(&path).await.unwrap_err();
-        create_directory(&path).unwrap_err();
-        replace_file(&path, "new", true, Path::new("/nowhere")).unwrap_err();
+        create_parent_directory(&path).unwrap_err();
+        replace_file(&path, "new", BackupRetention::Keep, Path::new("/nowhere")).unwrap_err();
         assert_eq!(fs::read_dir(&victim).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(victim.join("config.yaml")).unwrap(), "old");
     }

@@ -1,46 +1,53 @@
-//! Edits kubeadm's ClusterConfiguration, from which `kubeadm upgrade` and `kubeadm join` generate each manifest. Without
-//! the flags there, the next kube-apiserver could not read its Secrets.
+//! Computes changes to kubeadm's ClusterConfiguration, from which `kubeadm upgrade` and `kubeadm
+//! join` generate the kube-apiserver manifest. If the [encryption flags](super) were missing there,
+//! an upgraded or newly joined kube-apiserver would be unable to read Secrets.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::manifest::{PATH_TYPE, to_yaml};
-use crate::control_plane::manifest::{FILE_FLAG, Manifest, RELOAD_FLAG};
+use super::manifest::{HOST_PATH_TYPE, to_yaml};
+use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, RELOAD_FLAG};
 
-/// The annotation of the ConfigMap with the names of the flags and volumes that `enable` has added.
-const ADDED: &str = "vault-kms-proxy.io/added";
+/// The ConfigMap annotation that lists the flags and volumes added by `enable`, so that `disable`
+/// removes only those.
+const ADDED_ANNOTATION: &str = "vault-kms-proxy.io/added";
 
-/// The lists below `apiServer`. Each item has a `name`.
-const FLAGS: &str = "extraArgs";
-const VOLUMES: &str = "extraVolumes";
+/// The field under `apiServer` that lists kube-apiserver's extra flags.
+const FLAGS_FIELD: &str = "extraArgs";
 
-/// A change of the ConfigMap.
+/// The field under `apiServer` that lists kube-apiserver's extra volumes.
+const VOLUMES_FIELD: &str = "extraVolumes";
+
+/// A change to the `kubeadm-config` ConfigMap.
 #[derive(Debug)]
 pub(crate) struct Change {
-    /// The ClusterConfiguration before and after.
+    /// The ClusterConfiguration before the change.
     pub(crate) before: String,
+    /// The ClusterConfiguration after the change.
     pub(crate) after: String,
-    /// The merge patch, which fails if the ConfigMap has changed meanwhile.
+    /// The merge patch for the ConfigMap. It includes the `resourceVersion`, so kube-apiserver
+    /// rejects the patch if the ConfigMap has changed in the meantime.
     pub(crate) patch: Value,
 }
 
-/// Why the flags cannot be stored.
+/// Why the ClusterConfiguration cannot be edited.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "kubeadm's ClusterConfiguration cannot be edited: {0}. Add the lines that `vault-kms-proxy enable \
-     --print` shows yourself, and run this command with --no-flags"
+    "cannot edit kubeadm's ClusterConfiguration: {0}. Manually add the lines shown by \
+     `vault-kms-proxy enable --print`, then rerun this command with --no-flags"
 )]
 pub(crate) struct KubeadmError(pub(super) String);
 
-/// The change that gives `config_map` the flags and volumes of `manifest`. `None` if it has them.
-pub(crate) fn add_flags(
+/// Computes the change that copies the encryption flags and their volumes from `manifest` into the
+/// ClusterConfiguration in `config_map`. Returns `None` if they are already there.
+pub(crate) fn change_to_add_flags(
     config_map: &Value,
     manifest: &Manifest,
     socket: &Path,
 ) -> Result<Option<Change>, KubeadmError> {
-    edit(config_map, |config, added| {
-        for name in add(config, manifest, socket)? {
+    compute_change(config_map, |config, added| {
+        for name in add_flags_and_volumes(config, manifest, socket)? {
             if !added.contains(&name) {
                 added.push(name);
             }
@@ -49,44 +56,49 @@ pub(crate) fn add_flags(
     })
 }
 
-/// The change that removes what [`add_flags`] has added. `None` if there is nothing to remove.
-pub(crate) fn remove_flags(config_map: &Value) -> Result<Option<Change>, KubeadmError> {
-    if config_map["metadata"]["annotations"][ADDED].is_null() {
+/// Computes the change that removes the flags and volumes listed in [`ADDED_ANNOTATION`]. Returns
+/// `None` if there is nothing to remove.
+pub(crate) fn change_to_remove_flags(config_map: &Value) -> Result<Option<Change>, KubeadmError> {
+    if config_map["metadata"]["annotations"][ADDED_ANNOTATION].is_null() {
         return Ok(None);
     }
-    edit(config_map, |config, added| {
-        remove(config, &std::mem::take(added));
+    compute_change(config_map, |config, added| {
+        remove_flags_and_volumes(config, &std::mem::take(added));
         Ok(())
     })
 }
 
-/// `change` receives the ClusterConfiguration, and the names in the annotation [`ADDED`].
-fn edit(
+/// Calls `edit` on a copy of the ClusterConfiguration and of the names in [`ADDED_ANNOTATION`], and
+/// returns the resulting [`Change`]. Returns `None` if the ClusterConfiguration is unchanged.
+fn compute_change(
     config_map: &Value,
-    change: impl FnOnce(&mut Value, &mut Vec<String>) -> Result<(), KubeadmError>,
+    edit: impl FnOnce(&mut Value, &mut Vec<String>) -> Result<(), KubeadmError>,
 ) -> Result<Option<Change>, KubeadmError> {
-    let text = config_map["data"]["ClusterConfiguration"].as_str();
-    let text = text.ok_or_else(|| error("there is no ConfigMap kube-system/kubeadm-config"))?;
+    let text = config_map["data"]["ClusterConfiguration"]
+        .as_str()
+        .ok_or_else(|| error("the ConfigMap kube-system/kubeadm-config does not exist"))?;
     let mut config: Value =
         serde_saphyr::from_str(text).map_err(|_| error("it is not valid YAML"))?;
-    let annotation = config_map["metadata"]["annotations"][ADDED].as_str().unwrap_or_default();
+    let annotation =
+        config_map["metadata"]["annotations"][ADDED_ANNOTATION].as_str().unwrap_or_default();
     let mut added: Vec<_> = annotation.split_whitespace().map(str::to_owned).collect();
 
     let before = to_yaml(&config);
-    change(&mut config, &mut added)?;
+    edit(&mut config, &mut added)?;
     let after = to_yaml(&config);
     let patch = json!({
         "metadata": {
             "resourceVersion": config_map["metadata"]["resourceVersion"],
-            "annotations": { ADDED: (!added.is_empty()).then(|| added.join(" ")) },
+            "annotations": { ADDED_ANNOTATION: (!added.is_empty()).then(|| added.join(" ")) },
         },
         "data": { "ClusterConfiguration": after },
     });
     Ok((before != after).then_some(Change { before, after, patch }))
 }
 
-/// Adds the flags and volumes of `manifest` that `config` lacks, and returns their names.
-fn add(
+/// Adds the encryption flags and volumes that `manifest` has but `config` lacks, and returns their
+/// names.
+fn add_flags_and_volumes(
     config: &mut Value,
     manifest: &Manifest,
     socket: &Path,
@@ -95,16 +107,23 @@ fn add(
         return Err(error("its version is not v1beta4"));
     }
     let command_line = manifest.split_command_line();
-    let file = command_line.flag(FILE_FLAG).unwrap_or_default();
-    let mut added = Vec::new();
+    let file = command_line.flag(ENCRYPTION_CONFIG_FLAG).unwrap_or_default();
 
-    let flags = list(config, FLAGS)?;
-    for (name, value) in [(FILE_FLAG, file), (RELOAD_FLAG, "true")] {
+    let mut added = add_missing_flags(list_mut(config, FLAGS_FIELD)?, file)?;
+    let volumes = list_mut(config, VOLUMES_FIELD)?;
+    added.extend(add_missing_volumes(volumes, manifest, Path::new(file), socket)?);
+    Ok(added)
+}
+
+/// Adds the encryption flags that are missing from `flags`, and returns their names.
+fn add_missing_flags(flags: &mut Vec<Value>, file: &str) -> Result<Vec<String>, KubeadmError> {
+    let mut added = Vec::new();
+    for (name, value) in [(ENCRYPTION_CONFIG_FLAG, file), (RELOAD_FLAG, "true")] {
         match flags.iter().rfind(|flag| flag["name"] == name) {
             Some(existing) if existing["value"] == value => {}
             Some(existing) => {
                 return Err(error(format!(
-                    "it has --{name}={}, unlike the manifest",
+                    "it sets --{name}={}, which differs from the manifest",
                     existing["value"]
                 )));
             }
@@ -114,35 +133,57 @@ fn add(
             }
         }
     }
+    Ok(added)
+}
 
-    let volumes = list(config, VOLUMES)?;
-    for path in [Path::new(file), socket] {
-        let wanted =
-            json!(manifest.volume(path).ok_or_else(|| error("the manifest lacks a volume"))?);
-        let same = |volume: &Value, key: &str| volume[key] == wanted[key];
-        match volumes.iter_mut().find(|volume| same(volume, "name") || same(volume, "mountPath")) {
-            Some(existing) if !same(existing, "hostPath") || !same(existing, "mountPath") => {
+/// Adds the volumes for the EncryptionConfiguration (`file`) and the daemon's `socket` if they are
+/// missing, and returns the names of the added volumes.
+fn add_missing_volumes(
+    volumes: &mut Vec<Value>,
+    manifest: &Manifest,
+    file: &Path,
+    socket: &Path,
+) -> Result<Vec<String>, KubeadmError> {
+    let mut added = Vec::new();
+    for path in [file, socket] {
+        let manifest_volume = manifest
+            .volume(path)
+            .ok_or_else(|| error("the manifest is missing a required volume"))?;
+        let desired = json!(manifest_volume);
+
+        let same_field = |volume: &Value, field: &str| volume[field] == desired[field];
+        match volumes
+            .iter_mut()
+            .find(|volume| same_field(volume, "name") || same_field(volume, "mountPath"))
+        {
+            Some(existing)
+                if !same_field(existing, "hostPath") || !same_field(existing, "mountPath") =>
+            {
                 let name = &existing["name"];
-                return Err(error(format!("its volume {name} differs from that in the manifest")));
+                return Err(error(format!(
+                    "its volume {name} differs from the one in the manifest"
+                )));
             }
             Some(existing) if path == socket && existing["pathType"] == "Directory" => {
-                existing["pathType"] = PATH_TYPE.into();
+                existing["pathType"] = HOST_PATH_TYPE.into();
             }
             Some(_) => {}
             None => {
-                added.extend(wanted["name"].as_str().map(str::to_owned));
-                volumes.push(wanted);
+                added.extend(desired["name"].as_str().map(str::to_owned));
+                volumes.push(desired);
             }
         }
     }
     Ok(added)
 }
 
-/// Removes the flags and volumes that [`add`] has named.
-fn remove(config: &mut Value, added: &[String]) {
-    let Some(server) = config.get_mut("apiServer").and_then(Value::as_object_mut) else { return };
-    server.retain(|key, value| match value.as_array_mut() {
-        Some(list) if key == FLAGS || key == VOLUMES => {
+/// Removes the flags and volumes named in `added` from `config`.
+fn remove_flags_and_volumes(config: &mut Value, added: &[String]) {
+    let Some(api_server) = config.get_mut("apiServer").and_then(Value::as_object_mut) else {
+        return;
+    };
+    api_server.retain(|field, value| match value.as_array_mut() {
+        Some(list) if field == FLAGS_FIELD || field == VOLUMES_FIELD => {
             list.retain(|item| !added.iter().any(|name| item["name"] == *name));
             !list.is_empty()
         }
@@ -150,16 +191,16 @@ fn remove(config: &mut Value, added: &[String]) {
     });
 }
 
-/// A list below `apiServer`. If it is missing, an empty one is added.
-fn list<'a>(config: &'a mut Value, key: &str) -> Result<&'a mut Vec<Value>, KubeadmError> {
-    let server = &mut config["apiServer"];
-    if !server.is_object() && !server.is_null() {
+/// Returns the list at `apiServer.<field>`, creating it if it is missing.
+fn list_mut<'a>(config: &'a mut Value, field: &str) -> Result<&'a mut Vec<Value>, KubeadmError> {
+    let api_server = &mut config["apiServer"];
+    if !api_server.is_object() && !api_server.is_null() {
         return Err(error("`apiServer` is not a mapping"));
     }
-    if server[key].is_null() {
-        server[key] = json!([]);
+    if api_server[field].is_null() {
+        api_server[field] = json!([]);
     }
-    server[key].as_array_mut().ok_or_else(|| error(format!("`{key}` is not a list")))
+    api_server[field].as_array_mut().ok_or_else(|| error(format!("`{field}` is not a list")))
 }
 
 fn error(problem: impl Into<String>) -> KubeadmError {
@@ -169,61 +210,73 @@ fn error(problem: impl Into<String>) -> KubeadmError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::manifest::tests::{SOCKET, texts};
+    use crate::rollout::manifest::tests::{SOCKET, manifest_before_and_after};
 
-    fn parse(server: &str) -> Value {
-        let text = format!("apiServer: {server}\napiVersion: kubeadm.k8s.io/v1beta4");
+    /// Builds a ClusterConfiguration whose `apiServer` field is the YAML `api_server`.
+    fn cluster_configuration(api_server: &str) -> Value {
+        let text = format!("apiServer: {api_server}\napiVersion: kubeadm.k8s.io/v1beta4");
         serde_saphyr::from_str(&text).unwrap()
     }
 
-    fn add_to(config: &mut Value) -> Result<Vec<String>, KubeadmError> {
-        let [_, text] = texts();
-        add(config, &Manifest::parse(text).unwrap(), Path::new(SOCKET))
+    fn add_example_flags(config: &mut Value) -> Result<Vec<String>, KubeadmError> {
+        let [_, text] = manifest_before_and_after();
+        add_flags_and_volumes(config, &Manifest::parse(text).unwrap(), Path::new(SOCKET))
     }
 
     #[test]
-    fn the_example_has_what_is_added() {
+    fn added_flags_and_volumes_match_the_example() {
         let example = include_str!("../../config/kubernetes/kubeadm.yaml");
         let example: Value = serde_saphyr::from_str(example).unwrap();
-        let mut config = parse("{}");
-        assert_eq!(add_to(&mut config).unwrap().len(), 4);
+        let mut config = cluster_configuration("{}");
+        // Two flags and two volumes.
+        assert_eq!(add_example_flags(&mut config).unwrap().len(), 4);
         assert_eq!(config["apiServer"], example["apiServer"]);
-        assert_eq!(add_to(&mut config), Ok(Vec::new()));
+        assert_eq!(add_example_flags(&mut config), Ok(Vec::new()));
     }
 
     #[test]
-    fn only_what_was_added_is_removed() {
-        let before = parse(&format!("{{extraArgs: [{{name: {RELOAD_FLAG}, value: 'true'}}]}}"));
+    fn removal_keeps_preexisting_flags() {
+        let before = cluster_configuration(&format!(
+            "{{extraArgs: [{{name: {RELOAD_FLAG}, value: 'true'}}]}}"
+        ));
         let mut config = before.clone();
-        let added = add_to(&mut config).unwrap();
-        remove(&mut config, &added);
+        let added = add_example_flags(&mut config).unwrap();
+        remove_flags_and_volumes(&mut config, &added);
         assert_eq!(config, before);
     }
 
     #[test]
-    fn kubelet_may_create_the_directory_of_the_socket() {
+    fn changes_the_socket_volume_to_directory_or_create() {
         let paths = "hostPath: /run/vault-kms-proxy, mountPath: /run/vault-kms-proxy";
-        let mut config =
-            parse(&format!("{{extraVolumes: [{{name: kms, {paths}, pathType: Directory}}]}}"));
-        assert_eq!(add_to(&mut config).unwrap(), [FILE_FLAG, RELOAD_FLAG, "encryption"]);
-        assert_eq!(config["apiServer"]["extraVolumes"][0]["pathType"], PATH_TYPE);
+        let mut config = cluster_configuration(&format!(
+            "{{extraVolumes: [{{name: kms, {paths}, pathType: Directory}}]}}"
+        ));
+        assert_eq!(
+            add_example_flags(&mut config).unwrap(),
+            [ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG, "encryption"]
+        );
+        assert_eq!(config["apiServer"]["extraVolumes"][0]["pathType"], HOST_PATH_TYPE);
     }
 
     #[test]
-    fn other_values_are_refused() {
-        for server in [
+    fn conflicting_values_are_rejected() {
+        for api_server in [
             "{extraArgs: [{name: encryption-provider-config, value: /other.yaml}]}",
             "{extraVolumes: [{name: encryption, hostPath: /other, mountPath: /other}]}",
+            // `extraArgs` must be a list, and `apiServer` must be a mapping.
             "{extraArgs: {v: '2'}}",
             "[]",
         ] {
-            assert!(add_to(&mut parse(server)).is_err(), "{server}");
+            assert!(
+                add_example_flags(&mut cluster_configuration(api_server)).is_err(),
+                "{api_server}"
+            );
         }
     }
 
-    /// kubeadm reads YAML 1.1, in which these would not be strings.
+    /// kubeadm uses YAML 1.1, which would not parse these values as strings unless they are quoted.
     #[test]
-    fn values_of_flags_stay_strings() {
+    fn flag_values_remain_strings() {
         for value in ["true", "on", "n", "0755", "1e3", "1_000", "1:30", "2026-01-02", "~", ""] {
             let text = to_yaml(&json!({ "value": value }));
             assert!(text.contains(['"', '\'']), "{text}");

@@ -1,62 +1,75 @@
-//! What a rollout would change, for the person who has to approve it.
+//! Computes a preview of a [rollout](super), so that the operator can review the changes before
+//! approving them.
 
 use std::time::Duration;
 
 use similar::TextDiff;
 
 use super::driver::Rollout;
-use super::files::WRITE;
+use super::files::WRITE_STAGE;
 use super::guards::Warning;
 use super::rules::{Blocker, Step};
 use super::{Error, describe};
 use crate::control_plane::drift::Drift;
 use crate::control_plane::expected::Expected;
+use crate::control_plane::inventory::Inventory;
 use crate::control_plane::paths::MANIFEST;
 use crate::control_plane::{self, daemon, resource};
 use crate::encryption_config::EncryptionConfig;
 
-/// The typical duration of a restart, including the wait before it.
-const RESTART: Duration = Duration::from_secs(80);
+/// The typical duration of a kube-apiserver restart, including the preceding wait for the cluster
+/// to be stable.
+const RESTART_DURATION: Duration = Duration::from_secs(80);
 
-/// kube-apiserver loads a changed file within this time.
-const LOAD: Duration = Duration::from_secs(60);
+/// The longest time that kube-apiserver takes to reload a changed EncryptionConfiguration.
+const RELOAD_DURATION: Duration = Duration::from_secs(60);
 
+/// The changes that a rollout would make.
 #[derive(Debug)]
 pub(crate) struct Preview {
-    /// The changes on this node, in the format of `diff -u`. Static keys are hidden.
+    /// The changes on this node, in the format of `diff -u`. Static keys, such as `aescbc` keys,
+    /// are redacted.
     pub(crate) diff: String,
     /// The nodes whose kube-apiserver will probably restart.
     pub(crate) restarts: Vec<String>,
-    /// The most objects that will be rewritten.
+    /// The maximum number of objects that will be re-encrypted.
     pub(crate) objects: u64,
+    /// The estimated duration of the rollout.
     pub(crate) duration: Duration,
-    /// Whether `identity` will be removed for good.
+    /// Whether the `identity` provider, which keeps unencrypted objects readable, will be removed
+    /// permanently.
     pub(crate) removes_identity: bool,
+    /// Set if a cluster installer, such as Kubespray, might undo the changes.
     pub(crate) warning: Option<Warning>,
+    /// The ways in which the control plane currently differs from its intended encryption setup.
     pub(crate) drift: Vec<Drift>,
-    /// The state of the kube-apiservers, and the next step.
+    /// Two progress lines: the state of the kube-apiservers, and the next step.
     pub(crate) state: [String; 2],
+    /// The reason why the next step cannot proceed, if any.
     pub(crate) blocker: Option<Blocker>,
     /// Whether the goal is already reached.
     pub(crate) is_finished: bool,
 }
 
 impl Rollout<'_> {
-    /// Computes what [`Self::apply`] would do, and changes nothing.
+    /// Computes what [`Self::apply`] would do, without changing anything.
     pub(crate) async fn preview(mut self) -> Result<Preview, Error> {
         let warning = self.check_cluster().await?;
         let decision = Box::pin(self.decide()).await?;
-        let last = self.files.last(self.options.request.removals);
+        let last = self.plan.last_stage(self.options.request.removals);
 
         let mut diff = String::new();
         let mut restarts = Vec::new();
         if let Some(pod) = &self.pod {
-            diff += &unified_diff(MANIFEST, &pod.current.text, &pod.wanted.text);
-            // The manifests of other nodes cannot be seen, but those without a reload lack at least that flag.
-            let restarting = decision.servers.iter().filter(|server| !server.reloads);
+            diff += &unified_diff(MANIFEST, &pod.current.text, &pod.desired.text);
+            // Other nodes' manifests are not visible from here, so infer which nodes will restart.
+            // A kube-apiserver that does not reload its EncryptionConfiguration automatically lacks
+            // at least the reload flag, and must restart to get that flag.
+            let restarting = decision.servers.iter().filter(|server| !server.auto_reloads);
             restarts.extend(restarting.map(|server| server.name.clone()));
         }
-        match self.kubeadm_change(self.files.direction).await {
+
+        match self.compute_kubeadm_change(self.plan.direction).await {
             Ok(Some(change)) => {
                 diff +=
                     &unified_diff("kubeadm's ClusterConfiguration", &change.before, &change.after);
@@ -64,35 +77,28 @@ impl Rollout<'_> {
             Err(error) if decision.step != Step::Repair => return Err(error),
             Ok(None) | Err(_) => {}
         }
+
         let before =
-            if self.node.file.exists() { redacted(&self.file.text) } else { String::new() };
-        let after = self.files.permanent_text(last).map(redacted).unwrap_or_default();
+            if self.node.file.exists() { to_redacted_yaml(&self.file.text) } else { String::new() };
+        let after = self.plan.permanent_text_at(last).map(to_redacted_yaml).unwrap_or_default();
         diff += &unified_diff(&self.node.file.to_string_lossy(), &before, &after);
 
-        let inventory = self.scan(false).await?;
-        let resources = &self.files.resources;
-        let objects = if self.has_switched() {
-            let key_id = daemon::current_key_id(&self.node.socket).await.unwrap_or_default();
-            let expected = Expected::new(&self.file, key_id, &self.node.socket, resources, &[])
-                .map_err(control_plane::Error::from)?;
-            inventory.count(|stored| expected.is_stale(stored)).objects
-        } else {
-            let names: Vec<_> = resources.iter().flat_map(|name| resource::names(name)).collect();
-            inventory.count(|stored| names.contains(&stored.resource)).objects
-        };
+        let inventory = self.scan().await?;
+        let objects = self.count_objects_to_reencrypt(&inventory).await?;
 
         let limits = &self.options.limits;
-        let file_changes = last.saturating_sub(self.files.current);
-        let duration = RESTART * restarts.len() as u32
-            + LOAD * file_changes as u32
+        let file_changes = last.saturating_sub(self.plan.current_stage);
+        let duration = RESTART_DURATION * restarts.len() as u32
+            + RELOAD_DURATION * file_changes as u32
             + Duration::from_secs(objects.checked_div(limits.rate.into()).unwrap_or(0))
             + limits.request_timeout;
+
         Ok(Preview {
             is_finished: decision.step == Step::Reencrypt && diff.is_empty() && objects == 0,
-            removes_identity: last > WRITE && self.files.removes_identity(last),
+            removes_identity: last > WRITE_STAGE && self.plan.removes_identity(last),
             drift: self.detect_drift(Some(&inventory)).await,
-            state: describe::lines(
-                &self.files,
+            state: describe::progress_lines(
+                &self.plan,
                 &decision.servers,
                 &decision.absent,
                 &decision.step,
@@ -108,16 +114,35 @@ impl Rollout<'_> {
             duration,
         })
     }
+
+    /// Counts the objects that the rollout would re-encrypt. Until the EncryptionConfiguration
+    /// writes with the new provider, that is every object of the affected resources. Afterward, it
+    /// is only those that are not stored with the current provider and key.
+    async fn count_objects_to_reencrypt(&self, inventory: &Inventory) -> Result<u64, Error> {
+        let resources = &self.plan.resources;
+        let count = if self.has_switched_provider() {
+            let key_id = daemon::current_key_id(&self.node.socket).await.unwrap_or_default();
+            let expected = Expected::new(&self.file, key_id, &self.node.socket, resources, &[])
+                .map_err(control_plane::Error::from)?;
+            inventory.count(|category| expected.is_stale(category)).objects
+        } else {
+            let names: Vec<_> =
+                resources.iter().flat_map(|name| resource::stored_names(name)).collect();
+            inventory.count(|category| names.contains(&category.resource)).objects
+        };
+        Ok(count)
+    }
 }
 
-/// Empty if the texts are equal.
+/// Returns a unified diff, which is empty if the texts are equal.
 fn unified_diff(name: &str, before: &str, after: &str) -> String {
     let diff = TextDiff::from_lines(before, after);
     let text = diff.unified_diff().context_radius(2).header(name, name).to_string();
     if text.is_empty() { text } else { text + "\n" }
 }
 
-/// An EncryptionConfiguration without its keys, and without its comments, which may contain some.
-fn redacted(text: &str) -> String {
+/// Formats an EncryptionConfiguration without its static keys. Comments are dropped too, because
+/// they may contain keys.
+fn to_redacted_yaml(text: &str) -> String {
     EncryptionConfig::parse(text).map(|config| config.to_redacted_yaml()).unwrap_or_default()
 }

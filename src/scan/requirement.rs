@@ -1,4 +1,5 @@
-//! `--require-none-on`: checks that no object needs an old key.
+//! Implements `scan --require-none-on`, which checks that no object in etcd depends on an old key
+//! encryption key (KEK), or that none is left unencrypted where encryption is expected.
 
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -8,22 +9,24 @@ use indicatif::HumanCount;
 use super::keys::ConfiguredKeys;
 use crate::control_plane::inventory::{Category, Inventory, Kek};
 
-/// The argument of `--require-none-on`.
+/// An argument of `--require-none-on`: a KEK, some of its versions, or `identity` (the provider
+/// that stores objects unencrypted).
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
+    /// The argument as the operator typed it.
     text: String,
-    kind: Kind,
+    kind: TargetKind,
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
-    /// A KEK, by its name.
+enum TargetKind {
+    /// A KEK, identified by name.
     Kek {
         name: String,
-        /// The first and the last version that is meant. `None` means all.
+        /// The first and last version, inclusive. `None` means all versions.
         versions: Option<(u32, u32)>,
     },
-    /// Unencrypted objects of [`Inventory::encrypted`] resources.
+    /// Unencrypted objects of the resources in [`Inventory::resources_to_encrypt`].
     Identity,
 }
 
@@ -31,12 +34,13 @@ enum Kind {
 #[derive(Debug)]
 pub(crate) struct Requirement {
     pub(crate) is_met: bool,
-    /// The result in words.
+    /// A description of the result for the operator.
     pub(crate) message: String,
 }
 
+/// An argument of `--require-none-on` that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is none of: the name of a KEK, NAME:vN, NAME:vN-vM, or identity")]
+#[error("{0:?} is not a valid target; expected a KEK name, NAME:vN, NAME:vN-vM, or identity")]
 pub(crate) struct InvalidTarget(String);
 
 // === impl Target ===
@@ -46,76 +50,90 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, InvalidTarget> {
         let error = || InvalidTarget(text.to_owned());
-        let kind = if text == "identity" {
-            Kind::Identity
-        } else {
-            let number = |text: &str| text.strip_prefix('v')?.parse::<u32>().ok();
-            let (name, versions) = match text.split_once(':') {
-                None => (text, None),
-                Some((name, versions)) => {
-                    let (first, last) = versions.split_once('-').unwrap_or((versions, versions));
-                    let range = number(first).zip(number(last)).filter(|(a, b)| 1 <= *a && a <= b);
-                    (name, Some(range.ok_or_else(error)?))
-                }
-            };
-            if name.is_empty() {
-                return Err(error());
-            }
-            Kind::Kek { name: name.to_owned(), versions }
+        if text == "identity" {
+            return Ok(Self { text: text.to_owned(), kind: TargetKind::Identity });
+        }
+
+        let (name, versions) = match text.split_once(':') {
+            None => (text, None),
+            Some((name, versions)) => (name, Some(parse_versions(versions).ok_or_else(error)?)),
         };
-        Ok(Self { text: text.to_owned(), kind })
+        if name.is_empty() {
+            return Err(error());
+        }
+        Ok(Self {
+            text: text.to_owned(),
+            kind: TargetKind::Kek { name: name.to_owned(), versions },
+        })
     }
 }
 
 impl Target {
-    /// Checks that no object needs the target, or may need it. Returns a text about the result. If
-    /// the target is a KEK, it must also be in the configuration, and not encrypt new objects.
+    /// Checks that no object needs, or might need, the target.
+    ///
+    /// If the target is a KEK, the check also fails in two other cases: the KEK is not in the
+    /// daemon's configuration, or the target is the entire primary KEK (not a range of its
+    /// versions), which still encrypts new objects.
     pub(super) fn check(
         &self,
         inventory: &Inventory,
         configured: Option<&ConfiguredKeys>,
     ) -> Requirement {
-        let encrypted = inventory.encrypted();
+        let encrypted_resources = inventory.resources_to_encrypt();
         let needs = |category: &Category| match &self.kind {
-            Kind::Kek { name, versions } => category.needs(name) && fits(category, *versions),
-            Kind::Identity => category.is_unencrypted() && encrypted.contains(&category.resource),
+            TargetKind::Kek { name, versions } => {
+                category.needs(name) && may_use_versions(category, *versions)
+            }
+            TargetKind::Identity => {
+                category.is_unencrypted() && encrypted_resources.contains(&category.resource)
+            }
         };
         let may_need = |category: &Category| match (&category.kek, &self.kind) {
             (Kek::Unknown, _) => true,
-            (Kek::Unnamed, Kind::Kek { versions, .. }) => fits(category, *versions),
-            // A name that is not configured may stand for any Transit key.
-            (Kek::Named(other), Kind::Kek { name, versions }) => {
-                let is_other = |configured: &ConfiguredKeys| {
-                    configured.contains(other) && !configured.may_be_same(name, other)
+            (Kek::Unnamed, TargetKind::Kek { versions, .. }) => {
+                may_use_versions(category, *versions)
+            }
+            // Objects that name another KEK may still need the target, because two KEKs can share a
+            // Transit key. A KEK that is not configured could refer to any Transit key.
+            (Kek::Named(other), TargetKind::Kek { name, versions }) => {
+                let is_different_key = |configured: &ConfiguredKeys| {
+                    configured.is_listed(other) && !configured.may_share_transit_key(name, other)
                 };
-                fits(category, *versions) && !configured.is_none_or(is_other)
+                may_use_versions(category, *versions) && !configured.is_none_or(is_different_key)
             }
             _ => false,
         };
+
         let mut problems = String::new();
         let needed = inventory.count(needs);
-        let maybe = inventory.count(|category| !needs(category) && may_need(category));
-        for (what, count) in [("need it", needed), ("may need it", maybe)] {
+        let possibly_needed = inventory.count(|category| !needs(category) && may_need(category));
+        for (relation, count) in [("need it", needed), ("may need it", possibly_needed)] {
             if count.objects > 0 {
-                let (objects, examples) = (HumanCount(count.objects), count.examples.join(", "));
-                let _ = write!(problems, "\n  objects that {what}: {objects}, such as {examples}");
+                let objects = HumanCount(count.objects);
+                let examples = count.examples.join(", ");
+                let _ =
+                    write!(problems, "\n  objects that {relation}: {objects}, such as {examples}");
             }
         }
-        if let Kind::Kek { name, versions } = &self.kind {
-            if !configured.is_some_and(|configured| configured.contains(name)) {
-                problems += "\n  it is neither in keyNames nor in `retired` of a configuration \
-                             (--config FILE): is it spelt right?";
-            } else if versions.is_none() && configured.is_some_and(|it| it.first() == name) {
-                problems += "\n  it is the first of keyNames, which encrypts new objects";
+
+        if let TargetKind::Kek { name, versions } = &self.kind {
+            if !configured.is_some_and(|configured| configured.is_listed(name)) {
+                problems += "\n  the key is not listed in keyNames or `retired` in the \
+                             configuration (--config FILE); check the spelling";
+            } else if versions.is_none()
+                && configured.is_some_and(|keys| keys.primary_kek_name() == name)
+            {
+                problems += "\n  the key is first in keyNames, so it encrypts new objects";
             }
         }
+
         let text = &self.text;
         let is_met = problems.is_empty();
         let message = if is_met {
             format!(
                 "--require-none-on {text}: passed\n  Before you trim a version or remove a key, \
-                 check that /readyz of every node shows the new key_id. A node that could not reach \
-                 Vault may still write with the old one."
+                 check that /readyz shows the new key_id on every node. A node that could not \
+                 reach Vault may still be encrypting with the old key."
             )
         } else {
             format!("--require-none-on {text}: failed{problems}")
@@ -124,8 +142,18 @@ impl Target {
     }
 }
 
-/// Whether the objects need one of these versions, or may need one.
-fn fits(category: &Category, versions: Option<(u32, u32)>) -> bool {
+/// Parses `vN` or `vN-vM` into the first and last version.
+fn parse_versions(text: &str) -> Option<(u32, u32)> {
+    let parse_version = |version: &str| version.strip_prefix('v')?.parse::<u32>().ok();
+    let (first_text, last_text) = text.split_once('-').unwrap_or((text, text));
+    let first = parse_version(first_text)?;
+    let last = parse_version(last_text)?;
+    (1 <= first && first <= last).then_some((first, last))
+}
+
+/// Whether the objects in `category` might use a key version in the range `versions`. Returns
+/// `true` if their version is unknown or no range is given.
+fn may_use_versions(category: &Category, versions: Option<(u32, u32)>) -> bool {
     let version = category.version.zip(versions);
     version.is_none_or(|(version, (first, last))| (first..=last).contains(&version))
 }
@@ -136,66 +164,74 @@ mod tests {
     use crate::control_plane::inventory::tests::v1;
     use crate::scan::keys::tests::keys;
 
-    fn inventory(ciphers: &[&str]) -> Inventory {
+    /// Builds an inventory with one KMS v1 Secret per ciphertext, plus an unencrypted Pod.
+    fn inventory(ciphertexts: &[&str]) -> Inventory {
         let mut inventory = Inventory::default();
-        for (n, cipher) in ciphers.iter().enumerate() {
+        for (n, ciphertext) in ciphertexts.iter().enumerate() {
             let key = format!("/registry/secrets/a/{n}");
-            inventory.add(key.as_bytes(), &v1("vault", cipher));
+            inventory.add(key.as_bytes(), &v1("vault", ciphertext));
         }
         inventory.add(b"/registry/pods/a/plain", b"k8s\0pod");
         inventory
     }
 
-    /// The result with the keys `new`, `kube`, and `again`, which may be the same as `kube`.
-    fn check(target: &str, ciphers: &[&str]) -> Result<String, String> {
+    /// Checks `target` against a configuration with the KEKs `new`, `kube` and `again`. The last
+    /// two share a Transit key. A fourth KEK, `gone`, is listed in the `retired` setting.
+    fn check(target: &str, ciphertexts: &[&str]) -> Result<String, String> {
         let configured = keys("[new, kube, { name: again, transitKey: kube }]");
         let result =
-            target.parse::<Target>().unwrap().check(&inventory(ciphers), Some(&configured));
+            target.parse::<Target>().unwrap().check(&inventory(ciphertexts), Some(&configured));
         if result.is_met { Ok(result.message) } else { Err(result.message) }
     }
 
     #[test]
-    fn rejects_what_no_object_can_need() {
+    fn rejects_invalid_targets() {
         assert!("kube:v3".parse::<Target>().is_ok());
-        for bad in ["", ":v1", "kube:", "kube:3", "kube:v", "kube:v0", "kube:v3-v2", "kube:v1-"] {
-            assert!(bad.parse::<Target>().is_err(), "{bad}");
+        for invalid in ["", ":v1", "kube:", "kube:3", "kube:v", "kube:v0", "kube:v3-v2", "kube:v1-"]
+        {
+            assert!(invalid.parse::<Target>().is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn counts_only_objects_that_need_the_target() {
-        let counted = ["kube:v1:AA", "kube:v2:AA", "new:v1:AA"];
+        let ciphertexts = ["kube:v1:AA", "kube:v2:AA", "new:v1:AA"];
         for (target, objects) in [("kube", 2), ("kube:v1", 1), ("kube:v1-v2", 2)] {
             let expected = format!(" failed\n  objects that need it: {objects}, such as /registry");
-            assert!(check(target, &counted).unwrap_err().contains(&expected), "{target}");
+            assert!(check(target, &ciphertexts).unwrap_err().contains(&expected), "{target}");
         }
         for target in ["kube:v3", "gone", "identity"] {
-            assert!(check(target, &counted).is_ok(), "{target}");
+            assert!(check(target, &ciphertexts).is_ok(), "{target}");
         }
     }
 
     #[test]
     fn fails_while_an_object_may_need_the_key() {
-        let maybe = "objects that may need it: 1, such as /registry/secrets/a/0";
-        for (target, cipher) in [
-            ("kube", "vault:v2:AA"), // names no key
+        let possibly_needed = "objects that may need it: 1, such as /registry/secrets/a/0";
+        for (target, ciphertext) in [
+            ("kube", "vault:v2:AA"), // does not name a KEK
             ("kube:v2", "vault:v2:AA"),
             ("kube", "again:v2:AA"), // may be the same Transit key
             ("kube", "lost:v2:AA"),  // not in the configuration
+            // A ciphertext that cannot be parsed might need any target.
             ("kube:v9", "damaged"),
             ("identity", "damaged"),
         ] {
-            assert!(check(target, &[cipher]).unwrap_err().contains(maybe), "{target}: {cipher}");
+            assert!(
+                check(target, &[ciphertext]).unwrap_err().contains(possibly_needed),
+                "{target}: {ciphertext}"
+            );
         }
-        for cipher in ["vault:v2:AA", "again:v2:AA", "lost:v2:AA", "new:v1:AA"] {
-            assert!(check("kube:v1", &[cipher]).is_ok(), "{cipher}");
+        // None of these can need `kube:v1`: each has another version or another Transit key.
+        for ciphertext in ["vault:v2:AA", "again:v2:AA", "lost:v2:AA", "new:v1:AA"] {
+            assert!(check("kube:v1", &[ciphertext]).is_ok(), "{ciphertext}");
         }
     }
 
     #[test]
-    fn fails_for_a_key_that_is_misspelt_or_in_use() {
-        assert!(check("kub", &[]).unwrap_err().contains("is it spelt right?"));
-        assert!(check("new", &[]).unwrap_err().contains("the first of keyNames"));
+    fn fails_for_a_key_that_is_misspelled_or_in_use() {
+        assert!(check("kub", &[]).unwrap_err().contains("check the spelling"));
+        assert!(check("new", &[]).unwrap_err().contains("first in keyNames"));
         let without_configuration = "kube".parse::<Target>().unwrap().check(&inventory(&[]), None);
         assert!(!without_configuration.is_met);
         assert!(without_configuration.message.contains("(--config FILE)"));

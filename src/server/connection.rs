@@ -1,4 +1,4 @@
-//! Accepts the connections of kube-apiserver.
+//! Accepts connections from kube-apiserver, and holds the state of each connection.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,74 +18,109 @@ use tonic::transport::server::Connected;
 use super::authority::RewriteAuthority;
 use super::socket::BoundSocket;
 use crate::keyring::KeyId;
-use crate::telemetry::logs::FailedCalls;
+use crate::telemetry::logs::FailureLog;
 
-/// The pause after a failed `accept`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed `accept`.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The most open connections of one process, so that a faulty client cannot use up the memory. A
-/// kube-apiserver opens one for each KMS provider in its encryption configuration.
-const MAX_CONNECTIONS: usize = 256;
+/// The maximum number of open connections per client process, so that a faulty client cannot
+/// exhaust memory. kube-apiserver opens one connection for each KMS provider in its
+/// EncryptionConfiguration.
+const MAX_CONNECTIONS_PER_PROCESS: usize = 256;
 
-static REFUSED: FailedCalls = FailedCalls::new(true);
+/// A rate-limited log of the connections that exceeded [`MAX_CONNECTIONS_PER_PROCESS`].
+static REJECTED_CONNECTIONS: FailureLog = FailureLog::at_error_level();
 
 /// An accepted connection.
 #[derive(Debug)]
 pub struct Connection {
     reader: RewriteAuthority<UnixStream>,
-    reported: Arc<ReportedKeyId>,
-    /// Shared by the connections of a process, to count them.
-    _process: Arc<()>,
+    reported_key_id: Arc<ReportedKeyId>,
+    _slot: ConnectionSlot,
 }
 
-/// The key_id that the last Status call of a connection returned, and when. tonic adds it, in an
-/// `Arc`, to the extensions of each request.
+/// The key ID that the last KMS v2 Status call on a connection returned, and the time of that call.
+/// tonic adds this value, in an `Arc`, to the extensions of each request.
 #[derive(Debug, Default)]
 pub struct ReportedKeyId(Mutex<Option<(Instant, KeyId)>>);
 
-/// Accepts connections until `stop` is cancelled, and then closes the socket. An error such as "too
-/// many open files" must not end the server, so this tries again.
+/// Counts one connection toward its client process's limit, until dropped. All connections from a
+/// process share one `Arc`, so the reference count is the number of connections, plus one for the
+/// entry in `Acceptor::slots_by_pid`.
+type ConnectionSlot = Arc<()>;
+
+/// Accepts connections, and enforces [`MAX_CONNECTIONS_PER_PROCESS`].
+struct Acceptor {
+    socket: BoundSocket,
+    slots_by_pid: HashMap<Option<i32>, ConnectionSlot>,
+}
+
+/// Accepts connections until `stop` is canceled, and then closes the socket.
 pub fn accept(
     socket: BoundSocket,
     stop: CancellationToken,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let processes = HashMap::<_, Arc<()>>::new();
-    let connections = stream::unfold((socket, processes), |(socket, mut processes)| async move {
-        let mut has_failed = false;
-        loop {
-            match socket.listener.accept().await {
-                Ok((stream, _)) => {
-                    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
-                    processes.retain(|_, process| Arc::strong_count(process) > 1);
-                    let process = Arc::clone(processes.entry(pid).or_default());
-                    if Arc::strong_count(&process) > MAX_CONNECTIONS + 1 {
-                        REFUSED.add(&format!(
-                            "process {} has {MAX_CONNECTIONS} open connections and gets no further one",
-                            pid.unwrap_or_default()
-                        ));
-                        continue;
-                    }
-                    tracing::debug!("Accepted a connection.");
-                    let (reader, reported) = (RewriteAuthority::new(stream), Arc::default());
-                    let connection = Connection { reader, reported, _process: process };
-                    return Some((Ok(connection), (socket, processes)));
-                }
-                Err(error) if !std::mem::replace(&mut has_failed, true) => tracing::warn!(
-                    "Cannot accept a connection; trying again: {error}. If too many files are open, \
-                     raise LimitNOFILE=."
-                ),
-                Err(_) => {}
-            }
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-        }
+    let acceptor = Acceptor { socket, slots_by_pid: HashMap::new() };
+    let connections = stream::unfold(acceptor, |mut acceptor| async move {
+        let connection = acceptor.next_connection().await;
+        Some((Ok(connection), acceptor))
     });
     connections.take_until(stop.cancelled_owned())
+}
+
+// === impl Acceptor ===
+
+impl Acceptor {
+    /// Waits for the next connection. Errors such as "too many open files" must not stop the
+    /// server, so they are logged once and retried.
+    async fn next_connection(&mut self) -> Connection {
+        let mut has_logged_error = false;
+        loop {
+            match self.socket.listener.accept().await {
+                Ok((stream, _)) => {
+                    if let Some(slot) = self.reserve_slot(&stream) {
+                        tracing::debug!("Accepted a connection.");
+                        let reader = RewriteAuthority::new(stream);
+                        return Connection { reader, reported_key_id: Arc::default(), _slot: slot };
+                    }
+                }
+                Err(error) => {
+                    if !has_logged_error {
+                        tracing::warn!(
+                            "Cannot accept a connection, retrying: {error}. If too many files are \
+                             open, raise LimitNOFILE= in the service unit."
+                        );
+                        has_logged_error = true;
+                    }
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Reserves a slot for the peer of `stream`. Returns `None` if that process is at its limit.
+    fn reserve_slot(&mut self, stream: &UnixStream) -> Option<ConnectionSlot> {
+        let open_connections = |slot: &ConnectionSlot| Arc::strong_count(slot) - 1;
+        self.slots_by_pid.retain(|_, slot| open_connections(slot) > 0);
+
+        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+        let slot = self.slots_by_pid.entry(pid).or_default();
+        if open_connections(slot) >= MAX_CONNECTIONS_PER_PROCESS {
+            REJECTED_CONNECTIONS.record(&format!(
+                "process {} has reached the limit of {MAX_CONNECTIONS_PER_PROCESS} open \
+                 connections",
+                pid.unwrap_or_default()
+            ));
+            return None;
+        }
+        Some(Arc::clone(slot))
+    }
 }
 
 // === impl Connection ===
 
 impl Connection {
-    fn writer(self: Pin<&mut Self>) -> Pin<&mut UnixStream> {
+    fn inner_stream(self: Pin<&mut Self>) -> Pin<&mut UnixStream> {
         Pin::new(&mut self.get_mut().reader.stream)
     }
 }
@@ -94,7 +129,7 @@ impl Connected for Connection {
     type ConnectInfo = Arc<ReportedKeyId>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        Arc::clone(&self.reported)
+        Arc::clone(&self.reported_key_id)
     }
 }
 
@@ -114,15 +149,15 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.writer().poll_write(cx, buf)
+        self.inner_stream().poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.writer().poll_flush(cx)
+        self.inner_stream().poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.writer().poll_shutdown(cx)
+        self.inner_stream().poll_shutdown(cx)
     }
 }
 
@@ -133,7 +168,7 @@ impl ReportedKeyId {
         *self.0.lock() = Some((Instant::now(), key_id));
     }
 
-    /// The key_id, if it was returned at most `max_age` ago.
+    /// Returns the key ID, if Status reported it at most `max_age` ago.
     pub(super) fn get(&self, max_age: Duration) -> Option<KeyId> {
         let reported = self.0.lock();
         let (at, key_id) = reported.as_ref()?;
@@ -148,21 +183,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_connections_of_a_process_are_limited() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("kms.sock");
+    async fn connections_are_limited_per_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kms.sock");
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
-        let socket = BoundSocket { listener, path: path.clone(), file: None };
+        let socket = BoundSocket { listener, path: path.clone(), owned_file: None };
         let mut accepted = std::pin::pin!(accept(socket, CancellationToken::new()));
         let mut open = Vec::new();
-        for _ in 0..MAX_CONNECTIONS {
+        for _ in 0..MAX_CONNECTIONS_PER_PROCESS {
             let client = UnixStream::connect(&path).await.unwrap();
             open.push((client, accepted.next().await.unwrap().unwrap()));
         }
-        let mut refused = UnixStream::connect(&path).await.unwrap();
+        let mut rejected = UnixStream::connect(&path).await.unwrap();
         let next = tokio::time::timeout(Duration::from_millis(100), accepted.next()).await;
         assert!(next.is_err());
-        assert_eq!(refused.read(&mut [0; 8]).await.unwrap(), 0);
+        assert_eq!(rejected.read(&mut [0; 8]).await.unwrap(), 0);
+        // Closing one connection makes room for another.
         open.pop();
         let _client = UnixStream::connect(&path).await.unwrap();
         accepted.next().await.unwrap().unwrap();

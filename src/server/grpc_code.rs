@@ -1,7 +1,7 @@
 //! Maps the errors of a call to gRPC status codes.
 //!
-//! kube-apiserver treats all codes alike; they are for people and dashboards. Error messages appear
-//! in logs and in the answers of the Kubernetes API, so they must not contain secrets or
+//! kube-apiserver treats all codes alike; the codes exist for people and dashboards. Error messages
+//! appear in logs and in Kubernetes API responses, so they must not contain secrets or
 //! ciphertexts.
 
 use tonic::{Code, Status};
@@ -12,8 +12,9 @@ use crate::text::shorten;
 use crate::transit::{Refusal, TransitCause, TransitError};
 use crate::vault::CallErrorKind;
 
-/// The most characters of a message, because HTTP/2 clients limit the size of trailers.
-const MAX_MESSAGE: usize = 1024;
+/// The maximum length of an error message, in characters. gRPC sends the message in a trailer, and
+/// HTTP/2 clients limit the size of trailers.
+const MAX_MESSAGE_CHARS: usize = 1024;
 
 impl From<NotServing> for Status {
     fn from(error: NotServing) -> Self {
@@ -23,20 +24,20 @@ impl From<NotServing> for Status {
 
 impl From<KeyringError> for Status {
     fn from(error: KeyringError) -> Self {
-        Self::new(keyring_code(&error), shorten(error.to_string(), MAX_MESSAGE))
+        Self::new(keyring_code(&error), shorten(error.to_string(), MAX_MESSAGE_CHARS))
     }
 }
 
 fn keyring_code(error: &KeyringError) -> Code {
     match error {
-        KeyringError::Unreadable(_)
-        | KeyringError::NoKekDecrypts(_)
-        | KeyringError::BadPlaintext(_)
+        KeyringError::InvalidCiphertext(_)
+        | KeyringError::NoMatchingKek(_)
+        | KeyringError::InvalidPlaintext(_)
         | KeyringError::LocalKey => Code::InvalidArgument,
         KeyringError::UnknownKek { .. } | KeyringError::Replaced { .. } => Code::FailedPrecondition,
         KeyringError::NotReady { .. }
         | KeyringError::VersionMissing { .. }
-        | KeyringError::Undecided(_) => Code::Unavailable,
+        | KeyringError::DecryptInconclusive(_) => Code::Unavailable,
         KeyringError::Transit { source, .. } => transit_code(source),
         KeyringError::VerificationFailed { .. } => Code::DataLoss,
     }
@@ -59,8 +60,8 @@ fn transit_code(error: &TransitError) -> Code {
         TransitCause::Unavailable(error) if matches!(error.kind, CallErrorKind::Deadline) => {
             Code::DeadlineExceeded
         }
-        TransitCause::Unavailable(_) | TransitCause::Crowded(_) => Code::Unavailable,
-        TransitCause::Unacceptable { .. } => Code::Internal,
+        TransitCause::Unavailable(_) | TransitCause::QueueFull(_) => Code::Unavailable,
+        TransitCause::InvalidResponse { .. } => Code::Internal,
     }
 }
 
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maps_errors_of_vault_to_grpc_codes() {
+    fn maps_vault_errors_to_grpc_codes() {
         let transit = |cause| KeyringError::Transit {
             kek: crate::config::settings::KekName::try_new("kube").unwrap(),
             source: Box::new(TransitError { mount: "transit".into(), key: "kube".into(), cause }),

@@ -1,15 +1,15 @@
 //! The KMS v1beta1 service.
 //!
-//! kube-apiserver calls Encrypt for each object that it writes. When it starts, it calls Decrypt
-//! for each object that it reads.
+//! kube-apiserver calls Encrypt for each object that it writes, to wrap that object's data
+//! encryption key (DEK). At startup, kube-apiserver calls Decrypt for each object that it reads.
 
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
 use super::CurrentKeyring;
-use super::layers::deadline_of;
-use crate::keyring::{DecryptHints, EncryptFor};
+use super::middleware::deadline::request_deadline;
+use crate::keyring::{DecryptHints, EncryptCaller};
 use crate::proto::v1beta1::key_management_service_server::KeyManagementService;
 use crate::proto::v1beta1::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, VersionRequest,
@@ -20,6 +20,7 @@ use crate::secret::Plaintext;
 /// The only version that kube-apiserver accepts from a KMS v1 plugin.
 const API_VERSION: &str = "v1beta1";
 
+/// Handles KMS v1 calls.
 pub struct Service {
     /// Each call uses the keyring that is current when it begins.
     pub keyring: Arc<dyn CurrentKeyring>,
@@ -29,7 +30,8 @@ pub struct Service {
 
 #[tonic::async_trait]
 impl KeyManagementService for Service {
-    /// Answers without Vault. kube-apiserver calls Version before its first Encrypt or Decrypt.
+    /// Responds without contacting Vault. kube-apiserver calls Version before its first Encrypt or
+    /// Decrypt.
     async fn version(
         &self,
         _: Request<VersionRequest>,
@@ -45,7 +47,7 @@ impl KeyManagementService for Service {
         &self,
         request: Request<DecryptRequest>,
     ) -> Result<Response<DecryptResponse>, Status> {
-        let deadline = deadline_of(request.extensions());
+        let deadline = request_deadline(request.extensions());
         let keyring = self.keyring.current()?;
         let hints = DecryptHints::default();
         let plaintext = keyring.decrypt(&request.get_ref().cipher, &hints, deadline).await?;
@@ -56,10 +58,10 @@ impl KeyManagementService for Service {
         &self,
         request: Request<EncryptRequest>,
     ) -> Result<Response<EncryptResponse>, Status> {
-        let deadline = deadline_of(request.extensions());
+        let deadline = request_deadline(request.extensions());
         let plaintext = Plaintext::new(request.into_inner().plain);
         let keyring = self.keyring.current()?;
-        let cipher = keyring.encrypt(&plaintext, EncryptFor::V1, deadline).await?.ciphertext;
-        Ok(Response::new(EncryptResponse { cipher }))
+        let ciphertext = keyring.encrypt(&plaintext, EncryptCaller::V1, deadline).await?.ciphertext;
+        Ok(Response::new(EncryptResponse { cipher: ciphertext }))
     }
 }

@@ -1,7 +1,8 @@
-//! What works, and what does not.
+//! Health reporting for the components of the daemon.
 //!
-//! Each module adds its [`Finding`]s to one list, which `/readyz`, `/statusz`, the metrics, systemd
-//! and the log show.
+//! A [`Finding`] describes the health of one component, such as a Vault cluster or a key encryption
+//! key (KEK). The findings of all modules are collected into one list, which feeds `/readyz`,
+//! `/statusz`, the metrics, `systemctl status` and the log.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,88 +10,109 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::logs::rounded;
+use super::logs::human_duration;
 use crate::text::one_line;
 
-/// How long a problem lasts before it is logged.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a problem must persist before it is logged.
+const LOG_DELAY: Duration = Duration::from_secs(1);
 
-/// The same for a problem that another one may cause. The cause is found earlier.
-const LONG_PATIENCE: Duration = Duration::from_secs(30);
+/// The log delay for a problem that may be a symptom of another problem. The longer delay leaves
+/// time to detect the underlying cause, which is then logged instead.
+const SYMPTOM_LOG_DELAY: Duration = Duration::from_secs(30);
 
-/// The state of one part of the daemon. The texts contain no secrets.
+/// The health of one component of the daemon. A finding never contains secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The part, such as `kek kube`.
+    /// The name of the component, such as `kek prod-1`.
     pub subject: String,
     pub level: Level,
-    /// The state, or what is wrong and what to do.
+    /// The component's state or, for a problem, what is wrong and how to fix it.
     pub text: String,
-    /// The subject that probably causes this problem.
+    /// The subject of another finding that is the likely cause of this problem.
     pub cause: Option<String>,
-    /// The problem is logged if it lasts this long.
-    patience: Duration,
+    /// How long the problem must persist before it is logged.
+    log_delay: Duration,
 }
 
+/// The severity of a [`Finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
+    /// The component is healthy.
     Ok,
-    /// Not known yet. This is normal for a few seconds, so it is not logged.
+    /// The state is not known yet. This is normal for a few seconds, so it is not logged.
     Pending,
-    /// Advice that does not indicate a problem in itself. It does not make `status` or `check` fail.
+    /// Advice rather than a problem. It does not cause the `status` or `check` command to fail.
     Notice,
-    /// Something needs attention, but works.
+    /// The component works, but needs attention.
     Warning,
-    /// Something does not work, and an operator must act.
+    /// The component does not work, and an operator must act.
     Error,
 }
 
-/// Logs when problems begin and end.
+/// Logs each problem when it starts, when its level changes, and when it is resolved.
 #[derive(Debug, Default)]
-pub struct ProblemLog(BTreeMap<String, Lasting>);
-
-/// A problem that has not ended.
-#[derive(Debug)]
-struct Lasting {
-    since: Instant,
-    /// The level that was logged last.
-    logged: Option<Level>,
+pub struct ProblemLog {
+    by_subject: BTreeMap<String, OngoingProblem>,
 }
 
-/// Everything that needs attention. A problem is left out while its cause is an error.
+/// A problem that has not been resolved yet.
+#[derive(Debug)]
+struct OngoingProblem {
+    since: Instant,
+    /// The level at which the problem was last logged. `None` if it has not been logged yet.
+    logged_level: Option<Level>,
+}
+
+/// Returns the findings that need attention. To report only root causes, a finding is omitted if
+/// the finding named by its `cause` has the level [`Level::Error`].
 pub fn problems(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
     let is_problem = |finding: &&Finding| !matches!(finding.level, Level::Ok | Level::Notice);
-    findings.iter().filter(is_problem).filter(|finding| !finding.is_explained(findings))
+    findings.iter().filter(is_problem).filter(|finding| !finding.is_explained_by(findings))
 }
 
 // === impl Finding ===
 
 impl Finding {
+    /// Creates a finding with no known cause.
     pub fn new(subject: impl Into<String>, level: Level, text: impl Into<String>) -> Self {
-        let (subject, text) = (subject.into(), text.into());
-        Self { subject, level, text, cause: None, patience: PATIENCE }
+        Self {
+            subject: subject.into(),
+            level,
+            text: text.into(),
+            cause: None,
+            log_delay: LOG_DELAY,
+        }
     }
 
-    /// Names the subject that probably causes this problem.
+    /// Marks this problem as a likely symptom of a problem in the component named `cause`. While
+    /// that component has an error, this finding is neither listed in [`problems`] nor logged.
     #[must_use]
-    pub fn because_of(self, cause: impl Into<String>) -> Self {
-        Self { cause: Some(cause.into()), patience: LONG_PATIENCE, ..self }
+    pub fn caused_by(self, cause: impl Into<String>) -> Self {
+        Self { cause: Some(cause.into()), log_delay: SYMPTOM_LOG_DELAY, ..self }
     }
 
-    /// Names the subject that contains this one. The problem is logged even if all of it fails.
+    /// Marks this component as part of the component named `parent`. While the parent has an error,
+    /// this finding is not listed in [`problems`], but it is still logged.
     #[must_use]
-    pub fn part_of(self, whole: impl Into<String>) -> Self {
-        Self { cause: Some(whole.into()), ..self }
+    pub fn part_of(self, parent: impl Into<String>) -> Self {
+        Self { cause: Some(parent.into()), ..self }
     }
 
-    /// Whether the cause is an error, too.
-    fn is_explained(&self, findings: &[Self]) -> bool {
+    /// Whether `findings` reports an error for this finding's cause.
+    fn is_explained_by(&self, findings: &[Self]) -> bool {
         let is_cause = |other: &Self| self.cause.as_ref() == Some(&other.subject);
         findings.iter().any(|other| is_cause(other) && other.level == Level::Error)
     }
+
+    /// Whether this finding should be logged if it persists.
+    fn should_log(&self, findings: &[Self]) -> bool {
+        let is_problem = matches!(self.level, Level::Notice | Level::Warning | Level::Error);
+        let may_be_symptom = self.log_delay == SYMPTOM_LOG_DELAY;
+        is_problem && !(may_be_symptom && self.is_explained_by(findings))
+    }
 }
 
-/// A line of `/readyz`.
+/// Formats the finding as a line of the `/readyz` response.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mark = match self.level {
@@ -99,7 +121,8 @@ impl fmt::Display for Finding {
             Level::Notice => '!',
             Level::Warning | Level::Error => '-',
         };
-        // The text may quote an answer of Vault, which must not add lines.
+        // The text may quote a response from Vault. Keep the text on one line, so that a line break
+        // in Vault's response cannot forge another finding.
         write!(f, "[{mark}] {}: {}", self.subject, one_line(&self.text))
     }
 }
@@ -107,38 +130,53 @@ impl fmt::Display for Finding {
 // === impl ProblemLog ===
 
 impl ProblemLog {
-    /// Logs what has changed since the last call.
+    /// Logs what has changed since the previous call.
     pub fn update(&mut self, findings: &[Finding]) {
-        let current = findings.iter().filter(|it| {
-            let is_problem = matches!(it.level, Level::Notice | Level::Warning | Level::Error);
-            is_problem && (it.patience == PATIENCE || !it.is_explained(findings))
-        });
-        let current: Vec<_> = current.collect();
-        self.0.retain(|subject, lasting| {
-            if lasting.logged.is_none() {
-                return current.iter().any(|problem| problem.subject == *subject);
-            }
-            let is_it = |it: &Finding| it.subject == *subject && it.level != Level::Ok;
-            let lasts = findings.iter().any(is_it);
-            if !lasts {
-                let duration = rounded(lasting.since.elapsed());
-                tracing::info!(%duration, "{subject}: ok again.");
-            }
-            lasts
-        });
-        for finding in current {
-            let begin = || Lasting { since: Instant::now(), logged: None };
-            let lasting = self.0.entry(finding.subject.clone()).or_insert_with(begin);
-            if lasting.since.elapsed() < finding.patience || lasting.logged == Some(finding.level) {
-                continue;
-            }
-            let (subject, text) = (&finding.subject, finding.text.trim_end_matches('.'));
-            match finding.level {
-                Level::Error => tracing::error!("{subject}: {text}."),
-                _ => tracing::warn!("{subject}: {text}."),
-            }
-            lasting.logged = Some(finding.level);
+        let problems: Vec<_> =
+            findings.iter().filter(|finding| finding.should_log(findings)).collect();
+        self.remove_resolved(findings, &problems);
+        for problem in problems {
+            self.log_if_due(problem);
         }
+    }
+
+    /// Stops tracking resolved problems, and logs the recovery of any that had been logged.
+    fn remove_resolved(&mut self, findings: &[Finding], problems: &[&Finding]) {
+        self.by_subject.retain(|subject, ongoing| {
+            if ongoing.logged_level.is_none() {
+                return problems.iter().any(|problem| problem.subject == *subject);
+            }
+
+            let persists = findings
+                .iter()
+                .any(|finding| finding.subject == *subject && finding.level != Level::Ok);
+            if !persists {
+                let duration = human_duration(ongoing.since.elapsed());
+                tracing::info!(%duration, "{subject}: recovered.");
+            }
+            persists
+        });
+    }
+
+    /// Tracks `problem`. Logs it once its log delay has passed, and again whenever its level
+    /// changes.
+    fn log_if_due(&mut self, problem: &Finding) {
+        let ongoing = self
+            .by_subject
+            .entry(problem.subject.clone())
+            .or_insert_with(|| OngoingProblem { since: Instant::now(), logged_level: None });
+        let is_due = ongoing.since.elapsed() >= problem.log_delay;
+        if !is_due || ongoing.logged_level == Some(problem.level) {
+            return;
+        }
+
+        let subject = &problem.subject;
+        let text = problem.text.trim_end_matches('.');
+        match problem.level {
+            Level::Error => tracing::error!("{subject}: {text}."),
+            _ => tracing::warn!("{subject}: {text}."),
+        }
+        ongoing.logged_level = Some(problem.level);
     }
 }
 
@@ -146,64 +184,72 @@ impl ProblemLog {
 mod tests {
     use tokio::time::sleep;
 
-    use super::super::logs::testing::Lines;
+    use super::super::logs::testing::CapturedLogs;
     use super::*;
 
-    fn cluster(level: Level) -> Finding {
-        Finding::new("cluster main", level, "no answer.")
+    fn cluster_finding(level: Level) -> Finding {
+        Finding::new("cluster main", level, "no response.")
     }
 
-    fn kek() -> Finding {
-        Finding::new("kek kube", Level::Error, "not usable").because_of("cluster main")
+    /// An error that may be a symptom of the problem in [`cluster_finding`].
+    fn kek_finding() -> Finding {
+        Finding::new("kek kube", Level::Error, "not usable").caused_by("cluster main")
     }
 
     #[test]
-    fn a_problem_with_a_known_cause_is_left_out() {
+    fn a_problem_is_omitted_while_its_cause_is_an_error() {
         let subjects = |findings: &[Finding]| {
             problems(findings).map(|problem| problem.subject.clone()).collect::<Vec<_>>()
         };
-        assert_eq!(subjects(&[cluster(Level::Error), kek()]), ["cluster main"]);
-        assert_eq!(subjects(&[cluster(Level::Warning), kek()]), ["cluster main", "kek kube"]);
-        assert_eq!(subjects(&[cluster(Level::Ok), kek()]), ["kek kube"]);
+        assert_eq!(subjects(&[cluster_finding(Level::Error), kek_finding()]), ["cluster main"]);
+        assert_eq!(
+            subjects(&[cluster_finding(Level::Warning), kek_finding()]),
+            ["cluster main", "kek kube"]
+        );
+        assert_eq!(subjects(&[cluster_finding(Level::Ok), kek_finding()]), ["kek kube"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_problem_has_one_line_at_each_end() {
-        let ((lines, _guard), mut log) = (Lines::collect(), ProblemLog::default());
+    async fn a_problem_is_logged_when_it_starts_and_ends() {
+        let (logs, _guard) = CapturedLogs::capture();
+        let mut problem_log = ProblemLog::default();
         for second in 0..80 {
-            let text = format!("refused {second} times.");
-            log.update(&[Finding::new("cluster main", Level::Error, text)]);
+            let text = format!("rejected {second} times.");
+            problem_log.update(&[Finding::new("cluster main", Level::Error, text)]);
             sleep(Duration::from_secs(1)).await;
         }
-        log.update(&[cluster(Level::Ok)]);
-        log.update(&[]);
-        let end = "INFO cluster main: ok again. duration=1m 20s";
-        assert_eq!(lines.take(), ["ERROR cluster main: refused 1 times.", end]);
+        problem_log.update(&[cluster_finding(Level::Ok)]);
+        problem_log.update(&[]);
+        let recovery = "INFO cluster main: recovered. duration=1m 20s";
+        assert_eq!(logs.take(), ["ERROR cluster main: rejected 1 times.", recovery]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_and_explained_problems_are_not_logged() {
-        let ((lines, _guard), mut log) = (Lines::collect(), ProblemLog::default());
-        log.update(&[cluster(Level::Error)]);
-        log.update(&[cluster(Level::Ok), kek()]);
+    async fn brief_problems_and_symptoms_are_not_logged() {
+        let (logs, _guard) = CapturedLogs::capture();
+        let mut problem_log = ProblemLog::default();
+        problem_log.update(&[cluster_finding(Level::Error)]);
+        problem_log.update(&[cluster_finding(Level::Ok), kek_finding()]);
         for second in 0..200 {
-            // The cause ends after 100 s.
+            // The cause is resolved after 100 s.
             let cause = if second < 100 { Level::Error } else { Level::Ok };
-            log.update(&[cluster(cause), kek()]);
+            problem_log.update(&[cluster_finding(cause), kek_finding()]);
             sleep(Duration::from_secs(1)).await;
-            let is_early = lines.take().iter().any(|line| line.contains("kek"));
-            assert_eq!(is_early, second == 130, "{second}");
+            // The symptom is logged once it has outlasted its cause by `SYMPTOM_LOG_DELAY`.
+            let was_logged = logs.take().iter().any(|line| line.contains("kek"));
+            assert_eq!(was_logged, second == 130, "{second}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_changed_level_is_logged_again() {
-        let ((lines, _guard), mut log) = (Lines::collect(), ProblemLog::default());
+        let (logs, _guard) = CapturedLogs::capture();
+        let mut problem_log = ProblemLog::default();
         for level in [Level::Warning, Level::Warning, Level::Error, Level::Error] {
-            log.update(&[cluster(level)]);
+            problem_log.update(&[cluster_finding(level)]);
             sleep(Duration::from_secs(1)).await;
         }
-        let line = |level| format!("{level} cluster main: no answer.");
-        assert_eq!(lines.take(), [line("WARN"), line("ERROR")]);
+        let line = |level| format!("{level} cluster main: no response.");
+        assert_eq!(logs.take(), [line("WARN"), line("ERROR")]);
     }
 }

@@ -1,8 +1,9 @@
 //! Logs to stderr, as text or JSON, with one line per event.
 //!
-//! Stderr is usually a pipe to journald or the container runtime, and writing blocks when the
-//! reader hangs. Calls must not wait for that. So a separate thread writes the lines from a bounded
-//! queue. When the queue is full, lines are dropped and counted, and a later line reports how many.
+//! Stderr is usually a pipe to journald or the container runtime, so a write blocks if that process
+//! stops reading. To keep logging from delaying KMS calls, a dedicated thread writes the lines from
+//! a bounded queue. When the queue is full, lines are dropped, and a later line reports how many
+//! were lost.
 
 mod failed_calls;
 #[cfg(test)]
@@ -21,65 +22,70 @@ use crate::clock::Deadline;
 use crate::config::settings::{LogFormat, LogSettings, parse_filter};
 use crate::text::one_line;
 
-pub use failed_calls::{FailedCalls, rounded};
+pub use failed_calls::{FailureLog, human_duration};
 
-/// The most lines in the queue: a few seconds of logs during an incident.
-const MAX_LINES: usize = 4_096;
+/// The maximum number of queued lines. This is enough for a few seconds of logs during an incident.
+const QUEUE_CAPACITY: usize = 4_096;
 
-/// Changes the filter while the process runs.
+/// How often a flush checks whether the queue is empty.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A handle for changing the log filter at runtime.
 #[derive(Clone, Debug)]
 pub struct LogControl {
     filter: reload::Handle<EnvFilter, Registry>,
-    pub(super) lines: LineQueue,
+    pub(super) queue: LineQueue,
 }
 
-/// Takes log lines without blocking.
+/// A writer that queues log lines without blocking.
 #[derive(Clone, Debug)]
 pub(super) struct LineQueue {
     sender: SyncSender<String>,
-    counts: Arc<Counts>,
+    counts: Arc<LineCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
-    /// Lines that are not written yet.
-    waiting: AtomicUsize,
-    /// Lines that were lost and not reported yet.
-    lost: AtomicUsize,
+struct LineCounts {
+    /// Lines that are queued but not yet written.
+    pending: AtomicUsize,
+    /// Lines that were dropped since the last warning about dropped lines.
+    dropped: AtomicUsize,
 }
 
-/// A layer that writes to `out`, and its control.
+/// Creates a layer that writes logs to `out`, and a handle to control it.
 pub(super) fn layer(
     settings: &LogSettings,
     out: impl Write + Send + 'static,
 ) -> io::Result<(impl Layer<Registry> + Send + Sync + 'static, LogControl)> {
     let filter = parse_filter(&settings.filter)?;
-    let lines = LineQueue::start(out)?;
-    let (filter, handle) = reload::Layer::<EnvFilter, Registry>::new(filter);
-    let control = LogControl { filter: handle, lines: lines.clone() };
-    let layer = tracing_subscriber::fmt::layer::<Registry>()
+    let queue = LineQueue::start(out)?;
+    let (reloadable_filter, handle) = reload::Layer::<EnvFilter, Registry>::new(filter);
+    let control = LogControl { filter: handle, queue: queue.clone() };
+
+    let formatter = tracing_subscriber::fmt::layer::<Registry>()
         .with_ansi(false)
-        .with_writer(move || lines.clone());
+        .with_writer(move || queue.clone());
     let layer = match settings.format {
-        LogFormat::Text => layer.boxed(),
-        LogFormat::Json => layer.json().flatten_event(true).boxed(),
+        LogFormat::Text => formatter.boxed(),
+        LogFormat::Json => formatter.json().flatten_event(true).boxed(),
     };
-    // Logs do not need spans. Without this filter, spans would be created even while traces are
-    // off.
+
+    // Logs do not need spans. Without this filter, spans would be created even when tracing is
+    // disabled.
     let events_only = filter_fn(|metadata| metadata.is_event());
-    Ok((layer.with_filter(filter.and(events_only)), control))
+    Ok((layer.with_filter(reloadable_filter.and(events_only)), control))
 }
 
 /// Writes lines until every [`LineQueue`] is dropped.
-fn write_lines(mut out: impl Write, lines: &Receiver<String>, counts: &Counts) {
+fn write_lines(mut out: impl Write, lines: &Receiver<String>, counts: &LineCounts) {
     for line in lines {
-        // If stderr is closed, there is no place to report the error.
+        // If stderr is closed, there is nowhere to report the error.
         drop(out.write_all(line.as_bytes()));
-        let lost = counts.lost.swap(0, Ordering::Relaxed);
-        if lost > 0 {
-            tracing::warn!(lines = lost, "Log lines were lost.");
+        let dropped = counts.dropped.swap(0, Ordering::Relaxed);
+        if dropped > 0 {
+            tracing::warn!(lines = dropped, "Dropped log lines because the log queue was full.");
         }
-        counts.waiting.fetch_sub(1, Ordering::Release);
+        counts.pending.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -89,10 +95,11 @@ impl LogControl {
     /// Applies a new filter.
     ///
     /// # Errors
-    /// When the filter is invalid. Then nothing changes.
+    /// Fails if the filter is invalid, in which case the current filter stays in effect.
     pub fn apply(&self, settings: &LogSettings) -> io::Result<()> {
         let filter = parse_filter(&settings.filter)?;
-        // This only fails when the subscriber was dropped, and then there are no logs.
+        // This fails only if the subscriber has been dropped, in which case the filter no longer
+        // matters.
         drop(self.filter.reload(filter));
         Ok(())
     }
@@ -101,36 +108,36 @@ impl LogControl {
 // === impl LineQueue ===
 
 impl LineQueue {
-    /// Starts the thread that writes to `out`. The thread ends when the last clone of the queue is
+    /// Starts the thread that writes to `out`. The thread exits when the last clone of the queue is
     /// dropped.
     fn start(out: impl Write + Send + 'static) -> io::Result<Self> {
-        let (sender, lines) = sync_channel(MAX_LINES);
-        let counts = Arc::new(Counts::default());
-        let counted = Arc::clone(&counts);
+        let (sender, lines) = sync_channel(QUEUE_CAPACITY);
+        let counts = Arc::new(LineCounts::default());
+        let writer_counts = Arc::clone(&counts);
         std::thread::Builder::new()
             .name("logs".to_owned())
-            .spawn(move || write_lines(out, &lines, &counted))?;
+            .spawn(move || write_lines(out, &lines, &writer_counts))?;
         Ok(Self { sender, counts })
     }
 
     /// Waits until all lines in the queue are written, or until `deadline`.
     pub(super) async fn flush(&self, deadline: Deadline) {
-        while self.counts.waiting.load(Ordering::Acquire) > 0 && !deadline.remaining().is_zero() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+        while self.counts.pending.load(Ordering::Acquire) > 0 && !deadline.remaining().is_zero() {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     }
 }
 
 impl Write for LineQueue {
-    /// Queues the text of one event. If the queue is full, it is lost and counted.
+    /// Queues one formatted event. If the queue is full, the event is dropped and counted.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        // A line break in a value must not forge another line.
+        // A line break in a value must not be able to forge another log line.
         let line = format!("{}\n", one_line(text.trim_end()));
-        self.counts.waiting.fetch_add(1, Ordering::Relaxed);
+        self.counts.pending.fetch_add(1, Ordering::Relaxed);
         if self.sender.try_send(line).is_err() {
-            self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
-            self.counts.lost.fetch_add(1, Ordering::Relaxed);
+            self.counts.pending.fetch_sub(1, Ordering::Relaxed);
+            self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(event.len())
     }

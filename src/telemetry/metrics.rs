@@ -1,10 +1,13 @@
-//! The table of all metrics, and the functions [`add`], [`record`] and [`set`] that change them.
+//! The table of all metrics, and the functions that update them: [`add`], [`record`] and [`set`].
 //!
-//! Names follow OpenTelemetry's conventions. `/metrics` shows them with Prometheus names: `a.b.c`
-//! with unit `s` becomes `a_b_c_seconds`, and counters end in `_total`.
+//! Metric names follow the OpenTelemetry conventions. `/metrics` translates them to Prometheus
+//! names: `a.b.c` with unit `s` becomes `a_b_c_seconds`, and counters end in `_total`.
 //!
-//! The SDK stores at most 2,000 combinations of label values per metric, and counts further ones under
-//! `otel_metric_overflow`.
+//! The OpenTelemetry SDK stores at most 2,000 label combinations per metric, and aggregates any
+//! others under `otel_metric_overflow`.
+//!
+//! The doc comments in the table become the help texts and the rows of `docs/metrics.md`.
+//! `metrics/introduction.md` defines the terms used in those comments.
 
 use std::sync::LazyLock;
 
@@ -12,46 +15,46 @@ use opentelemetry::KeyValue;
 use opentelemetry::metrics::{Counter, Gauge, Histogram, Meter, MeterProvider, UpDownCounter};
 use opentelemetry_sdk::metrics::SdkMeterProvider;
 
-/// The properties of a metric.
+/// The name, type and other metadata of a metric.
 #[derive(Debug)]
-pub struct Description {
+pub struct Definition {
     pub metric: Metric,
     /// The OpenTelemetry name.
     pub name: &'static str,
     /// The unit in UCUM notation. `{call}` means a number of calls.
     pub unit: &'static str,
-    /// What is measured.
+    /// The help text.
     pub description: &'static str,
-    /// The type.
     pub kind: Kind,
-    /// The names of its labels.
+    /// The label names.
     pub labels: &'static [&'static str],
 }
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
-    /// A number that only grows. Use [`add`].
+    /// A value that only increases. Update it with [`add`].
     Counter,
-    /// A number that grows and shrinks. Use [`add`].
+    /// A value that increases and decreases. Update it with [`add`].
     UpDownCounter,
-    /// A distribution in buckets with these upper bounds. Use [`record`].
+    /// A distribution with the given upper bucket bounds. Update it with [`record`].
     Histogram(&'static [f64]),
-    /// The latest value. Use [`set`].
+    /// The most recent value. Update it with [`set`].
     Gauge,
 }
 
-/// Buckets from 0.1 ms (answers from memory) to 5 s (above the deadline of kube-apiserver).
-const SECONDS: &[f64] = &[
+/// Buckets from 0.1 ms (a call served from memory) to 5 s (longer than kube-apiserver's deadline).
+const DURATION_BUCKETS: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
 ];
 
-/// Buckets up to the largest batch.
-const SIZES: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 190.0];
+/// Buckets up to 190, which is `MAX_BATCH_SIZE` in `transit::batch`.
+const BATCH_SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 190.0];
 
-/// Labels that name a part of the daemon, such as a cluster. When the part no longer exists,
-/// [`render`] leaves out its series.
-const PARTS: &[&str] = &["check", "cluster", "endpoint", "kek", "key_id"];
+/// Labels whose values can go out of use while the daemon runs. Together they identify a series'
+/// *component*: a `/readyz` check, a Vault cluster or endpoint, a key encryption key (KEK), or a
+/// key ID. [`render`] omits the series of components that no longer exist.
+const COMPONENT_LABELS: &[&str] = &["check", "cluster", "endpoint", "kek", "key_id"];
 
 /// Generates [`Metric`] and [`METRICS`] from one table.
 macro_rules! metrics {
@@ -66,7 +69,7 @@ macro_rules! metrics {
         }
 
         /// All metrics, in the order of [`Metric`].
-        pub const METRICS: &[Description] = &[$(Description {
+        pub const METRICS: &[Definition] = &[$(Definition {
             metric: Metric::$variant,
             name: $name,
             unit: $unit,
@@ -78,76 +81,87 @@ macro_rules! metrics {
 }
 
 metrics! {
-    /// Whether `/readyz` answers 200: 1 or 0. It does while KMS v2 Status is `ok`.
+    /// 1 if `/readyz` returns 200, otherwise 0. It returns 200 while the KMS v2 Status call reports
+    /// `ok`.
     Ready = Kind::Gauge, "vault_kms_proxy.ready", "{state}", [];
-    /// Whether a check of `/readyz` succeeds: 1 or 0. The check `status` is KMS v2 Status.
+    /// 1 if a `/readyz` check passes, otherwise 0. The check named `status` reports the result of
+    /// the KMS v2 Status call.
     CheckOk = Kind::Gauge, "vault_kms_proxy.check_ok", "{state}", ["check"];
-    /// 1 for the key_id of the key version that encrypts, as KMS v2 Status reports it.
+    /// Always 1. `key_id` identifies the key version that is used for encryption, as reported by
+    /// KMS v2 Status.
     KeyInfo = Kind::Gauge, "vault_kms_proxy.key_info", "{key}", ["key_id"];
     /// Duration of calls from kube-apiserver.
-    CallDuration = Kind::Histogram(SECONDS), "vault_kms_proxy.call.duration", "s",
+    CallDuration = Kind::Histogram(DURATION_BUCKETS), "vault_kms_proxy.call.duration", "s",
         ["api", "method", "code"];
-    /// Calls from kube-apiserver in flight.
+    /// Number of in-flight calls from kube-apiserver.
     CallsInFlight = Kind::UpDownCounter, "vault_kms_proxy.calls.in_flight", "{call}", ["api"];
-    /// Duration of requests to Vault. The reason is `first`, `retry` after a failed request, or
-    /// `hedge` in parallel to a slow one.
-    VaultRequestDuration = Kind::Histogram(SECONDS), "vault_kms_proxy.vault.request.duration", "s",
+    /// Duration of requests to Vault. `reason` is `first` for the first attempt, `retry` after a
+    /// failed attempt, or `hedge` for a request sent in parallel with a slow one.
+    VaultRequestDuration = Kind::Histogram(DURATION_BUCKETS),
+        "vault_kms_proxy.vault.request.duration", "s",
         ["cluster", "endpoint", "verb", "reason", "outcome"];
-    /// Whether the circuit breaker of a Vault endpoint is open: 1, or 0 when it is closed.
+    /// Whether a Vault endpoint's circuit breaker is open (1) or closed (0).
     CircuitOpen = Kind::Gauge, "vault_kms_proxy.endpoint.circuit_open", "{state}",
         ["cluster", "endpoint"];
-    /// The role of a Vault endpoint: 0 unknown, 1 active, 2 standby, 3 performance standby,
-    /// 4 sealed, 5 not initialised, 6 disaster recovery secondary, 7 removed from its cluster.
+    /// The role of a Vault endpoint: 0 unknown, 1 active, 2 standby, 3 performance standby, 4
+    /// sealed, 5 not initialized, 6 disaster recovery secondary, 7 removed from its cluster.
     EndpointRole = Kind::Gauge, "vault_kms_proxy.endpoint.role", "{role}", ["cluster", "endpoint"];
-    /// Reloads of changed certificate files. The result is `ok` or `failed`.
+    /// Number of attempts to reload the certificate files after a change. `result` is `ok` or
+    /// `failed`.
     TlsReloads = Kind::Counter, "vault_kms_proxy.tls.reloads", "{reload}", ["cluster", "result"];
-    /// Whether the certificate files can be used: 1, or 0 while changed ones are rejected.
+    /// Whether the certificate files are usable (1), or have changed and were rejected (0).
     TlsFilesOk = Kind::Gauge, "vault_kms_proxy.tls.files_ok", "{state}", ["cluster"];
-    /// Time at which the certificate of a Vault endpoint expires, in seconds since 1970.
+    /// Unix time at which a Vault endpoint's certificate expires.
     CertificateExpiry = Kind::Gauge, "vault_kms_proxy.certificate.expiry.timestamp", "s",
         ["cluster", "endpoint"];
-    /// Time at which the client certificate expires, in seconds since 1970.
+    /// Unix time at which the client certificate expires.
     ClientCertificateExpiry = Kind::Gauge, "vault_kms_proxy.client_certificate.expiry.timestamp",
         "s", ["cluster"];
-    /// Logins to Vault.
+    /// Number of attempts to log in to Vault.
     Logins = Kind::Counter, "vault_kms_proxy.logins", "{login}", ["cluster", "method", "result"];
-    /// Time at which the token expires unless it is renewed, in seconds since 1970.
+    /// Unix time at which the Vault token expires unless it is renewed.
     TokenExpiry = Kind::Gauge, "vault_kms_proxy.token.expiry.timestamp", "s", ["cluster"];
-    /// The TTL that the token got when it was created. 0 if it never expires, or if
-    /// Vault does not report it.
+    /// The TTL that the Vault token was created with. 0 if the token never expires, or if Vault
+    /// does not report a TTL.
     TokenTtl = Kind::Gauge, "vault_kms_proxy.token.ttl", "s", ["cluster"];
-    /// The active version of the KEK.
+    /// The KEK version that is used for encryption.
     ActiveKeyVersion = Kind::Gauge, "vault_kms_proxy.kek.active_version", "{version}", ["kek"];
-    /// Until when the KEK encrypts without Vault, in seconds since 1970. 0 if it cannot. Only with
-    /// `outage.enabled`.
+    /// Unix time until which this KEK can be used for encryption while Vault is unavailable. 0 if
+    /// encryption would fail without Vault. Present only if `outage.enabled` is true.
     ProtectedUntil = Kind::Gauge, "vault_kms_proxy.outage.protected_until.timestamp", "s", ["kek"];
-    /// 1 if this node has a seal key that cannot be used, so that outage protection does not survive a reboot.
-    /// Only with `outage.enabled`.
+    /// 1 if this control plane node's seal key is unusable, in which case outage protection does
+    /// not survive a reboot. The seal key encrypts the local keys on disk, and is unrelated to
+    /// Vault's seal. Present only if `outage.enabled` is true.
     SealKeyLost = Kind::Gauge, "vault_kms_proxy.outage.seal_key_lost", "{state}", ["kek"];
-    /// Reloads of the configuration.
+    /// Number of configuration reloads.
     Reloads = Kind::Counter, "vault_kms_proxy.reloads", "{reload}", ["result"];
-    /// Panics in calls and background tasks. Each one is a bug.
+    /// Number of panics in calls and background tasks. Every panic is a bug.
     Panics = Kind::Counter, "vault_kms_proxy.panics", "{panic}", [];
-    /// Reads of a KEK's metadata.
+    /// Number of attempts to fetch a KEK's metadata from Vault.
     MetadataReads = Kind::Counter, "vault_kms_proxy.kek.metadata_reads", "{read}",
         ["kek", "result"];
-    /// Decrypt calls that need another key. The reason is `unknown_key` if the key is not
-    /// configured, or `wrong_key` if Vault rejects the ciphertext.
+    /// Number of Decrypt calls that failed because no configured KEK can decrypt the data. `reason`
+    /// is `unknown_key` if the ciphertext names a KEK that is not configured, or `wrong_key` if
+    /// Vault rejects the ciphertext.
     Undecryptable = Kind::Counter, "vault_kms_proxy.undecryptable", "{request}", ["reason"];
-    /// Whether a key version is lost, or the key was replaced: 1 or 0.
+    /// 1 if the KEK's Transit key was replaced or is missing a version that this control plane node
+    /// has used, otherwise 0.
     KeyLost = Kind::Gauge, "vault_kms_proxy.kek.lost", "{state}", ["kek"];
-    /// Whether the last reload succeeded: 1, or 0 when it was rejected.
+    /// Whether the last configuration reload succeeded (1) or was rejected (0).
     LastReloadOk = Kind::Gauge, "vault_kms_proxy.config.last_reload_successful", "{state}", [];
-    /// When `reencrypt` or `enable` last completed a scan of etcd on this node, in seconds since 1970. Absent where encryption is not enabled, or a scan cannot work.
+    /// Unix time at which `reencrypt` or `enable` last completed a scan of etcd on this node.
+    /// Absent if encryption is not enabled, or if this node cannot run scans.
     ScanTime = Kind::Gauge, "vault_kms_proxy.scan.timestamp", "s", [];
-    /// Objects in that scan that did not match the EncryptionConfiguration and the current key.
+    /// Number of objects that still needed re-encryption in the last scan of etcd, because they
+    /// were not stored with the current provider or key.
     StaleObjects = Kind::Gauge, "vault_kms_proxy.scan.stale_objects", "{object}", [];
-    /// 1 if the last run of the timer found this `kind` of drift, otherwise 0. `command` is the command to run.
+    /// 1 if the last drift check found this `kind` of drift, otherwise 0. The `command` label is
+    /// the command that repairs the drift or explains what to change.
     Drift = Kind::Gauge, "vault_kms_proxy.drift", "{state}", ["kind", "command"];
-    /// Number of calls in one request to Vault.
-    BatchSize = Kind::Histogram(SIZES), "vault_kms_proxy.batch.size", "{call}",
+    /// Number of calls batched into one request to Vault.
+    BatchSize = Kind::Histogram(BATCH_SIZE_BUCKETS), "vault_kms_proxy.batch.size", "{call}",
         ["cluster", "verb"];
-    /// Calls in the batch queue.
+    /// Number of calls waiting in the batch queue.
     BatchQueued = Kind::UpDownCounter, "vault_kms_proxy.batch.queued", "{call}",
         ["cluster", "verb"];
 }
@@ -168,7 +182,8 @@ enum Instrument {
 
 static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(|| {
     let instruments = Instruments::new();
-    // Prometheus's `increase` misses the first event of a counter that did not begin with 0.
+    // Export these counters as 0 from the start. Otherwise, Prometheus's `increase` would miss
+    // their first increment.
     instruments.add(Metric::Panics, 0, &[]);
     for reason in ["unknown_key", "wrong_key"] {
         instruments.add(Metric::Undecryptable, 0, &[KeyValue::new("reason", reason)]);
@@ -176,28 +191,32 @@ static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(|| {
     instruments
 });
 
-/// Stands for NaN in a gauge. The SDK ignores NaN, and would keep the previous value.
+/// Marks a gauge as having no value, so that [`render`] omits it. Callers pass NaN to [`set`], but
+/// it is stored as this value, because the SDK ignores NaN and keeps the previous value.
 const UNSET: f64 = f64::MIN;
 
-/// Adds `value` to a counter or an up-down counter. Counters accept no negative value.
+/// Adds `value` to a counter or an up-down counter. For a counter, `value` must not be negative.
 pub fn add(metric: Metric, value: i64, labels: &[KeyValue]) {
     INSTRUMENTS.add(metric, value, labels);
 }
 
-/// Adds a value to a histogram.
+/// Records an observation in a histogram.
 pub fn record(metric: Metric, value: f64, labels: &[KeyValue]) {
     INSTRUMENTS.record(metric, value, labels);
 }
 
-/// Sets a gauge. NaN removes its series.
+/// Sets a gauge. Setting it to NaN removes the series.
 pub fn set(metric: Metric, value: f64, labels: &[KeyValue]) {
     INSTRUMENTS.record(metric, value, labels);
 }
 
-/// The current values in Prometheus text format. Leaves out gauges that are NaN, and the series of
-/// clusters, endpoints, KEKs, key_ids and checks that do not exist any more. `exists` gets labels
-/// such as `kek=kube` or `cluster=default,endpoint=https://vault:8200`, and returns whether that
-/// part still exists.
+/// Renders the current values in the Prometheus text format.
+///
+/// Omits gauges that were set to NaN. Also omits stale series: those whose Vault cluster, endpoint,
+/// KEK, key ID or `/readyz` check no longer exists.
+///
+/// `exists` receives those labels of a series, such as `kek=prod-1` or
+/// `cluster=default,endpoint=https://vault:8200`, and returns whether what they name still exists.
 pub fn render(exists: impl Fn(&str) -> bool) -> String {
     INSTRUMENTS.render(exists)
 }
@@ -243,12 +262,15 @@ impl Instruments {
         let mut families = self.registry.gather();
         for family in &mut families {
             family.mut_metric().retain(|series| {
-                let labels = series.get_label().iter();
-                let labels = labels.filter(|label| PARTS.contains(&label.name()));
-                let labels = labels.map(|label| format!("{}={}", label.name(), label.value()));
-                let part = labels.collect::<Vec<_>>().join(",");
+                let component = series
+                    .get_label()
+                    .iter()
+                    .filter(|label| COMPONENT_LABELS.contains(&label.name()))
+                    .map(|label| format!("{}={}", label.name(), label.value()))
+                    .collect::<Vec<_>>()
+                    .join(",");
                 let is_set = series.get_gauge().get_value() != UNSET;
-                is_set && (part.is_empty() || exists(&part))
+                is_set && (component.is_empty() || exists(&component))
             });
         }
         families.retain(|family| !family.get_metric().is_empty());
@@ -261,9 +283,9 @@ impl Instruments {
 // === impl Instrument ===
 
 impl Instrument {
-    fn new(meter: &Meter, metric: &Description) -> Self {
-        let Description { name, unit, description, kind, .. } = *metric;
-        // This is a macro because the builders have different types.
+    fn new(meter: &Meter, metric: &Definition) -> Self {
+        let Definition { name, unit, description, kind, .. } = *metric;
+        // A macro rather than a function, because the builders have different types.
         macro_rules! build {
             ($builder:expr) => {
                 $builder.with_unit(unit).with_description(description).build()

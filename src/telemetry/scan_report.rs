@@ -1,7 +1,15 @@
-//! What the last run of `reencrypt`, `enable` or `disable` on this node found.
+//! The results of the last `reencrypt`, `enable` or `disable` run on this control plane node.
 //!
-//! The daemon knows nothing about etcd or kube-apiserver. The commands leave this report in its `stateDir`, and the
-//! daemon publishes it in `status` and in its metrics.
+//! The daemon has no access to etcd or the Kubernetes API. These commands do, so they write this
+//! report to the daemon's `stateDir`, and the daemon publishes the report through the `status`
+//! command and the metrics.
+//!
+//! The report covers two checks, which a systemd timer repeats every hour by running `reencrypt`:
+//!
+//! - A *scan* reads the objects in etcd to find out how each one is encrypted. A scan is *clean* if
+//!   no object needs to be re-encrypted and Vault can decrypt every encrypted object.
+//! - A drift check looks for *drift*: a change to the control plane that conflicts with the
+//!   encryption that the operator set up with `enable`. [`DriftKind`] lists the cases.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,61 +21,70 @@ use serde::{Deserialize, Serialize};
 use strum::IntoEnumIterator as _;
 
 use super::findings::{Finding, Level};
-use super::logs::rounded;
+use super::logs::human_duration;
 use super::metrics::{Metric, set};
 use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
 
-const FILE: &str = "scan.json";
+const FILE_NAME: &str = "scan.json";
 const MAX_BYTES: u64 = 1 << 20;
 
-/// The subject of the report's finding.
+/// The subject (component name) of the health [`Finding`] that summarizes the report in `/readyz`
+/// and in the output of the `status` command.
 pub(crate) const SUBJECT: &str = "encryption";
 
-/// How long a completed scan may be missing before that is reported. One failed run, or one that is still running, is not.
-const SCAN_LIMIT: Duration = Duration::from_secs(2 * 3_600);
+/// How long the node may go without a completed scan before the scan counts as overdue. The limit
+/// leaves room for one failed hourly run, or for a run that is still in progress.
+const SCAN_OVERDUE_AFTER: Duration = Duration::from_secs(2 * 3_600);
 
-/// The report. The default value means that no scan is expected on this node.
+/// The contents of `scan.json`. The default value means that no scan is expected on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ScanReport {
-    /// When a run first found that encryption is enabled. `None` if it is not, or if a scan cannot work here.
+    /// When a run first found encryption to be enabled. Scans are expected from then on. `None` if
+    /// encryption is not enabled, or if this node cannot run scans.
     pub(crate) expected_since: Option<UnixSeconds>,
-    /// When [`Self::drift`] was detected.
+    /// When the node was last checked for drift.
     pub(crate) checked_at: Option<UnixSeconds>,
+    /// The drift that the last check found.
     pub(crate) drift: Vec<ReportedDrift>,
     /// Why the last run failed.
     pub(crate) error: Option<String>,
+    /// The most recent scan that completed.
     pub(crate) last_scan: Option<CompletedScan>,
-    /// Present if the last scan was clean.
+    /// Allows the next run to skip the full scan. Set only if the last scan was clean.
     pub(crate) baseline: Option<Baseline>,
 }
 
-/// A scan that read every object that the EncryptionConfiguration covers.
+/// A scan that read every object covered by the EncryptionConfiguration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CompletedScan {
     pub(crate) time: UnixSeconds,
-    /// The number of objects that do not match the EncryptionConfiguration and the current key.
+    /// The number of objects that need re-encryption, because they are not stored with the current
+    /// provider or key.
     pub(crate) stale_objects: u64,
-    /// Whether every object that the daemon has encrypted uses the current key, including objects of resources that
-    /// the run could not re-encrypt.
+    /// Whether every object encrypted by the daemon uses the current key. Resources that the run
+    /// could not re-encrypt are also taken into account.
     pub(crate) all_on_current_key: bool,
 }
 
-/// The circumstances of a clean scan. While they stay the same, the next run has less to read.
+/// The conditions under which a full scan was clean. As long as they still hold, the next run scans
+/// only the encrypted resources instead of all of etcd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Baseline {
     /// The SHA-256 of the EncryptionConfiguration.
     pub(crate) file_hash: String,
+    /// The daemon's KMS v2 key ID at the time of the scan.
     pub(crate) key_id: String,
-    /// When all of etcd was last read.
+    /// When etcd was last scanned in full.
     pub(crate) full_scan_at: UnixSeconds,
-    /// The prefixes under which that scan found objects, such as `/registry/`.
+    /// The etcd key prefixes under which the full scan found objects, such as `/registry/`.
     pub(crate) etcd_prefixes: Vec<String>,
 }
 
+/// One instance of drift, as stored in the report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportedDrift {
     pub(crate) kind: DriftKind,
@@ -75,48 +92,58 @@ pub(crate) struct ReportedDrift {
     pub(crate) message: String,
 }
 
-/// The values of the label `kind` of the drift metric.
+/// The kinds of drift. These are also the values of the drift metric's `kind` label.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::EnumIter, strum::IntoStaticStr,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum DriftKind {
+    /// A kube-apiserver or its static Pod manifest lacks `--encryption-provider-config`.
     ManifestLostFlags,
+    /// kubeadm's ClusterConfiguration lacks `--encryption-provider-config`.
     KubeadmLostFlags,
+    /// The kube-apiservers have loaded different EncryptionConfigurations.
     FilesDiffer,
+    /// The EncryptionConfiguration lists the daemon's KMS provider but uses it only for decryption,
+    /// or a repair was left unfinished.
     HalfEnabled,
+    /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
     UnreadableObjects,
+    /// The EncryptionConfiguration lists a resource that does not exist.
     UnknownResource,
+    /// No scan has ever completed on this node, and the first one has failed or is overdue.
     NeverScanned,
 }
 
 // === impl ScanReport ===
 
 impl ScanReport {
-    /// Reads the report. Returns the default if there is none, or if it is damaged.
+    /// Reads the report. Returns the default if the file is missing or corrupt.
     pub(crate) fn read(state_dir: &Path) -> Self {
-        let Ok((json, metadata)) = file::read(&state_dir.join(FILE), MAX_BYTES) else {
+        let Ok((json, metadata)) = file::read(&state_dir.join(FILE_NAME), MAX_BYTES) else {
             return Self::default();
         };
         let mut report: Self = serde_json::from_slice(&json).unwrap_or_default();
-        // The daemon's user can replace the file, and must not be able to narrow what root scans.
+        // Ignore the baseline if another user owns the file. Otherwise, the daemon's user could
+        // replace the file so that the next scan, which runs as root, skips objects.
         if metadata.uid() != rustix::process::geteuid().as_raw() {
             report.baseline = None;
         }
         report
     }
 
-    /// Replaces the report.
+    /// Writes the report, replacing the previous one.
     ///
-    /// Root calls this, but the daemon's user owns `state_dir` and can replace any entry in it with a symbolic link.
-    /// So the file is changed only through its descriptor.
+    /// This runs as root, but the daemon's user owns `state_dir` and can replace any entry in it
+    /// with a symbolic link. To avoid following such a link, the file is modified only through its
+    /// file descriptor.
     pub(crate) fn write(&self, state_dir: &Path) -> io::Result<()> {
-        let path = file::resolve_trusted(state_dir)?.join(FILE);
+        let path = file::resolve_trusted(state_dir)?.join(FILE_NAME);
         file::replace(&path, &serde_json::to_vec_pretty(self)?, Access::PUBLIC)
     }
 
-    /// Records the result of a drift check that has succeeded.
+    /// Records the result of a successful drift check.
     pub(crate) fn set_drift(
         &mut self,
         drift: impl IntoIterator<Item = ReportedDrift>,
@@ -128,58 +155,67 @@ impl ScanReport {
         self.error = None;
     }
 
-    /// The recorded drift. If there is none, whether a scan should have completed by `now`.
-    fn problems(&self, now: UnixSeconds) -> Vec<ReportedDrift> {
+    /// Returns the recorded drift. If no drift was recorded, and the first scan has failed or is
+    /// overdue, returns [`DriftKind::NeverScanned`].
+    fn current_drift(&self, now: UnixSeconds) -> Vec<ReportedDrift> {
         let Some(expected_since) = self.expected_since else { return Vec::new() };
         if !self.drift.is_empty() || self.last_scan.is_some() {
             return self.drift.clone();
         }
         let cause = match &self.error {
             Some(error) => format!("The last attempt failed: {error}."),
-            None if now >= expected_since.plus(SCAN_LIMIT) => "No attempt finished.".into(),
+            None if now >= expected_since.plus(SCAN_OVERDUE_AFTER) => {
+                "No attempt has finished.".into()
+            }
             None => return Vec::new(),
         };
         let message = format!(
-            "No scan of etcd has completed on this node, so unencrypted objects would go unnoticed. \
-             {cause} Fix the cause, and run `vault-kms-proxy reencrypt`."
+            "No scan of etcd has completed on this node, so unencrypted objects would go \
+             unnoticed. {cause} Fix the cause, and run `vault-kms-proxy reencrypt`."
         );
         vec![ReportedDrift { kind: DriftKind::NeverScanned, message }]
     }
 
-    /// The line for `status` and `/readyz`. `None` if there is nothing to report.
+    /// Returns the finding for `status` and `/readyz`, or `None` if there is nothing to report.
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
         let mut sentences: Vec<_> =
-            self.problems(now).into_iter().map(|drift| drift.message).collect();
-        let stale = self.last_scan.map_or(0, |scan| scan.stale_objects);
-        if sentences.is_empty() && stale > 0 {
+            self.current_drift(now).into_iter().map(|drift| drift.message).collect();
+        let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
+        if sentences.is_empty() && stale_objects > 0 {
             sentences.push(format!(
-                "Objects that could not be re-encrypted: {stale}. Run `vault-kms-proxy reencrypt` \
-                 to see why."
+                "{stale_objects} object(s) could not be re-encrypted. To see why, run \
+                 `vault-kms-proxy reencrypt`."
             ));
         }
-        let is_overdue = self.last_scan.is_some_and(|scan| now >= scan.time.plus(SCAN_LIMIT));
+
+        let is_overdue =
+            self.last_scan.is_some_and(|scan| now >= scan.time.plus(SCAN_OVERDUE_AFTER));
         if let Some(error) = self.error.as_ref().filter(|_| is_overdue) {
             sentences.push(format!("The hourly scan of etcd keeps failing: {error}."));
         }
         if sentences.is_empty() {
             return None;
         }
+
         if let Some(checked_at) = self.checked_at {
             let seconds = now.0.saturating_sub(checked_at.0).try_into().unwrap_or_default();
-            let age = rounded(Duration::from_secs(seconds));
-            sentences.push(format!("Checked {age} ago; `vault-kms-proxy reencrypt` checks again."));
+            let age = human_duration(Duration::from_secs(seconds));
+            sentences.push(format!(
+                "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
+            ));
         }
         Some(Finding::new(SUBJECT, Level::Warning, sentences.join(" ")))
     }
 
-    /// Sets the metrics. NaN removes a series.
-    pub(crate) fn measure(&self, now: UnixSeconds) {
+    /// Publishes the report as metrics. The scan gauges are removed if no scan has completed.
+    pub(crate) fn update_metrics(&self, now: UnixSeconds) {
         let scan = self.last_scan;
         set(Metric::ScanTime, scan.map_or(f64::NAN, |scan| scan.time.0 as f64), &[]);
         set(Metric::StaleObjects, scan.map_or(f64::NAN, |scan| scan.stale_objects as f64), &[]);
-        let problems = self.problems(now);
+
+        let current_drift = self.current_drift(now);
         for kind in DriftKind::iter() {
-            let is_present = problems.iter().any(|drift| drift.kind == kind);
+            let is_present = current_drift.iter().any(|drift| drift.kind == kind);
             let labels = [
                 KeyValue::new("kind", <&str>::from(kind)),
                 KeyValue::new("command", kind.repair_command()),
@@ -192,7 +228,7 @@ impl ScanReport {
 // === impl DriftKind ===
 
 impl DriftKind {
-    /// The command that repairs this kind of drift, or explains what a person must change.
+    /// The command that repairs this kind of drift, or explains what the operator must change.
     fn repair_command(self) -> &'static str {
         match self {
             Self::NeverScanned | Self::UnknownResource => "vault-kms-proxy reencrypt",
@@ -210,17 +246,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_that_replaces_the_result_is_not_followed() {
+    fn write_does_not_follow_symlinks() {
         let state_dir = tempfile::tempdir().unwrap();
         let victim = tempfile::NamedTempFile::new().unwrap();
         let is_done = AtomicBool::new(false);
         let result = std::thread::scope(|scope| {
-            // The attacker.
+            // An attacker keeps replacing the report with a symbolic link.
             scope.spawn(|| {
                 let link = state_dir.path().join("link");
                 while !is_done.load(Ordering::Relaxed) {
                     symlink(victim.path(), &link).unwrap();
-                    fs::rename(&link, state_dir.path().join(FILE)).unwrap();
+                    fs::rename(&link, state_dir.path().join(FILE_NAME)).unwrap();
                 }
             });
             let result = (0..50).try_for_each(|_| ScanReport::default().write(state_dir.path()));
@@ -228,23 +264,23 @@ mod tests {
             result
         });
         result.unwrap();
-        let victim = victim.path().metadata().unwrap();
-        assert_eq!((victim.mode() & 0o777, victim.len()), (0o600, 0));
+        let metadata = victim.path().metadata().unwrap();
+        assert_eq!((metadata.mode() & 0o777, metadata.len()), (0o600, 0));
     }
 
     #[test]
-    fn a_state_directory_that_another_user_can_replace_is_refused() {
+    fn write_rejects_a_state_directory_with_a_world_writable_parent() {
         let parent = tempfile::tempdir().unwrap();
         let victim = tempfile::tempdir().unwrap();
         fs::set_permissions(parent.path(), Permissions::from_mode(0o777)).unwrap();
         symlink(victim.path(), parent.path().join("state")).unwrap();
         ScanReport::default().write(&parent.path().join("state")).unwrap_err();
-        assert!(!victim.path().join(FILE).exists());
+        assert!(!victim.path().join(FILE_NAME).exists());
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn a_baseline_of_another_user_is_ignored() {
+    fn a_baseline_owned_by_another_user_is_ignored() {
         let state_dir = tempfile::tempdir().unwrap();
         let baseline = Baseline {
             file_hash: String::new(),
@@ -255,24 +291,33 @@ mod tests {
         let report = ScanReport { baseline: Some(baseline), ..ScanReport::default() };
         report.write(state_dir.path()).unwrap();
         assert_eq!(ScanReport::read(state_dir.path()), report);
-        std::os::unix::fs::chown(state_dir.path().join(FILE), Some(65_534), None).unwrap();
+        std::os::unix::fs::chown(state_dir.path().join(FILE_NAME), Some(65_534), None).unwrap();
         assert_eq!(ScanReport::read(state_dir.path()).baseline, None);
     }
 
     #[test]
-    fn a_missing_scan_is_reported_only_where_scans_can_work() {
+    fn a_missing_scan_is_reported_only_where_scans_are_expected() {
         let started = UnixSeconds(1_000);
         let running = ScanReport { expected_since: Some(started), ..ScanReport::default() };
-        assert_eq!(running.problems(started), []);
-        assert_eq!(running.problems(started.plus(SCAN_LIMIT))[0].kind, DriftKind::NeverScanned);
+        assert_eq!(running.current_drift(started), []);
+        assert_eq!(
+            running.current_drift(started.plus(SCAN_OVERDUE_AFTER))[0].kind,
+            DriftKind::NeverScanned
+        );
 
         let failed = ScanReport { error: Some("etcd is down".into()), ..running };
-        assert!(failed.problems(started)[0].message.contains("etcd is down"));
+        assert!(failed.current_drift(started)[0].message.contains("etcd is down"));
 
         let scan = CompletedScan { time: started, stale_objects: 0, all_on_current_key: true };
         let scanned = ScanReport { last_scan: Some(scan), ..failed };
         assert_eq!(scanned.finding(started), None);
-        assert!(scanned.finding(started.plus(SCAN_LIMIT)).unwrap().text.contains("keeps failing"));
-        assert_eq!(ScanReport::default().finding(started.plus(SCAN_LIMIT)), None);
+        assert!(
+            scanned
+                .finding(started.plus(SCAN_OVERDUE_AFTER))
+                .unwrap()
+                .text
+                .contains("keeps failing")
+        );
+        assert_eq!(ScanReport::default().finding(started.plus(SCAN_OVERDUE_AFTER)), None);
     }
 }

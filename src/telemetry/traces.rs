@@ -1,7 +1,8 @@
-//! Exports traces with OTLP over gRPC: a span for each call of kube-apiserver and each request to Vault.
+//! Exports traces over OTLP/gRPC, with a span for each call from kube-apiserver and for each
+//! request to Vault.
 //!
-//! Only the spans of this crate are exported, and only within calls that are sampled. The SDK sends
-//! them from a bounded queue, in a separate thread. Spans that do not fit into the queue are lost.
+//! Only this crate's spans are exported, and only for sampled calls. The OpenTelemetry SDK exports
+//! them from a bounded queue on a separate thread, and drops spans when the queue is full.
 
 mod spans;
 
@@ -28,29 +29,30 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::config::settings::TraceSettings;
 
-pub use spans::{inject, link, record_grpc_status, server_span};
+pub use spans::{inject_traceparent, link_spans, record_grpc_status, server_span};
 
-/// The timeout of an export.
+/// The timeout for exporting one batch of spans.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The share of the calls without `traceparent` that is sampled, as the bits of an `f64`. 0 while
-/// traces are off.
+/// The sampling ratio for calls without a `traceparent` header, stored as the bits of an `f64`. It
+/// is 0 when tracing is disabled.
 static SAMPLE_RATIO: AtomicU64 = AtomicU64::new(0);
 
-/// Logs when exports begin to fail and when they work again, instead of once per batch.
+/// An exporter that logs when exports start to fail and when they recover, rather than logging
+/// every failed batch.
 #[derive(Debug)]
-struct ReportingExporter {
+struct LoggingExporter {
     inner: OtlpExporter,
     endpoint: Uri,
     is_failing: AtomicBool,
 }
 
-/// Creates the layer for spans, and the provider that exports them. Must be called inside the tokio
-/// runtime.
+/// Creates the layer that records spans, and the provider that exports them. Must be called inside
+/// the tokio runtime.
 ///
 /// # Errors
-/// When the settings cannot be used. A receiver that does not answer is not an error, because it
-/// may start later.
+/// Fails if the settings are unusable. An unreachable OTLP receiver is not an error, because it may
+/// start later.
 pub(super) fn layer<S>(
     settings: &TraceSettings,
 ) -> Result<(impl Layer<S> + Send + Sync + 'static, SdkTracerProvider), ExporterBuildError>
@@ -66,22 +68,22 @@ where
     }
     let mut inner = otlp.build()?;
     inner.set_resource(&super::RESOURCE);
-    let exporter = ReportingExporter { inner, endpoint, is_failing: AtomicBool::new(false) };
+    let exporter = LoggingExporter { inner, endpoint, is_failing: AtomicBool::new(false) };
+
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
-        .with_sampler(Sampler::AlwaysOn) // `server_span` has already sampled the calls
+        .with_sampler(Sampler::AlwaysOn) // `server_span` has already made the sampling decision
         .build();
     opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
     SAMPLE_RATIO.store(settings.sample_ratio.to_bits(), Ordering::Relaxed);
 
-    // Spans of calls, and the spans and events inside of them.
+    // Export the span of each call, and the spans and events nested inside it.
     let is_in_call = |metadata: &Metadata<'_>, context: &Context<'_, S>| {
-        is_exported(metadata) && (metadata.name() == "rpc" || context.lookup_current().is_some())
+        should_export(metadata) && (metadata.name() == "rpc" || context.lookup_current().is_some())
     };
     let filter = dynamic_filter_fn(is_in_call)
-        .with_callsite_filter(|metadata| match is_exported(metadata) {
-            true => Interest::sometimes(),
-            false => Interest::never(),
+        .with_callsite_filter(|metadata| {
+            if should_export(metadata) { Interest::sometimes() } else { Interest::never() }
         })
         .with_max_level_hint(LevelFilter::DEBUG);
     let layer = OpenTelemetryLayer::new(provider.tracer(super::SERVICE))
@@ -93,24 +95,25 @@ where
     Ok((layer, provider))
 }
 
-/// Whether to export a span or event: the spans of this crate, and its events at `info` or above.
-fn is_exported(metadata: &Metadata<'_>) -> bool {
-    let finest = if metadata.is_span() { Level::DEBUG } else { Level::INFO };
-    metadata.level() <= &finest && metadata.target().starts_with("vault_kms_proxy")
+/// Whether to export a span or event. It must come from this crate. Spans are exported at every
+/// level except `trace`, and events at `info`, `warn` and `error`.
+fn should_export(metadata: &Metadata<'_>) -> bool {
+    let max_level = if metadata.is_span() { Level::DEBUG } else { Level::INFO };
+    metadata.level() <= &max_level && metadata.target().starts_with("vault_kms_proxy")
 }
 
-// === impl ReportingExporter ===
+// === impl LoggingExporter ===
 
-impl SpanExporter for ReportingExporter {
+impl SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.inner.export(batch).await;
         let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
         let endpoint = &self.endpoint;
         match &result {
-            Ok(()) if was_failing => tracing::info!(%endpoint, "Traces are exported again."),
+            Ok(()) if was_failing => tracing::info!(%endpoint, "Trace export has recovered."),
             Err(error) if !was_failing => tracing::warn!(
                 %endpoint, %error,
-                "Traces cannot be exported; spans are lost until the receiver answers."
+                "Failed to export traces; spans will be dropped until the receiver responds."
             ),
             _ => {}
         }

@@ -1,28 +1,29 @@
-//! What TLS errors mean for an operator.
+//! Translates TLS errors into messages that an operator can act on.
 
-use rustls::{AlertDescription, CertificateError, Error, OtherError};
+use rustls::{AlertDescription as Alert, CertificateError, Error, OtherError};
 
-/// Describes a TLS error, with all its usual causes, and what an operator can do. Rare errors have the
-/// text of rustls.
+/// Describes a TLS error, its usual causes, and how to fix it. Rare errors keep the message from
+/// rustls.
+///
+/// The message is meant to follow the server's address, so "it" and "its" refer to the server.
 pub fn explain(error: &Error) -> String {
-    use AlertDescription as Alert;
-    use CertificateError as C;
-    let text = match error {
+    let message = match error {
         Error::AlertReceived(Alert::CertificateRequired) => {
-            "it asks for a client certificate; set clientCert and clientKey"
+            "it requires a client certificate; set clientCert and clientKey"
         }
         Error::AlertReceived(Alert::HandshakeFailure | Alert::InsufficientSecurity) => {
-            "it ends the handshake. It asks for a client certificate (set clientCert and clientKey), or \
-             allows no cipher suite of this daemon: TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM or \
-             ChaCha20-Poly1305"
+            "it aborted the handshake. It either requires a client certificate (set clientCert and \
+             clientKey), or allows none of the cipher suites that this daemon supports: TLS 1.3, \
+             or TLS 1.2 with ECDHE and AES-GCM or ChaCha20-Poly1305"
         }
         Error::AlertReceived(Alert::UnrecognisedName) => {
-            "it does not know this host name; set tlsServerName to a name in its certificate"
+            "it does not recognize this host name; set tlsServerName to a name in its certificate"
         }
         Error::AlertReceived(Alert::ProtocolVersion) | Error::PeerIncompatible(_) => {
-            "it supports neither TLS 1.3, nor TLS 1.2 with ECDHE and AES-GCM or ChaCha20-Poly1305"
+            "it supports neither TLS 1.3 nor TLS 1.2 with ECDHE and AES-GCM or ChaCha20-Poly1305"
         }
-        // The text of rustls does not say whose certificate the server means.
+        // Replace the message from rustls, because it does not make clear that these alerts are
+        // about the client certificate.
         Error::AlertReceived(
             Alert::BadCertificate
             | Alert::UnsupportedCertificate
@@ -32,53 +33,64 @@ pub fn explain(error: &Error) -> String {
             | Alert::UnknownCA
             | Alert::AccessDenied,
         ) => {
-            "it does not accept our client certificate, or misses one; set clientCert to one that has \
-             not expired, from a CA that it trusts"
+            "it does not accept our client certificate, or requires one; set clientCert to an \
+             unexpired certificate from a CA that the server trusts"
         }
         Error::InvalidMessage(_) => "it does not speak TLS on this port; is it an http:// address?",
-        Error::InvalidCertificate(C::UnknownIssuer) => {
-            "its certificate is not signed by the CA in vaultCACert (nor by a public CA, when \
-             vaultCACert is not set). Make sure that this server is your Vault and not a proxy, then write \
-             its CA there, or a self-signed certificate itself. If the CA is there, the server does not \
-             send its intermediate CA: append that to Vault's tls_cert_file. The machine's own CA store is \
-             not used"
-        }
-        // The text of rustls contains the current time, so it would differ each time.
-        Error::InvalidCertificate(C::Expired | C::ExpiredContext { .. }) => {
-            "its certificate, or that of an intermediate CA, has expired; renew it, or check this \
-             machine's clock"
-        }
-        Error::InvalidCertificate(C::NotValidYet | C::NotValidYetContext { .. }) => {
-            "its certificate is not valid yet; check this machine's clock"
-        }
-        Error::InvalidCertificate(names @ C::NotValidForNameContext { .. }) => {
-            return format!(
-                "{names}; make sure that this server is your Vault, then set tlsServerName to a name that it \
-                 carries, or create a certificate with this name or IP address as subjectAltName"
-            );
-        }
-        Error::InvalidCertificate(C::BadSignature) => {
-            "a signature is wrong; the CA file may hold an older CA of the same name, or the \
-             server may use an RSA key with fewer than 2048 bits"
-        }
-        Error::InvalidCertificate(C::UnsupportedSignatureAlgorithmContext { .. }) => {
-            "its certificate, or that of a CA, is signed with an algorithm that is not accepted, such as \
-             SHA-1; create it again with SHA-256"
-        }
-        Error::InvalidCertificate(C::Other(OtherError(cause))) => {
-            match cause.downcast_ref::<webpki::Error>() {
-                Some(webpki::Error::CaUsedAsEndEntity) => {
-                    "it presents a CA certificate that is not in the CA file; add exactly this \
-                     certificate there, or give the server one that its CA has signed"
-                }
-                Some(webpki::Error::UnsupportedCertVersion) => {
-                    "its certificate has an old format (X.509 version 1); create one of version 3, with \
-                     the host name or IP address as subjectAltName"
-                }
-                _ => return format!("its certificate cannot be used: {cause}"),
-            }
+        Error::InvalidCertificate(cause) => {
+            return explain_certificate_error(cause).unwrap_or_else(|| error.to_string());
         }
         other => return other.to_string(),
     };
-    text.to_owned()
+    message.to_owned()
+}
+
+/// Describes a problem with the server's certificate. Returns `None` for rare errors.
+fn explain_certificate_error(error: &CertificateError) -> Option<String> {
+    let message = match error {
+        CertificateError::UnknownIssuer => {
+            "its certificate is not signed by the CA in vaultCACert (or by a public CA, if \
+             vaultCACert is not set). Make sure that this server is your Vault and not a proxy, \
+             then add its CA or its self-signed certificate to vaultCACert. If the CA is already \
+             there, the server does not send its intermediate CA: append that to Vault's \
+             tls_cert_file. The system's CA store is not used"
+        }
+        // Use fixed messages here. The ones from rustls contain the current time, so they would
+        // differ on every attempt.
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "its certificate or an intermediate CA certificate has expired; renew it, or check \
+             this machine's clock"
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "its certificate is not valid yet; check this machine's clock"
+        }
+        CertificateError::NotValidForNameContext { .. } => {
+            return Some(format!(
+                "{error}; make sure that this server is your Vault, then set tlsServerName to a \
+                 name in its certificate, or issue a certificate with this name or IP address as \
+                 subjectAltName"
+            ));
+        }
+        CertificateError::BadSignature => {
+            "a signature is invalid; the CA file may hold an older CA of the same name, or the \
+             server may use an RSA key with fewer than 2048 bits"
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
+            "its certificate or a CA certificate is signed with an unsupported algorithm, such as \
+             SHA-1; reissue it with SHA-256"
+        }
+        CertificateError::Other(OtherError(cause)) => match cause.downcast_ref::<webpki::Error>() {
+            Some(webpki::Error::CaUsedAsEndEntity) => {
+                "it presents a CA certificate that is not in the CA file; add exactly this \
+                 certificate to the file, or give the server a certificate signed by its CA"
+            }
+            Some(webpki::Error::UnsupportedCertVersion) => {
+                "its certificate has an obsolete format (X.509 version 1); issue a version 3 \
+                 certificate with the host name or IP address as subjectAltName"
+            }
+            _ => return Some(format!("its certificate cannot be used: {cause}")),
+        },
+        _ => return None,
+    };
+    Some(message.to_owned())
 }

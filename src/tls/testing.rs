@@ -8,18 +8,18 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::clock::node_time;
 
-/// When a certificate is valid.
+/// The validity period of a test certificate, relative to the current time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Valid {
-    Now,
-    NoMore,
-    NotYet,
+pub(crate) enum ValidityPeriod {
+    Current,
+    Expired,
+    NotYetValid,
 }
 
 /// A certificate authority for tests.
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// A certificate and its key.
+/// A certificate and its private key.
 pub(crate) struct Identity {
     pub(crate) cert: rcgen::Certificate,
     pub(crate) key: KeyPair,
@@ -33,23 +33,25 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// A CA whose certificate this one has signed, and which expires after `days`.
+    /// Creates an intermediate CA that is signed by this CA and expires after `days`.
     pub(crate) fn intermediate(&self, name: &str, days: u64) -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let end = Duration::from_secs(node_time().0.unsigned_abs() + days * 24 * 3_600);
-        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + end;
+        // Count the days from the current Unix time.
+        let since_epoch = Duration::from_secs(node_time().0.unsigned_abs() + days * 24 * 3_600);
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since_epoch;
         let key = KeyPair::generate().unwrap();
         Self(CertifiedIssuer::signed_by(params, key, &self.0).unwrap())
     }
 
-    pub(crate) fn issue(&self, name: &str, valid: Valid) -> Identity {
+    /// Issues a certificate for the host name or IP address `name`.
+    pub(crate) fn issue(&self, name: &str, validity: ValidityPeriod) -> Identity {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-        match valid {
-            Valid::Now => {}
-            Valid::NoMore => params.not_after = rcgen::date_time_ymd(2001, 1, 1),
-            Valid::NotYet => params.not_before = rcgen::date_time_ymd(4001, 1, 1),
+        match validity {
+            ValidityPeriod::Current => {}
+            ValidityPeriod::Expired => params.not_after = rcgen::date_time_ymd(2001, 1, 1),
+            ValidityPeriod::NotYetValid => params.not_before = rcgen::date_time_ymd(4001, 1, 1),
         }
         let key = KeyPair::generate().unwrap();
         Identity { cert: params.signed_by(&key, &self.0).unwrap(), key }
@@ -63,8 +65,8 @@ impl Authority {
         self.0.pem()
     }
 
-    pub(crate) fn write(&self, folder: &Path, name: &str) -> PathBuf {
-        write(folder, name, &self.pem())
+    pub(crate) fn write(&self, directory: &Path, name: &str) -> PathBuf {
+        write(directory, name, &self.pem())
     }
 }
 
@@ -77,16 +79,17 @@ impl Identity {
         PrivateKeyDer::try_from(self.key.serialize_der()).unwrap()
     }
 
-    pub(crate) fn write(&self, folder: &Path, name: &str) -> (PathBuf, PathBuf) {
+    /// Writes `NAME.crt` and `NAME.key`, and returns their paths in that order.
+    pub(crate) fn write(&self, directory: &Path, name: &str) -> (PathBuf, PathBuf) {
         (
-            write(folder, &format!("{name}.crt"), &self.cert.pem()),
-            write(folder, &format!("{name}.key"), &self.key.serialize_pem()),
+            write(directory, &format!("{name}.crt"), &self.cert.pem()),
+            write(directory, &format!("{name}.key"), &self.key.serialize_pem()),
         )
     }
 }
 
-pub(crate) fn write(folder: &Path, name: &str, text: &str) -> PathBuf {
-    let path = folder.join(name);
+pub(crate) fn write(directory: &Path, name: &str, text: &str) -> PathBuf {
+    let path = directory.join(name);
     std::fs::write(&path, text).unwrap();
     path
 }

@@ -1,3 +1,5 @@
+//! Tests loading the TLS files, and verifying server certificates.
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,44 +11,44 @@ use rustls::{ServerConfig, SignatureAlgorithm, SupportedProtocolVersion};
 use rustls_pki_types::UnixTime;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::testing::{Authority, Valid, write};
+use super::testing::{Authority, ValidityPeriod, write};
 use super::*;
-use crate::causes::find;
 use crate::config::settings::ClientIdentity;
+use crate::error_chain::find_cause;
 
 fn with_ca(ca: PathBuf) -> TlsSettings {
     TlsSettings { ca_file: Some(ca), ..TlsSettings::default() }
 }
 
-fn message(settings: &TlsSettings) -> String {
+fn load_error(settings: &TlsSettings) -> String {
     LoadedTls::read(settings).unwrap_err().to_string()
 }
 
 #[test]
-fn without_a_ca_the_public_ones_are_trusted() {
+fn public_cas_are_trusted_without_a_ca_file() {
     LoadedTls::read(&TlsSettings::default()).unwrap();
 }
 
 #[test]
-fn equal_bytes_are_equal_wherever_they_were_read() {
-    let folder = tempfile::tempdir().unwrap();
+fn equality_depends_on_file_contents_not_paths() {
+    let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new("ca");
-    let one = with_ca(authority.write(folder.path(), "one.pem"));
-    let two = with_ca(authority.write(folder.path(), "two.pem"));
+    let one = with_ca(authority.write(directory.path(), "one.pem"));
+    let two = with_ca(authority.write(directory.path(), "two.pem"));
     assert_eq!(LoadedTls::read(&one).unwrap(), LoadedTls::read(&two).unwrap());
-    let other = with_ca(Authority::new("other").write(folder.path(), "other.pem"));
+    let other = with_ca(Authority::new("other").write(directory.path(), "other.pem"));
     assert_ne!(LoadedTls::read(&one).unwrap(), LoadedTls::read(&other).unwrap());
     let named = TlsSettings { server_name: Some("vault".into()), ..one.clone() };
     assert_ne!(LoadedTls::read(&one).unwrap(), LoadedTls::read(&named).unwrap());
 }
 
 #[test]
-fn each_unusable_file_is_named_with_its_cause() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path();
+fn unusable_files_are_reported_with_the_reason() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
     let authority = Authority::new("ca");
-    let (cert, key) = authority.issue("client", Valid::Now).write(path, "client");
-    let (_, other_key) = authority.issue("other", Valid::Now).write(path, "other");
+    let (cert, key) = authority.issue("client", ValidityPeriod::Current).write(path, "client");
+    let (_, other_key) = authority.issue("other", ValidityPeriod::Current).write(path, "other");
     let text = write(path, "text.pem", "no certificate here\n");
     let broken = "-----BEGIN CERTIFICATE-----\n!!!\n-----END CERTIFICATE-----\n";
     let broken = write(path, "broken.pem", broken);
@@ -58,29 +60,30 @@ fn each_unusable_file_is_named_with_its_cause() {
     let table = [
         (with_ca(path.join("absent.pem")), "absent.pem: No such file"),
         (with_ca(path.to_owned()), "it is not a regular file"),
-        (with_ca(text.clone()), "text.pem holds no certificate"),
-        (with_ca(broken), "broken.pem holds no certificate"),
-        (with_ca(key.clone()), "client.key holds no certificate"),
+        (with_ca(text.clone()), "text.pem contains no certificate"),
+        (with_ca(broken), "broken.pem contains no certificate"),
+        (with_ca(key.clone()), "client.key contains no certificate"),
         (client(&cert, &cert), "write it in PEM format"),
         (client(&cert, &other_key), "it belongs to another certificate; replace both files"),
-        (client(&text, &key), "text.pem holds no certificate"),
+        (client(&text, &key), "text.pem contains no certificate"),
         (
             TlsSettings { server_name: Some("a b".into()), ..TlsSettings::default() },
             "tlsServerName `a b` is neither",
         ),
     ];
     for (settings, expected) in table {
-        let message = message(&settings);
+        let message = load_error(&settings);
         assert!(message.contains(expected), "{message}");
     }
     LoadedTls::read(&client(&cert, &key)).unwrap();
 }
 
 #[test]
-fn debug_shows_no_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let (cert_file, key_file) =
-        Authority::new("ca").issue("client", Valid::Now).write(folder.path(), "client");
+fn debug_output_omits_the_private_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let (cert_file, key_file) = Authority::new("ca")
+        .issue("client", ValidityPeriod::Current)
+        .write(directory.path(), "client");
     let client = Some(ClientIdentity { cert_file, key_file });
     let loaded = LoadedTls::read(&TlsSettings { client, ..TlsSettings::default() }).unwrap();
     assert_eq!(format!("{loaded:?}"), "LoadedTls");
@@ -88,25 +91,30 @@ fn debug_shows_no_key() {
 
 #[test]
 fn ec_parameters_before_a_key_are_skipped() {
-    let folder = tempfile::tempdir().unwrap();
-    let identity = Authority::new("ca").issue("client", Valid::Now);
-    let (cert_file, key_file) = identity.write(folder.path(), "client");
+    let directory = tempfile::tempdir().unwrap();
+    let identity = Authority::new("ca").issue("client", ValidityPeriod::Current);
+    let (cert_file, key_file) = identity.write(directory.path(), "client");
+    // `openssl ecparam -genkey` writes this block before the private key.
     let parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----";
-    write(folder.path(), "client.key", &format!("{parameters}\n{}", identity.key.serialize_pem()));
+    write(
+        directory.path(),
+        "client.key",
+        &format!("{parameters}\n{}", identity.key.serialize_pem()),
+    );
     let client = Some(ClientIdentity { cert_file, key_file });
     LoadedTls::read(&TlsSettings { client, ..TlsSettings::default() }).unwrap();
 }
 
-/// Connects a client that trusts `certificate` to a server that presents it, signs with `key`, and
-/// allows only cipher suites for keys of `kind`.
+/// Connects to a server whose `certificate` the client trusts. The server signs with `key`, and
+/// allows only the cipher suites for keys of type `kind`.
 async fn connect(
     certificate: &str,
     key: &KeyPair,
     version: &'static SupportedProtocolVersion,
     kind: SignatureAlgorithm,
 ) -> Result<(), String> {
-    let folder = tempfile::tempdir().unwrap();
-    let trusting = LoadedTls::read(&with_ca(write(folder.path(), "ca.pem", certificate))).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let tls = LoadedTls::read(&with_ca(write(directory.path(), "ca.pem", certificate))).unwrap();
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites.retain(|suite| suite.usable_for_signature_algorithm(kind));
     let provider = Arc::new(provider);
@@ -119,43 +127,45 @@ async fn connect(
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
 
-    let (near, far) = tokio::io::duplex(1 << 16);
-    let client = TlsConnector::from(Arc::clone(&trusting.snapshot().config));
+    let (client_io, server_io) = tokio::io::duplex(1 << 16);
+    let client = TlsConnector::from(Arc::clone(&tls.snapshot().config));
     let name = ServerName::try_from("127.0.0.1").unwrap();
-    let accepting = TlsAcceptor::from(Arc::new(server)).accept(far);
-    let (connected, _) = tokio::join!(client.connect(name, near), accepting);
+    let accepting = TlsAcceptor::from(Arc::new(server)).accept(server_io);
+    let (connected, _) = tokio::join!(client.connect(name, client_io), accepting);
     match connected {
         Ok(_) => Ok(()),
-        Err(error) => Err(explain(find::<rustls::Error>(&error).unwrap())),
+        Err(error) => Err(explain(find_cause::<rustls::Error>(&error).unwrap())),
     }
 }
 
 #[tokio::test]
-async fn a_self_signed_server_must_have_the_key() {
+async fn a_self_signed_server_must_hold_the_private_key() {
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (key, other_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let key = KeyPair::generate().unwrap();
+    let other_key = KeyPair::generate().unwrap();
     let certificate = params.self_signed(&key).unwrap().pem();
     for version in [&TLS12, &TLS13] {
         connect(&certificate, &key, version, SignatureAlgorithm::ECDSA).await.unwrap();
         let error = connect(&certificate, &other_key, version, SignatureAlgorithm::ECDSA).await;
-        assert!(error.unwrap_err().contains("a signature is wrong"));
+        assert!(error.unwrap_err().contains("a signature is invalid"));
     }
     let error = connect(&certificate, &key, &TLS12, SignatureAlgorithm::RSA).await.unwrap_err();
-    assert!(error.contains("allows no cipher suite of this daemon"), "{error}");
+    assert!(error.contains("allows none of the cipher suites"), "{error}");
 }
 
 #[test]
-fn certificates_of_old_kinds_are_named() {
+fn obsolete_certificates_are_explained() {
+    // Contains a CA, an X.509 version 1 certificate, and a certificate signed with SHA-1.
     let pem = include_str!("testdata/old-certificates.pem");
     let (ca, others) = pem.split_at(pem[1..].find("-----BEGIN").unwrap() + 1);
-    let folder = tempfile::tempdir().unwrap();
-    let trusting = LoadedTls::read(&with_ca(write(folder.path(), "ca.pem", ca))).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let tls = LoadedTls::read(&with_ca(write(directory.path(), "ca.pem", ca))).unwrap();
     let others = CertificateDer::pem_slice_iter(others.as_bytes()).map(Result::unwrap);
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let in_2030 = UnixTime::since_unix_epoch(Duration::from_secs(1_900_000_000));
     for (certificate, expected) in others.zip(["X.509 version 1", "such as SHA-1"]) {
-        let verifier = &trusting.snapshot().verifier;
+        let verifier = &tls.snapshot().verifier;
         let error =
             verifier.verify_server_cert(&certificate, &[], &name, &[], in_2030).unwrap_err();
         assert!(explain(&error).contains(expected), "{error}");

@@ -1,4 +1,4 @@
-//! When certificates expire.
+//! Reads the validity period of certificates, and warns before they expire.
 
 use std::time::Duration;
 
@@ -10,22 +10,23 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use super::LoadedTls;
 use crate::clock::{UnixSeconds, node_time};
 use crate::telemetry::findings::{Finding, Level};
-use crate::telemetry::logs::rounded;
+use crate::telemetry::logs::human_duration;
 
-/// A certificate is reported a week before it expires.
-const EARLY: i64 = 7 * 24 * 3_600;
+/// The earliest that a warning starts: one week before the certificate expires.
+const MAX_WARNING_PERIOD_SECS: i64 = 7 * 24 * 3_600;
 
-/// When a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Validity {
-    begins: UnixSeconds,
-    pub(crate) expires: UnixSeconds,
+    not_before: UnixSeconds,
+    pub(crate) not_after: UnixSeconds,
 }
 
-/// Whether `chain`, which is valid now, will have expired after `time`. There may be several ways to
-/// a trusted CA, so this verifies the chain for that moment.
-pub(crate) fn ends_within(
-    time: Duration,
+/// Whether the currently valid `chain` expires within `period`. There may be several paths to a
+/// trusted CA, so one expiring certificate does not always invalidate the chain. This function
+/// therefore verifies the chain as of the end of the period, instead of comparing dates.
+pub(crate) fn chain_expires_within(
+    period: Duration,
     chain: &[CertificateDer<'_>],
     url: &Uri,
     tls: &LoadedTls,
@@ -36,8 +37,11 @@ pub(crate) fn ends_within(
     else {
         return false;
     };
-    let then = UnixTime::since_unix_epoch(Duration::from_secs(node_time().0.unsigned_abs()) + time);
-    let result = snapshot.verifier.verify_server_cert(certificate, intermediates, &name, &[], then);
+
+    let now = Duration::from_secs(node_time().0.unsigned_abs());
+    let end_of_period = UnixTime::since_unix_epoch(now + period);
+    let result =
+        snapshot.verifier.verify_server_cert(certificate, intermediates, &name, &[], end_of_period);
     matches!(
         result,
         Err(Error::InvalidCertificate(
@@ -49,9 +53,10 @@ pub(crate) fn ends_within(
 // === impl Validity ===
 
 impl Validity {
-    /// Reads the dates of a certificate. webpki returns them only in errors, so this verifies the
-    /// certificate for the first and for the last possible time.
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    /// Reads the validity period of a certificate. webpki exposes the dates only in its errors, so
+    /// this verifies the certificate at the earliest and at the latest possible time, and takes the
+    /// dates from the resulting "not valid yet" and "expired" errors.
+    pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let error_at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
@@ -59,32 +64,36 @@ impl Validity {
             certificate.verify_for_usage(&[], &[], &[], time, usage, None, None).err()
         };
         let seconds = |time: UnixTime| i64::try_from(time.as_secs()).ok().map(UnixSeconds);
-        let begins = match error_at(0) {
+        let not_before = match error_at(0) {
             Some(webpki::Error::CertNotValidYet { not_before, .. }) => seconds(not_before)?,
             _ => UnixSeconds(0),
         };
         match error_at(u64::MAX) {
             Some(webpki::Error::CertExpired { not_after, .. }) => {
-                Some(Self { begins, expires: seconds(not_after)? })
+                Some(Self { not_before, not_after: seconds(not_after)? })
             }
             _ => None,
         }
     }
 
-    /// How many seconds before its end it is reported. A tenth of its lifetime is early enough for one
+    /// Returns how many seconds before expiry the warning starts: a tenth of the certificate's
+    /// lifetime, but at most a week. A fixed week would cause constant warnings for a certificate
     /// that is renewed every few days.
-    pub(crate) fn early(self) -> i64 {
-        EARLY.min((self.expires.0 - self.begins.0) / 10)
+    pub(crate) fn warning_period_secs(self) -> i64 {
+        MAX_WARNING_PERIOD_SECS.min((self.not_after.0 - self.not_before.0) / 10)
     }
 
-    /// The warning about a certificate that has expired or expires soon.
+    /// Returns a warning if the certificate has expired or expires soon. `subject` is the name
+    /// under which the health report ([`Finding`]) lists the certificate.
     pub(crate) fn warning(self, subject: String, remedy: &str) -> Option<Finding> {
-        let left = self.expires.0 - node_time().0;
-        if left > self.early() {
+        let remaining = self.not_after.0 - node_time().0;
+        if remaining > self.warning_period_secs() {
             return None;
         }
-        let text = match u64::try_from(left) {
-            Ok(left) => format!("expires in {}; {remedy}", rounded(Duration::from_secs(left))),
+        let text = match u64::try_from(remaining) {
+            Ok(remaining) => {
+                format!("expires in {}; {remedy}", human_duration(Duration::from_secs(remaining)))
+            }
             Err(_) => format!("has expired; {remedy}"),
         };
         Some(Finding::new(subject, Level::Warning, text))
@@ -95,53 +104,56 @@ impl Validity {
 mod tests {
     use super::*;
     use crate::config::settings::TlsSettings;
-    use crate::tls::testing::{Authority, Valid};
+    use crate::tls::testing::{Authority, ValidityPeriod};
 
     const DAY: i64 = 24 * 3_600;
 
     #[test]
-    fn the_dates_of_a_certificate_are_read() {
-        let identity = Authority::new("ca").issue("vault", Valid::NoMore);
-        let validity = Validity::of(identity.cert.der()).unwrap();
-        let (in_1975, in_2001) = (UnixSeconds(157_766_400), UnixSeconds(978_307_200));
-        assert_eq!(validity, Validity { begins: in_1975, expires: in_2001 });
-        assert_eq!(Validity::of(&CertificateDer::from(vec![0_u8])), None);
+    fn reads_the_validity_period() {
+        let identity = Authority::new("ca").issue("vault", ValidityPeriod::Expired);
+        let validity = Validity::from_certificate(identity.cert.der()).unwrap();
+        // This is rcgen's default start date.
+        let in_1975 = UnixSeconds(157_766_400);
+        let in_2001 = UnixSeconds(978_307_200);
+        assert_eq!(validity, Validity { not_before: in_1975, not_after: in_2001 });
+        assert_eq!(Validity::from_certificate(&CertificateDer::from(vec![0_u8])), None);
     }
 
-    /// For example, the certificate is valid for 300 days, and the one of its CA for two more.
+    /// For example, the server certificate is valid for another 300 days, but its CA for only two.
     #[test]
-    fn an_intermediate_certificate_that_ends_first_is_found() {
-        let (folder, root) = (tempfile::tempdir().unwrap(), Authority::new("root"));
-        let ca_file = Some(root.write(folder.path(), "ca.pem"));
+    fn detects_an_intermediate_certificate_that_expires_first() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Authority::new("root");
+        let ca_file = Some(root.write(directory.path(), "ca.pem"));
         let tls = LoadedTls::read(&TlsSettings { ca_file, ..TlsSettings::default() }).unwrap();
         let url = Uri::from_static("https://vault:8200");
-        for (days, is_found) in [(2, true), (20, false)] {
+        for (days, expires_soon) in [(2, true), (20, false)] {
             let intermediate = root.intermediate("intermediate", days);
-            let certificate = intermediate.issue("vault", Valid::Now);
+            let certificate = intermediate.issue("vault", ValidityPeriod::Current);
             let chain = [certificate.cert.der().clone(), intermediate.der()];
             let week = Duration::from_secs(7 * 24 * 3_600);
-            assert_eq!(ends_within(week, &chain, &url, &tls), is_found, "{days} days");
-            assert!(!ends_within(Duration::ZERO, &chain, &url, &tls));
+            assert_eq!(chain_expires_within(week, &chain, &url, &tls), expires_soon, "{days} days");
+            assert!(!chain_expires_within(Duration::ZERO, &chain, &url, &tls));
         }
     }
 
     #[test]
     fn a_certificate_is_reported_a_week_before_it_expires() {
-        for (lifetime, left, effect) in [
+        for (lifetime, remaining, expected) in [
             (365 * DAY, 8 * DAY, None),
             (365 * DAY, 6 * DAY, Some("expires in ")),
             (365 * DAY, -DAY, Some("has expired")),
             (DAY, DAY / 5, None), // renewed every few hours
             (DAY, DAY / 20, Some("expires in ")),
         ] {
-            let expires = node_time().0 + left;
-            let (begins, expires) = (UnixSeconds(expires - lifetime), UnixSeconds(expires));
-            let found = Validity { begins, expires }.warning("It".to_owned(), "renew it");
-            let is_expected = match (&found, effect) {
-                (Some(found), Some(effect)) => found.text.starts_with(effect),
-                (found, effect) => found.is_none() && effect.is_none(),
+            let not_after = UnixSeconds(node_time().0 + remaining);
+            let not_before = UnixSeconds(not_after.0 - lifetime);
+            let warning = Validity { not_before, not_after }.warning("It".to_owned(), "renew it");
+            let is_expected = match (&warning, expected) {
+                (Some(warning), Some(expected)) => warning.text.starts_with(expected),
+                (warning, expected) => warning.is_none() && expected.is_none(),
             };
-            assert!(is_expected, "{lifetime} {left}: {found:?}");
+            assert!(is_expected, "{lifetime} {remaining}: {warning:?}");
         }
     }
 }

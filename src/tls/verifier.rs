@@ -1,4 +1,4 @@
-//! Verifies the certificate of a server.
+//! Verifies server certificates.
 
 use std::sync::Arc;
 
@@ -8,13 +8,14 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// Accepts a certificate that a trusted CA has signed, as rustls does. Also accepts a certificate
+/// Accepts a certificate that is signed by a trusted CA, as rustls does. Also accepts a certificate
 /// that is itself in the CA file, such as a self-signed one.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    pub(super) signed: Arc<WebPkiServerVerifier>,
-    /// The certificates of the CA file.
-    pub(super) listed: Vec<CertificateDer<'static>>,
+    pub(super) webpki: Arc<WebPkiServerVerifier>,
+    /// The certificates in the CA file. If a server presents one of them, it is accepted even if no
+    /// trusted CA has signed it.
+    pub(super) ca_file_certificates: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -26,8 +27,11 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.signed.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
-            Err(error) if lacks_only_a_ca(&error) && self.listed.contains(end_entity) => {
+        match self.webpki.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+            Err(error)
+                if is_untrusted_issuer(&error)
+                    && self.ca_file_certificates.contains(end_entity) =>
+            {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -41,7 +45,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed.verify_tls12_signature(message, certificate, signature)
+        self.webpki.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -50,18 +54,19 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed.verify_tls13_signature(message, certificate, signature)
+        self.webpki.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.signed.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 
-/// Whether the only problem of a certificate is that no trusted CA has signed it. webpki checks the
-/// dates before it returns one of these errors. `CaUsedAsEndEntity` means that the server presents
-/// a CA certificate, which is what `openssl req -x509` creates.
-fn lacks_only_a_ca(error: &Error) -> bool {
+/// Whether the only problem with a certificate is that no trusted CA has signed it. webpki checks
+/// the validity period before it returns one of these errors, so the certificate has not expired.
+/// `CaUsedAsEndEntity` means that the server presents a CA certificate, which is what
+/// `openssl req -x509` creates.
+fn is_untrusted_issuer(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,
         Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {

@@ -1,4 +1,4 @@
-//! A [`TransitKey`] that sends its requests to a [`Cluster`].
+//! A [`TransitKey`] that sends its requests to a Vault [`Cluster`].
 
 use std::sync::Arc;
 
@@ -8,34 +8,34 @@ use serde_json::json;
 
 use super::batch::{Batcher, Key};
 use super::wire::{self, Encrypt, ReadKey};
-use super::{KeyMetadata, Node, Reply, TransitKey, VaultCiphertext};
+use super::{KeyMetadata, Node, TransitFuture, TransitKey, VaultCiphertext};
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::KekSettings;
 use crate::secret::Plaintext;
 use crate::vault::{Cluster, Verb};
 
+/// A Transit key in a real Vault cluster. Concurrent requests of the same kind are batched.
 pub struct HttpTransitKey {
     key: Arc<Key>,
     encrypts: Batcher<Encrypt>,
     decrypts: Batcher<VaultCiphertext>,
-    /// Decrypts that the active node has to answer.
-    verifications: Batcher<VaultCiphertext>,
-    /// Reads of the metadata from the active node.
-    reads: Batcher<ReadKey>,
+    /// Decrypt requests that the active node must serve.
+    decrypts_on_active: Batcher<VaultCiphertext>,
+    /// Metadata requests that the active node must serve.
+    metadata_on_active: Batcher<ReadKey>,
 }
 
 // === impl HttpTransitKey ===
 
 impl HttpTransitKey {
-    /// The key of `kek` in `cluster`. Sends nothing yet.
+    /// Creates a client for the Transit key of `kek` in `cluster`, without sending any requests.
     pub fn new(cluster: Arc<Cluster>, kek: &KekSettings) -> Self {
-        let (settings, clock) = (kek.clone(), VaultClock::default());
-        let key = Arc::new(Key { cluster, settings, clock });
+        let key = Arc::new(Key { cluster, settings: kek.clone(), clock: VaultClock::default() });
         Self {
             encrypts: Batcher::new(&key, Node::Any),
             decrypts: Batcher::new(&key, Node::Any),
-            verifications: Batcher::new(&key, Node::Active),
-            reads: Batcher::new(&key, Node::Active),
+            decrypts_on_active: Batcher::new(&key, Node::Active),
+            metadata_on_active: Batcher::new(&key, Node::Active),
             key,
         }
     }
@@ -47,7 +47,7 @@ impl TransitKey for HttpTransitKey {
         plaintext: &'a Plaintext,
         version: Option<u32>,
         deadline: Deadline,
-    ) -> Reply<'a, VaultCiphertext> {
+    ) -> TransitFuture<'a, VaultCiphertext> {
         let item = Encrypt { plaintext: plaintext.clone(), version };
         Box::pin(self.encrypts.send(item, deadline))
     }
@@ -57,40 +57,43 @@ impl TransitKey for HttpTransitKey {
         ciphertext: &'a VaultCiphertext,
         node: Node,
         deadline: Deadline,
-    ) -> Reply<'a, Plaintext> {
+    ) -> TransitFuture<'a, Plaintext> {
         let batcher = match node {
             Node::Any => &self.decrypts,
-            Node::Active => &self.verifications,
+            Node::Active => &self.decrypts_on_active,
         };
         Box::pin(batcher.send(ciphertext.clone(), deadline))
     }
 
-    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> Reply<'_, Plaintext> {
-        let (key, input) = (&self.key, STANDARD.encode(input));
+    fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> TransitFuture<'_, Plaintext> {
+        let key = &self.key;
+        let input = STANDARD.encode(input);
         Box::pin(async move {
             let body = json!({ "input": input, "key_version": version });
-            let answer = key.send(Verb::Hmac, key.path("hmac"), body, Node::Any, deadline).await?;
-            wire::hmac(&answer.body["data"], version)
-                .map_err(|what| key.unacceptable(&answer, what))
+            let response =
+                key.send(Verb::Hmac, key.path("hmac"), body, Node::Any, deadline).await?;
+            wire::hmac(&response.body["data"], version)
+                .map_err(|defect| key.invalid_response(&response, defect))
         })
     }
 
-    fn read(&self, node: Node, deadline: Deadline) -> Reply<'_, KeyMetadata> {
+    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
         match node {
-            Node::Active => Box::pin(self.reads.send(ReadKey, deadline)),
+            Node::Active => Box::pin(self.metadata_on_active.send(ReadKey, deadline)),
             Node::Any => Box::pin(self.key.send_one(&ReadKey, node, deadline)),
         }
     }
 
-    fn encrypt_capabilities(&self, deadline: Deadline) -> Reply<'_, Vec<String>> {
+    fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {
         let key = &self.key;
         Box::pin(async move {
             let KekSettings { mount, transit_key, .. } = &key.settings;
-            let path = format!("{mount}/encrypt/{transit_key}"); // not encoded, as in policies
-            let (url, body) = ("/v1/sys/capabilities-self".to_owned(), json!({ "paths": [&path] }));
-            let answer = key.send(Verb::Read, url, body, Node::Any, deadline).await?;
-            wire::capabilities(&answer.body["data"], &path)
-                .map_err(|what| key.unacceptable(&answer, what))
+            let path = format!("{mount}/encrypt/{transit_key}"); // a policy path, so not URL-encoded
+            let url = "/v1/sys/capabilities-self".to_owned();
+            let body = json!({ "paths": [&path] });
+            let response = key.send(Verb::Read, url, body, Node::Any, deadline).await?;
+            wire::capabilities(&response.body["data"], &path)
+                .map_err(|defect| key.invalid_response(&response, defect))
         })
     }
 
@@ -102,11 +105,11 @@ impl TransitKey for HttpTransitKey {
         self.key.cluster.endpoints.cluster_id()
     }
 
-    fn has_copy(&self) -> bool {
-        self.key.cluster.endpoints.has_copy()
+    fn has_cloned_cluster(&self) -> bool {
+        self.key.cluster.endpoints.has_cloned_cluster()
     }
 
-    fn trouble(&self) -> Option<String> {
+    fn known_problem(&self) -> Option<String> {
         let token = self.key.cluster.token_state();
         let error = token.last_error().filter(|_| !token.has_token())?;
         Some(format!("cluster {}: no token: {error}", self.key.cluster.name()))

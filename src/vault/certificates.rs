@@ -1,11 +1,12 @@
-//! Reloads changed certificate files. Reports expiring certificates, and TLS that fails.
+//! Reloads certificate files when they change, and reports expiring certificates and TLS failures.
 //!
-//! The files are read again every few seconds, so that a rename or a changed link is noticed. The
-//! previous certificates stay in use if the new ones are invalid, cannot be tested, or fail where
-//! the previous ones work.
+//! The files are polled every few seconds. Polling also detects a rename or a changed symlink. The
+//! previous certificates stay in use if the new ones are invalid or cannot be tested, or if
+//! connections to Vault work with the previous certificates but not with the new ones.
 //!
-//! Open connections outlive the certificate that they began with. So new ones are opened regularly, to
-//! find endpoints whose TLS only new connections reject.
+//! An open connection keeps working after its certificate has expired or been replaced. To detect
+//! TLS problems that affect only new connections, this module periodically opens a new connection
+//! to every endpoint.
 
 use std::slice;
 use std::sync::Arc;
@@ -13,31 +14,38 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use opentelemetry::KeyValue;
+use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, sleep};
 
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::Fault;
-use super::http::Http;
-use super::sys_health;
+use super::health_check;
+use super::transport::HttpTransport;
 use crate::clock::jitter;
 use crate::config::settings::ClusterSettings;
 use crate::file;
 use crate::telemetry::findings::{Finding, Level};
-use crate::telemetry::logs::rounded;
+use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
 use crate::tls::LoadedTls;
-use crate::tls::validity::{Validity, ends_within};
+use crate::tls::validity::{Validity, chain_expires_within};
 
-/// How often the files are read.
-const READ_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the certificate files are polled for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between two new connections to an endpoint. A handshake costs Vault processor time.
-const TEST_INTERVAL: Duration = Duration::from_secs(300);
+/// How often a new connection is opened to each endpoint. The interval is long, because each
+/// handshake uses CPU time on the Vault server.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How long an endpoint may take to answer over a new connection.
-const TEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an endpoint may take to respond over a new connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keeps `tls` and [`Endpoints::certificates`] up to date until the task is dropped.
+/// A reload failure is reported once it has occurred this many times in a row. A certificate and
+/// its private key are replaced one at a time, so they briefly do not match, and a single failure
+/// is normal.
+const FAILURE_THRESHOLD: u32 = 2;
+
+/// Keeps `tls` and [`Endpoints::certificate_findings`] up to date. Runs until the task is dropped.
 pub(super) async fn watch(
     tls: LoadedTls,
     settings: Arc<ClusterSettings>,
@@ -45,144 +53,186 @@ pub(super) async fn watch(
 ) {
     let cluster = &settings.name;
     let label = KeyValue::new("cluster", cluster.as_str().to_owned());
-    let (mut upcoming, mut test_at, mut failures) = (Vec::new(), Instant::now(), 0);
+    let count_reload = |result: &'static str| {
+        metrics::add(Metric::TlsReloads, 1, &[label.clone(), KeyValue::new("result", result)]);
+    };
+
+    let mut warnings = Vec::new();
+    let mut next_inspection = Instant::now();
+    let mut failures = 0;
     loop {
-        if test_at <= Instant::now() {
-            upcoming = look_ahead(&tls, &endpoints, &upcoming).await;
-            test_at = Instant::now() + jitter::around(TEST_INTERVAL);
+        if next_inspection <= Instant::now() {
+            warnings = inspect_certificates(&tls, &endpoints, &warnings).await;
+            next_inspection = Instant::now() + jitter::around(INSPECTION_INTERVAL);
         }
-        let result = try_files(&tls, &settings, &endpoints).await;
+
+        let result = reload_if_changed(&tls, &settings, &endpoints).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };
-        let counted = match result {
-            Ok(true) => {
-                tracing::info!(
-                    %cluster, "The certificate files changed. New connections use them."
-                );
-                Some("ok")
-            }
-            _ => (failures == 2).then_some("failed"),
-        };
-        if let Some(result) = counted {
-            metrics::add(Metric::TlsReloads, 1, &[label.clone(), KeyValue::new("result", result)]);
+        if result == Ok(true) {
+            tracing::info!(%cluster, "The certificate files changed. New connections use them.");
+            count_reload("ok");
+        } else if failures == FAILURE_THRESHOLD {
+            count_reload("failed");
         }
-        // A certificate and its key are replaced one after the other, so one failure is normal.
-        let is_bad = failures > 1;
-        metrics::set(Metric::TlsFilesOk, f64::from(u8::from(!is_bad)), slice::from_ref(&label));
-        let error = result.err().filter(|_| is_bad).map(|error| {
+        let is_failing = failures >= FAILURE_THRESHOLD;
+        metrics::set(Metric::TlsFilesOk, f64::from(u8::from(!is_failing)), slice::from_ref(&label));
+
+        let reload_failure = result.err().filter(|_| is_failing).map(|error| {
             let text = format!(
                 "the changed files are not in use yet, but a restart would load them: {error}"
             );
             Finding::new(format!("certificates of cluster {cluster}"), Level::Warning, text)
         });
-        let findings = error.into_iter().chain(upcoming.iter().cloned()).collect();
-        endpoints.certificates.store(Arc::new(findings));
-        sleep(READ_INTERVAL).await;
+        let findings = reload_failure.into_iter().chain(warnings.iter().cloned()).collect();
+        endpoints.certificate_findings.store(Arc::new(findings));
+
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Uses the files if they changed and work. Returns whether they changed.
-async fn try_files(
+/// Reloads `tls` if the certificate files have changed, and the new files pass a connection test.
+/// Returns whether `tls` was replaced.
+async fn reload_if_changed(
     tls: &LoadedTls,
     settings: &ClusterSettings,
     endpoints: &Endpoints,
 ) -> Result<bool, String> {
     let files = settings.tls.clone();
-    let next = file::on_thread(move || LoadedTls::read(&files)).await;
-    let next = next.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    if next == *tls {
+    let candidate = file::run_blocking(move || LoadedTls::read(&files))
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
+    if candidate == *tls {
         return Ok(false);
     }
-    match test(endpoints, &next).await {
-        // Valid files can still be wrong, such as the CA of another Vault.
-        Err(Fault::Tls(why)) if test(endpoints, tls).await.is_ok() => return Err(why),
-        Ok(()) | Err(Fault::Tls(_)) => {} // TLS also fails with the current files
-        Err(_) => return Err("no endpoint answers, so they cannot be tested".to_owned()),
+
+    match test_connections(endpoints, &candidate).await {
+        // Valid files can still be the wrong ones, such as the CA of a different Vault cluster.
+        Err(Fault::Tls(error)) if test_connections(endpoints, tls).await.is_ok() => {
+            return Err(error);
+        }
+        // The new files work, or the current files do not work either.
+        Ok(()) | Err(Fault::Tls(_)) => {}
+        Err(_) => return Err("no endpoint responds, so the files cannot be tested".to_owned()),
     }
-    tls.replace(&next);
+    tls.replace(&candidate);
     Ok(true)
 }
 
-/// A client without open connections.
-pub(crate) fn new_client(endpoint: &Endpoint, tls: &LoadedTls) -> Http {
+/// Creates a client for `endpoint` that has no open connections.
+pub(crate) fn new_client(endpoint: &Endpoint, tls: &LoadedTls) -> HttpTransport {
     let Endpoint { name, url, ip, proxy, .. } = endpoint;
-    Http::new(name.clone(), url.clone(), *ip, proxy.clone(), tls.clone())
+    HttpTransport::new(name.clone(), url.clone(), *ip, proxy.clone(), tls.clone())
 }
 
-/// Sends a health check to every endpoint, over new connections. A server may reject a client
-/// certificate after the handshake, so a successful handshake is not enough.
+/// Sends a health check to every endpoint over a new connection, and succeeds if any endpoint
+/// responds. A TLS handshake alone is not enough, because a server may reject a client certificate
+/// after the handshake.
 ///
-/// Returns [`Fault::Tls`] if TLS fails with every endpoint that can be reached, and another error
-/// if no endpoint can be reached.
-async fn test(endpoints: &Endpoints, tls: &LoadedTls) -> Result<(), Fault> {
+/// Returns [`Fault::Tls`] if TLS fails with every reachable endpoint, and another error if no
+/// endpoint is reachable.
+async fn test_connections(endpoints: &Endpoints, tls: &LoadedTls) -> Result<(), Fault> {
     let current = endpoints.current();
-    let ask = |endpoint: &Arc<Endpoint>| {
-        let http = new_client(endpoint, tls);
-        async move { http.send(sys_health::request(TEST_TIMEOUT)).await }
+    let send_health_check = |endpoint: &Arc<Endpoint>| {
+        let client = new_client(endpoint, tls);
+        async move { client.send(health_check::request(RESPONSE_TIMEOUT)).await }
     };
-    let mut tested = Err(Fault::Deadline);
-    for (endpoint, result) in current.iter().zip(join_all(current.iter().map(ask)).await) {
+    let results = join_all(current.iter().map(send_health_check)).await;
+
+    let mut fault = Fault::Deadline;
+    for (endpoint, result) in current.iter().zip(results) {
         match result {
             Ok(_) => return Ok(()),
-            Err(Fault::Tls(why)) => tested = Err(Fault::Tls(format!("{}: {why}", endpoint.name))),
+            Err(Fault::Tls(error)) => fault = Fault::Tls(format!("{}: {error}", endpoint.name)),
             Err(_) => {}
         }
     }
-    tested
+    Err(fault)
 }
 
-/// Certificates that expire soon, and endpoints whose TLS fails. `earlier` is the last result.
-async fn look_ahead(tls: &LoadedTls, endpoints: &Endpoints, earlier: &[Finding]) -> Vec<Finding> {
-    endpoints.looked_up().await;
-    let cluster = &endpoints.cluster;
-    let label = KeyValue::new("cluster", cluster.as_str().to_owned());
-    let client =
-        tls.snapshot().client.as_ref().and_then(|it| Validity::of(it.end_entity_cert().ok()?));
-    show(Metric::ClientCertificateExpiry, client, slice::from_ref(&label));
-    let client = client.and_then(|validity| {
-        let subject = format!("TLS client certificate of cluster {cluster}");
-        validity.warning(subject, "renew the file in `clientCert`")
-    });
+/// Returns warnings, as [`Finding`]s, about certificates that expire soon, and about endpoints
+/// where TLS fails. `previous` is the result of the last inspection.
+async fn inspect_certificates(
+    tls: &LoadedTls,
+    endpoints: &Endpoints,
+    previous: &[Finding],
+) -> Vec<Finding> {
+    endpoints.wait_for_dns().await;
+    let client_warning = inspect_client_certificate(tls, endpoints.cluster.as_str());
     let current = endpoints.current();
-    let servers = join_all(current.iter().map(|endpoint| look_at(endpoint, tls, earlier))).await;
-    client.into_iter().chain(servers.into_iter().flatten()).collect()
+    let server_warnings =
+        join_all(current.iter().map(|endpoint| inspect_endpoint(endpoint, tls, previous))).await;
+    client_warning.into_iter().chain(server_warnings.into_iter().flatten()).collect()
 }
 
-/// Connects to `endpoint`, and returns the problem of its certificate. If this is not known now,
-/// returns the one in `earlier`.
-async fn look_at(endpoint: &Endpoint, tls: &LoadedTls, earlier: &[Finding]) -> Option<Finding> {
-    let http = new_client(endpoint, tls);
-    let answer = http.send(sys_health::request(TEST_TIMEOUT)).await;
+/// Records when the client certificate expires, and returns a warning if that is soon.
+fn inspect_client_certificate(tls: &LoadedTls, cluster: &str) -> Option<Finding> {
+    let snapshot = tls.snapshot();
+    let validity = snapshot
+        .client
+        .as_ref()
+        .and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
+    let labels = [KeyValue::new("cluster", cluster.to_owned())];
+    record_expiry(Metric::ClientCertificateExpiry, validity, &labels);
+
+    let subject = format!("TLS client certificate of cluster {cluster}");
+    validity?.warning(subject, "renew the file in `clientCert`")
+}
+
+/// Opens a new connection to `endpoint`, and returns any problem with its certificate. If the
+/// attempt is inconclusive, returns the endpoint's finding from `previous`.
+async fn inspect_endpoint(
+    endpoint: &Endpoint,
+    tls: &LoadedTls,
+    previous: &[Finding],
+) -> Option<Finding> {
+    let client = new_client(endpoint, tls);
+    let result = client.send(health_check::request(RESPONSE_TIMEOUT)).await;
     let name = endpoint.name.as_str();
     let health = endpoint.health.state();
-    match (answer, http.certificates()) {
-        (Ok(_), Some(chain)) => {
-            let validity = Validity::of(chain.first()?);
-            show(Metric::CertificateExpiry, validity, &endpoint.health.labels);
-            let (subject, validity) = (format!("TLS certificate of {name}"), validity?);
-            if let Some(finding) = validity.warning(subject.clone(), "renew it and reload Vault") {
-                return Some(finding);
-            }
-            let early = Duration::from_secs(validity.early().unsigned_abs());
-            ends_within(early, &chain, &endpoint.url, tls).then(|| {
-                let text = format!(
-                    "an intermediate CA certificate expires in less than {}; renew it, and reload \
-                     Vault with the new chain",
-                    rounded(early)
-                );
-                Finding::new(subject, Level::Warning, text)
-            })
-        }
-        // If the open connections fail too, the endpoint itself is reported.
-        (Err(Fault::Tls(why)), _) if health.is_checked && health.last_error.is_none() => {
-            let text = format!("fails for new connections: {why}");
+    match (result, client.certificates()) {
+        (Ok(_), Some(chain)) => inspect_server_chain(endpoint, &chain, tls),
+        // If the open connections fail too, the endpoint is already reported as failing, so warn
+        // only if they still work.
+        (Err(Fault::Tls(error)), _) if health.is_checked && health.last_error.is_none() => {
+            let text = format!("fails for new connections: {error}");
             Some(Finding::new(format!("TLS to {name}"), Level::Warning, text))
         }
-        _ => earlier.iter().find(|finding| finding.subject.ends_with(name)).cloned(),
+        _ => previous.iter().find(|finding| finding.subject.ends_with(name)).cloned(),
     }
 }
 
-/// Sets the metric of a certificate. Without one, `/metrics` leaves it out.
+/// Records when the server certificate expires, and returns a warning if that certificate or an
+/// intermediate CA certificate expires soon.
+fn inspect_server_chain(
+    endpoint: &Endpoint,
+    chain: &[CertificateDer<'_>],
+    tls: &LoadedTls,
+) -> Option<Finding> {
+    let validity = Validity::from_certificate(chain.first()?);
+    record_expiry(Metric::CertificateExpiry, validity, &endpoint.health.labels);
+    let validity = validity?;
+
+    let subject = format!("TLS certificate of {}", endpoint.name.as_str());
+    if let Some(finding) = validity.warning(subject.clone(), "renew it and reload Vault") {
+        return Some(finding);
+    }
+
+    let warning_period = Duration::from_secs(validity.warning_period_secs().unsigned_abs());
+    chain_expires_within(warning_period, chain, &endpoint.url, tls).then(|| {
+        let text = format!(
+            "an intermediate CA certificate expires in less than {}; renew it, and reload Vault \
+             with the new chain",
+            human_duration(warning_period)
+        );
+        Finding::new(subject, Level::Warning, text)
+    })
+}
+
+/// Sets a certificate's expiry metric. If there is no certificate, sets the metric to NaN, so that
+/// `/metrics` omits it.
 #[allow(clippy::cast_precision_loss)] // exact for millions of years
-fn show(metric: Metric, validity: Option<Validity>, labels: &[KeyValue]) {
-    metrics::set(metric, validity.map_or(f64::NAN, |it| it.expires.0 as f64), labels);
+fn record_expiry(metric: Metric, validity: Option<Validity>, labels: &[KeyValue]) {
+    let expiry = validity.map_or(f64::NAN, |validity| validity.not_after.0 as f64);
+    metrics::set(metric, expiry, labels);
 }

@@ -7,26 +7,26 @@ use http::Uri;
 
 use crate::config::values::port;
 
-/// The URL of an endpoint, and in brackets the HTTP proxy or the IP address that was looked up, such
-/// as `https://vault:8200 (10.0.0.1)`.
+/// The URL of an endpoint, followed in parentheses by its resolved IP address or its HTTP proxy,
+/// such as `https://vault:8200 (10.0.0.1)`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct EndpointName(Arc<str>);
 
 // === impl EndpointName ===
 
 impl EndpointName {
-    /// The name of the endpoint at `url`, without the user name and password.
-    pub fn of(url: &Uri) -> Self {
+    /// Returns the name of the endpoint at `url`, omitting any user name and password.
+    pub fn from_url(url: &Uri) -> Self {
         let scheme = url.scheme_str().unwrap_or("https");
         let host = url.host().unwrap_or_default();
         let path = url.path().trim_end_matches('/');
         Self(format!("{scheme}://{host}:{}{path}", port(url)).into())
     }
 
-    /// Adds one of the host's IP addresses, or the proxy, to the name.
+    /// Appends `route`, the resolved IP address or the HTTP proxy, to the name.
     #[must_use]
-    pub fn at(&self, way: impl fmt::Display) -> Self {
-        Self(format!("{self} ({way})").into())
+    pub fn with_route(&self, route: impl fmt::Display) -> Self {
+        Self(format!("{self} ({route})").into())
     }
 
     pub fn as_str(&self) -> &str {
@@ -45,13 +45,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_named_without_credentials() {
+    fn endpoint_names_omit_url_credentials() {
         for (url, name) in [
             ("https://gateway/vault/", "https://gateway:443/vault"),
             ("https://user:secret@vault", "https://vault:443"),
             ("http://127.0.0.1", "http://127.0.0.1:80"),
         ] {
-            assert_eq!(EndpointName::of(&url.parse().unwrap()).as_str(), name);
+            assert_eq!(EndpointName::from_url(&url.parse().unwrap()).as_str(), name);
         }
     }
 }

@@ -1,4 +1,24 @@
-//! Why a call to a Vault cluster failed.
+//! The errors of calls to a Vault cluster.
+//!
+//! A *call* consists of one or more *attempts*, each of which is one request to one endpoint. A
+//! [`Fault`] describes a failed attempt, and a [`CallError`] describes a failed call. A [`Refusal`]
+//! is Vault's reason for rejecting the request itself.
+//!
+//! These terms have specific meanings throughout the Vault client:
+//!
+//! - **Rejected:** Vault received the request, but did not accept it or its token. The endpoint is
+//!   working. This general term covers every fault for which [`Fault::is_rejection`] is true.
+//! - **Refused:** the rejection is final, because every other endpoint would reject the request
+//!   too. See [`Fault::Refused`].
+//! - **Stale:** the rejection is not final yet, because it may come from a standby that lags behind
+//!   the active node. See [`Fault::Stale`].
+//! - **Denied:** the request was rejected because the token's policy does not allow it. See
+//!   [`Refusal::PolicyDenied`].
+//! - **Declined:** the endpoint cannot serve the request right now, for example during a leader
+//!   election. This is not a rejection: the request may succeed later or at another endpoint. See
+//!   [`Fault::Declined`].
+//! - **Forbidden:** an *ambiguous 403*. The response has HTTP status 403 but none of Vault's known
+//!   error messages, so it probably comes from a proxy in front of Vault. See [`Fault::Forbidden`].
 
 use std::time::Duration;
 
@@ -6,8 +26,8 @@ use super::endpoint_name::EndpointName;
 use super::role::Role;
 use crate::config::settings::ClusterName;
 
-/// The pause before a node without a leader is asked again.
-pub(super) const ELECTION: Option<Duration> = Some(Duration::from_millis(250));
+/// The delay before retrying a node whose cluster has no active node.
+pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(250));
 
 const VAULT_QUOTA: &str = "a rate limit quota in Vault rejects this node's requests; find it with \
     `vault list sys/quotas/rate-limit`, and raise it or stop the client that exhausts it";
@@ -15,28 +35,28 @@ const VAULT_QUOTA: &str = "a rate limit quota in Vault rejects this node's reque
 const PROXY_LIMIT: &str =
     "a proxy in front of Vault limits the request rate; raise the limit in the proxy";
 
-/// A call that no endpoint could answer.
+/// A call that failed, with the errors of its attempts.
 #[derive(Debug, thiserror::Error)]
-#[error("cluster {cluster}: {kind}{}", texts(attempts))]
+#[error("cluster {cluster}: {kind}{}", format_attempts(attempts))]
 pub struct CallError {
     pub cluster: ClusterName,
     pub kind: CallErrorKind,
-    /// What each endpoint did, in chronological order.
+    /// The failed attempts, in chronological order.
     pub attempts: Vec<AttemptError>,
 }
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallErrorKind {
     #[error("no endpoint could serve the request")]
     Unavailable,
-    #[error("no answer in time")]
+    #[error("no response in time")]
     Deadline,
-    /// Only the active node can decide, and it did not answer. For example, a standby that may be
-    /// behind rejected the request.
+    /// Only the active node can give a definitive response, and it did not respond. For example, a
+    /// standby that may be lagging rejected the request.
     #[error(
-        "not certain, because the active node has not confirmed it (if this persists, check that no \
-         proxy blocks sys/health)"
+        "the active node has not confirmed the result (if this persists, check that no proxy \
+         blocks sys/health)"
     )]
     Unconfirmed,
     #[error("the token was rejected")]
@@ -47,6 +67,7 @@ pub enum CallErrorKind {
     NoToken(String),
 }
 
+/// A failed attempt at one endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("{endpoint}: {fault}")]
 pub struct AttemptError {
@@ -55,104 +76,116 @@ pub struct AttemptError {
     pub fault: Fault,
 }
 
-/// Why an attempt brought no final answer.
+/// Why an attempt failed. The variant names appear in metrics and spans; see [`Self::as_str`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Fault {
     /// Nothing was sent, because there is no connection.
     #[error("{0}")]
     Unreachable(String),
-    /// A health check or the token test has found that the endpoint responds, but cannot serve requests.
+    /// A health check or a token probe (a periodic token lookup) found that the endpoint responds,
+    /// but cannot serve requests.
     #[error("{0}")]
     Unusable(&'static str),
+    /// The connection failed, possibly after the request was sent.
     #[error("{0}")]
     Connection(String),
-    /// TLS failed: certificate, name or protocol.
+    /// TLS failed because of a certificate, the server name or the protocol.
     #[error("TLS: {0}")]
     Tls(String),
-    #[error("no answer within the deadline")]
+    #[error("no response within the deadline")]
     Deadline,
-    /// The answer was cut short, too large, or not HTTP.
-    #[error("broken answer: {0}")]
+    /// The response was truncated, too large, or not HTTP.
+    #[error("malformed response: {0}")]
     Broken(String),
     #[error("the request cannot be sent: {0}")]
     Unsendable(&'static str),
-    /// This call did not ask the endpoint. The text is its last error, if there is one.
-    #[error("{}", .0.as_deref().unwrap_or("not asked"))]
-    NotAsked(Option<String>),
-    /// The endpoint did not serve the request, but has not failed. It may ask for a pause before
-    /// the next request. A successful answer ends the pause early.
+    /// This call did not try the endpoint. Contains the endpoint's last error, if any.
+    #[error("{}", .0.as_deref().unwrap_or("not tried"))]
+    #[strum(serialize = "not_asked")]
+    NotTried(Option<String>),
+    /// The endpoint cannot serve the request right now. This does not count as a failure of the
+    /// endpoint. `delay` is how long to wait before the next request. A successful response ends
+    /// the delay early.
     #[error("{reason} (HTTP {status})")]
     #[strum(serialize = "retry")]
-    Declined { status: u16, reason: String, pause: Option<Duration> },
-    /// A standby has redirected the request to the node that it considers active. Redirects are never followed,
-    /// because the token would go to an address that the operator has not configured.
+    Declined { status: u16, reason: String, delay: Option<Duration> },
+    /// A standby redirected the request to the node that it considers active. Redirects are never
+    /// followed, because the token would go to an address that the operator has not configured.
     #[error(
-        "redirects to {target} (HTTP 307). A standby does this if it has no active node, or does not \
-         forward requests. If this persists, list every Vault node in `addr`, or route requests only \
-         to the active node"
+        "redirects to {target} (HTTP 307). A standby does this if it has no active node, or does \
+         not forward requests. If this persists, list every Vault node in `addr`, or route \
+         requests only to the active node"
     )]
     #[strum(serialize = "retry")]
     Redirected {
         /// The `Location` header up to `/v1/`.
         target: String,
     },
-    /// A rate limit has rejected the request. No request should follow for `pause`.
+    /// A rate limit rejected the request. The next request should wait for `delay`.
     #[error("{} (HTTP 429)", if *is_from_vault { VAULT_QUOTA } else { PROXY_LIMIT })]
     #[strum(serialize = "retry")]
-    RateLimited { is_from_vault: bool, pause: Duration },
-    /// Status 403 without one of Vault's known error texts. It does not show whether a proxy has blocked the
-    /// request, or has replaced Vault's response to an invalid token or a denied path.
+    RateLimited { is_from_vault: bool, delay: Duration },
+    /// HTTP status 403 without one of Vault's known error messages. This is ambiguous. A proxy in
+    /// front of Vault may have blocked the request, or replaced the error that Vault returned for
+    /// an invalid token or a policy denial.
     #[error(
-        "forbidden without a known error message of Vault: {0}. A proxy or firewall blocks the \
+        "forbidden, without a known Vault error message: {0}. A proxy or firewall blocks the \
          request, or replaces Vault's error responses (in nginx, set `proxy_intercept_errors off`)"
     )]
     #[strum(serialize = "retry")]
     Forbidden(String),
-    /// An administrator has locked or sealed the namespace. Others work.
+    /// An administrator has locked or sealed the Vault namespace. Other namespaces still work.
     #[error("has locked or sealed this namespace (HTTP {0})")]
     #[strum(serialize = "retry")]
     Locked(u16),
+    /// An error response that counts as a failure of the endpoint.
     #[error("{reason} (HTTP {status})")]
     #[strum(serialize = "retry")]
     Failed { status: u16, reason: String },
-    /// The endpoint cannot serve any request now. Its circuit opens at once.
+    /// The endpoint cannot serve any requests now. Its circuit breaker opens immediately.
     #[error("{} (HTTP {status})", role.problem().unwrap_or_default())]
     #[strum(serialize = "retry")]
     CannotServe { status: u16, role: Role },
-    /// The endpoint refused the request, and another one would do the same.
+    /// The endpoint rejected the request, and any other endpoint would do the same.
     #[error("{0}")]
     Refused(Refusal),
-    /// The endpoint refused the request, but may be behind, and the active node has not confirmed it.
+    /// The endpoint rejected the request, but may be a lagging standby, and the active node has not
+    /// confirmed the rejection.
     #[error("{0}")]
     Stale(Refusal),
-    /// The endpoint cannot use the HSM that has the key. Another one has its own connection to it.
-    #[error("the HSM, or Vault's connection to it, refused the request: {0}")]
+    /// The endpoint cannot use the hardware security module (HSM) that holds the Transit key.
+    /// Another endpoint may succeed, because each node has its own connection to the HSM.
+    #[error("the HSM, or Vault's connection to it, rejected the request: {0}")]
     Hsm(String),
     #[error(
-        "the token was rejected (HTTP 403); it has expired, was revoked, its entity is disabled, or it \
-         must not be used from this machine (token_bound_cidrs)"
+        "the token was rejected (HTTP 403); it has expired, was revoked, its entity is disabled, \
+         or it is not allowed from this machine (token_bound_cidrs)"
     )]
     TokenRejected,
 }
 
-/// Why Vault refused a request. Some texts also say what an operator can do.
+/// Why Vault rejected a request. In these messages, *key* means the Transit key. Some messages also
+/// tell the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("the ciphertext was not made by this key, or it was damaged")]
+    #[error("the ciphertext was not encrypted with this key, or it is corrupted")]
     WrongKey,
     #[error(
         "this key version is below min_decryption_version; lower it with \
          `vault write <mount>/keys/<key>/config min_decryption_version=…`"
     )]
     TooOld,
-    /// The same answer as [`Self::TooOld`], but `min_decryption_version` cannot be lowered so far.
+    /// Vault's response is the same as for [`Self::TooOld`], but `min_decryption_version` cannot be
+    /// lowered far enough.
     #[error(
-        "this key version was trimmed, so this Vault can never decrypt it again; start Vault's backup \
-         of that time beside: see docs/disaster-recovery.md"
+        "this key version was trimmed, so this Vault can never decrypt it again; restore a Vault \
+         backup that still has this version to a separate Vault server: see \
+         docs/disaster-recovery.md"
     )]
     Trimmed,
-    #[error("the key has no such version; was it deleted and made again, or restored?")]
+    /// The ciphertext's key version is higher than the key's latest version.
+    #[error("the key has no such version; was it deleted and recreated, or restored?")]
     TooNew,
     #[error(
         "no such key in Transit. Check keyNames and transitPath. If the key was deleted, do not \
@@ -160,7 +193,7 @@ pub enum Refusal {
          existed: `vault write -f <mount>/keys/<key>`"
     )]
     KeyNotFound,
-    #[error("the key was deleted (soft); restore it in Vault")]
+    #[error("the key was soft-deleted; restore it in Vault")]
     KeyDeleted,
     #[error(
         "the token's policy does not allow it; `vault-kms-proxy check --online` shows the role \
@@ -169,31 +202,32 @@ pub enum Refusal {
     PolicyDenied,
     #[error("the version is below min_encryption_version")]
     BelowMinimumEncryption,
+    /// The version requested for encryption does not exist.
     #[error("the key has no such version")]
     NoSuchVersion,
     #[error(
-        "Vault has no Transit engine or namespace there; check transitPath (or the key's mount) \
-         and namespace, and use `vault secrets list` to see whether the mount was moved: {0}"
+        "Vault has no Transit engine or namespace at this path; check transitPath (or the key's \
+         mount) and namespace, and use `vault secrets list` to see whether the mount was moved: {0}"
     )]
     Misconfigured(String),
-    /// Any other refusal, with Vault's error text, shortened and without secrets.
-    #[error("Vault refused the request: {0}")]
+    /// Any other rejection. Contains Vault's error message, truncated and with secrets redacted.
+    #[error("Vault rejected the request: {0}")]
     BadRequest(String),
 }
 
 // === impl CallError ===
 
 impl CallError {
-    /// The error of a call that failed with these attempts.
+    /// Builds the error for a call, and derives its kind from the failed `attempts`.
     pub(super) fn new(cluster: ClusterName, attempts: Vec<AttemptError>) -> Self {
-        let has = |is_it: fn(&Fault) -> bool| attempts.iter().any(|a| is_it(&a.fault));
-        let kind = if has(|fault| *fault == Fault::TokenRejected) {
+        let faults = || attempts.iter().map(|attempt| &attempt.fault);
+        let kind = if faults().any(|fault| *fault == Fault::TokenRejected) {
             CallErrorKind::TokenRejected
-        } else if has(|fault| matches!(fault, Fault::Stale(_)))
-            || !has(|fault| *fault != Fault::NotAsked(None))
+        } else if faults().any(|fault| matches!(fault, Fault::Stale(_)))
+            || faults().all(|fault| *fault == Fault::NotTried(None))
         {
             CallErrorKind::Unconfirmed
-        } else if has(|fault| !matches!(fault, Fault::Deadline | Fault::NotAsked(None))) {
+        } else if faults().any(|fault| !matches!(fault, Fault::Deadline | Fault::NotTried(None))) {
             CallErrorKind::Unavailable
         } else {
             CallErrorKind::Deadline
@@ -201,29 +235,32 @@ impl CallError {
         Self { cluster, kind, attempts }
     }
 
-    /// The first [`Fault::Forbidden`] of the call, if there was one.
-    pub(super) fn forbidden(&self) -> Option<&AttemptError> {
+    /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.
+    pub(super) fn first_ambiguous_403(&self) -> Option<&AttemptError> {
         self.attempts.iter().find(|attempt| matches!(attempt.fault, Fault::Forbidden(_)))
     }
 
-    /// Whether a policy may have denied the call. The active node need not have confirmed it, and a proxy may
-    /// have hidden the reason.
+    /// Whether a policy may have denied the call. This includes denials that the active node has
+    /// not confirmed, and 403 responses whose reason a proxy has hidden.
     pub(crate) fn is_denial(&self) -> bool {
         matches!(self.kind, CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. })
-            || self.attempts.iter().any(|it| it.fault == Fault::Stale(Refusal::PolicyDenied))
-            || self.forbidden().is_some()
+            || self
+                .attempts
+                .iter()
+                .any(|attempt| attempt.fault == Fault::Stale(Refusal::PolicyDenied))
+            || self.first_ambiguous_403().is_some()
     }
 }
 
-/// Each text once: a call may have tried the same endpoint ten times.
-fn texts(attempts: &[AttemptError]) -> String {
-    let mut texts: Vec<String> = Vec::new();
-    for text in attempts.iter().map(|attempt| format!(" {attempt}")) {
-        if !texts.contains(&text) {
-            texts.push(text);
+/// Lists the attempts without duplicates, because a call may try the same endpoint ten times.
+fn format_attempts(attempts: &[AttemptError]) -> String {
+    let mut messages: Vec<String> = Vec::new();
+    for message in attempts.iter().map(ToString::to_string) {
+        if !messages.contains(&message) {
+            messages.push(message);
         }
     }
-    if texts.is_empty() { String::new() } else { format!(":{}", texts.join(";")) }
+    if messages.is_empty() { String::new() } else { format!(": {}", messages.join("; ")) }
 }
 
 // === impl Fault ===
@@ -237,32 +274,33 @@ impl Fault {
             Self::Failed { status, .. } => *status >= 500,
             Self::CannotServe { .. } | Self::Locked(_) | Self::Unusable(_) => false,
             Self::Redirected { .. } | Self::RateLimited { .. } | Self::Forbidden(_) => false,
-            Self::Unreachable(_) | Self::Tls(_) | Self::Unsendable(_) | Self::NotAsked(_) => false,
+            Self::Unreachable(_) | Self::Tls(_) | Self::Unsendable(_) | Self::NotTried(_) => false,
             Self::Refused(_) | Self::Stale(_) | Self::Hsm(_) | Self::TokenRejected => false,
         }
     }
 
-    /// Whether the endpoint refused the request or its token. This is no failure of the endpoint.
-    pub const fn is_refusal(&self) -> bool {
+    /// Whether the endpoint rejected the request or its token. This does not count as a failure of
+    /// the endpoint.
+    pub const fn is_rejection(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Stale(_) | Self::Hsm(_) | Self::TokenRejected)
     }
 
-    /// How long the endpoint should get no further request. `None` if it has not asked for a delay.
+    /// How long to wait before the next request to the endpoint. `None` if no delay is needed.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Declined { pause, .. } => *pause,
-            Self::RateLimited { pause, .. } => Some(*pause),
-            Self::Redirected { .. } => ELECTION,
+            Self::Declined { delay, .. } => *delay,
+            Self::RateLimited { delay, .. } => Some(*delay),
+            Self::Redirected { .. } => ELECTION_DELAY,
             _ => None,
         }
     }
 
     /// Whether the endpoint sent no response at all, as when the node is down.
-    pub const fn is_silence(&self) -> bool {
+    pub const fn is_no_response(&self) -> bool {
         matches!(self, Self::Unreachable(_) | Self::Connection(_) | Self::Deadline)
     }
 
-    /// The name in metrics and spans.
+    /// The name of this fault in metrics and spans.
     pub fn as_str(&self) -> &'static str {
         self.into()
     }
@@ -273,9 +311,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_error_is_told_once() {
+    fn repeated_errors_are_listed_once() {
         let attempt = |host: &str| AttemptError {
-            endpoint: EndpointName::of(&format!("https://{host}").parse().unwrap()),
+            endpoint: EndpointName::from_url(&format!("https://{host}").parse().unwrap()),
             fault: Fault::Unreachable("connection refused".into()),
         };
         let error = CallError {

@@ -1,12 +1,9 @@
-//! What is known about one endpoint: its role, whether it works, and how fast it answers. Requests,
-//! health checks and the token test report here, and the dispatcher chooses an endpoint by it.
+//! The observed health of one endpoint: its role (such as active or standby), its latency, its last
+//! error, and the state of its circuit breaker.
 //!
-//! After five failures in a row, or if the node cannot serve, the circuit is open: the whole daemon
-//! sends two requests per second to the endpoint, and one more after each good health check. A good
-//! request closes it. So does a good health check, if the last failure was a health check.
-//!
-//! If the endpoint asks for a pause, it gets no new request until the pause is over, and then one at a
-//! time until one succeeds.
+//! Requests, health checks and the token probe (a periodic token lookup) all record their outcomes
+//! here. Failover reads the result to choose an endpoint, and the `status` command displays it. The
+//! rules for opening and closing the circuit are in `vault::circuit_breaker`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,193 +13,198 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub use super::circuit_breaker::OpenCircuit;
+use super::circuit_breaker::{Circuit, FailureSource};
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::redirects::{Redirects, ServedBy};
-use super::role::{Checked, Role};
-use crate::clock::jitter;
+use super::role::{HealthReport, Role};
 use crate::config::settings::ClusterName;
 use crate::telemetry::metrics::{self, Metric};
 
-/// Failures in a row that open the circuit. A restart of Vault breaks several connections at once,
-/// which must not open the circuit.
-const MAX_FAILURES: u32 = 5;
+/// A failure raises the latency estimate to at least this, so that other endpoints are preferred.
+const FAILURE_PENALTY: Duration = Duration::from_millis(250);
 
-/// Time between two requests to an endpoint whose circuit is open.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// How long a [declined](Fault::Declined) request or a rate limit is still reported after it last
+/// occurred.
+const ERROR_RETENTION: Duration = Duration::from_secs(15);
 
-/// A failure counts as an answer with this latency, so that other endpoints are preferred.
-const FAILURE_COST: Duration = Duration::from_millis(250);
+/// A rate limit that rejects every request for longer than this is reported as an outage.
+const RATE_LIMIT_OUTAGE: Duration = Duration::from_secs(3);
 
-/// An endpoint with an open circuit counts as down for this long after its last failure. While it is
-/// down, its health checks fail at shorter intervals.
-const DOWN: Duration = Duration::from_secs(15);
+/// How long [`Health::was_recently_standby`] stays true after a health check found a standby.
+const STANDBY_RETENTION: Duration = Duration::from_secs(300);
 
-/// A rate limit that rejects every request for longer is an outage.
-const BLOCKED: Duration = Duration::from_secs(3);
-
-/// How long [`Health::was_standby`] stays true after a health check found a standby.
-const RECENTLY: Duration = Duration::from_secs(300);
-
+/// The shared, mutable health record of one endpoint.
 #[derive(Debug)]
 pub struct Health {
     endpoint: EndpointName,
-    /// The labels of the endpoint's metrics.
+    /// The `cluster` and `endpoint` labels of the endpoint's metrics.
     pub(super) labels: [KeyValue; 2],
-    /// Tells waiting calls that an endpoint of the cluster may be usable again.
-    improved: Arc<Notify>,
-    /// Requests a health check before the next regular one.
-    pub(super) check_now: Notify,
+    /// Wakes the cluster's waiting calls when this endpoint may have become usable.
+    availability_changed: Arc<Notify>,
+    /// Requests a health check ahead of schedule.
+    pub(super) check_trigger: Notify,
     state: Mutex<State>,
 }
 
-/// What is known about an endpoint.
+/// A snapshot of an endpoint's health.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub role: Role,
-    /// The cluster to which the node belongs, as far as it is known.
+    /// The ID of the Vault cluster that the node belongs to, once a health check has reported it.
     pub cluster_id: Option<String>,
-    /// Whether standbys forward every request, so that each answer comes from the active node.
+    /// Whether standbys forward every request, so that every response comes from the active node.
     pub standbys_forward: bool,
-    /// See [`Checked::forwards_on_request`].
+    /// See [`HealthReport::forwards_on_request`].
     pub forwards_on_request: bool,
-    /// See [`Checked::is_bad_request`].
-    pub is_bad_request: bool,
-    /// Whether a health check has ended, successfully or not.
+    /// See [`HealthReport::proxy_rejects_client`].
+    pub proxy_rejects_client: bool,
+    /// Whether the first health check has completed, successfully or not.
     pub is_checked: bool,
-    /// When a health check last found a standby.
-    standby_at: Option<Instant>,
     /// Why the last request or health check failed. `None` after a success.
     pub last_error: Option<Fault>,
-    /// When the endpoint last declined a request, and its response. `None` after it has served one.
-    declined: Option<(Instant, Fault)>,
-    pub(super) redirects: Redirects,
-    /// Failures since the last success. Enough of them open the circuit.
-    failures: Option<Failures>,
-    /// The end of the pause for which the endpoint has asked.
-    paused_until: Option<Instant>,
-    /// While the circuit is open, and after a pause: when the next request may begin.
-    next_request: Option<Instant>,
-    /// Since when a rate limit rejects every request, the end of its last pause, and what it said.
-    limit: Option<(Instant, Instant, Fault)>,
-    /// The latency of the next request, as far as it can be expected. `None` before the first answer.
+    /// The estimated latency of the next request. `None` until there is a first measurement.
     pub latency: Option<Duration>,
-    in_flight: u32,
-    /// The number of requests since the endpoint was added, without health checks.
+    /// The number of requests since the endpoint was added, excluding health checks.
     pub requests: u64,
+    pub(super) redirects: Redirects,
+    circuit: Circuit,
+    in_flight: u32,
+    /// When a health check last found a standby.
+    last_standby_at: Option<Instant>,
+    /// When and why the endpoint last declined a request. `None` after it has served one.
+    last_declined: Option<(Instant, Fault)>,
+    rate_limit: Option<RateLimit>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Failures {
-    count: u32,
-    first: Instant,
-    last: Instant,
-    /// Whether the last one was a failed health check.
-    is_of_check: bool,
+/// A period in which a rate limit has rejected every request.
+#[derive(Clone, Debug)]
+struct RateLimit {
+    since: Instant,
+    /// The end of the delay that the latest rate limit response requested.
+    until: Instant,
+    fault: Fault,
 }
 
-/// Counts a request as in flight until this guard is dropped.
+/// Permission from the circuit breaker to send one request. The request counts as in flight until
+/// the permit is dropped.
 #[derive(Debug)]
-pub struct InFlight(Arc<Health>);
+pub struct Permit(Arc<Health>);
 
 // === impl Health ===
 
 impl Health {
-    /// The health of a new endpoint of `cluster`. `improved` wakes the cluster's waiting calls.
-    pub fn new(cluster: &ClusterName, endpoint: EndpointName, improved: Arc<Notify>) -> Arc<Self> {
-        let text = |text: &str| opentelemetry::Value::from(Arc::<str>::from(text));
+    /// Creates the record for a new endpoint of `cluster`.
+    pub fn new(
+        cluster: &ClusterName,
+        endpoint: EndpointName,
+        availability_changed: Arc<Notify>,
+    ) -> Arc<Self> {
+        // The labels are cloned for every request, which is cheap for a reference-counted value.
+        let shared = |text: &str| opentelemetry::Value::from(Arc::<str>::from(text));
         let labels = [
-            KeyValue::new("cluster", text(cluster.as_str())),
-            KeyValue::new("endpoint", text(endpoint.as_str())),
+            KeyValue::new("cluster", shared(cluster.as_str())),
+            KeyValue::new("endpoint", shared(endpoint.as_str())),
         ];
-        let (check_now, state) = (Notify::new(), Mutex::default());
-        let health = Self { endpoint, labels, improved, check_now, state };
-        health.show(&health.state.lock());
+        let health = Self {
+            endpoint,
+            labels,
+            availability_changed,
+            check_trigger: Notify::new(),
+            state: Mutex::default(),
+        };
+        health.update_metrics(&health.state.lock());
         Arc::new(health)
     }
 
+    /// Returns a snapshot of the current state.
     pub fn state(&self) -> State {
         let mut state = self.state.lock().clone();
-        // Health checks and lookups are exempt from a rate limit, so their success does not end it.
-        state.last_error = state.last_error.take().or_else(|| Some(state.limit()?.2.clone()));
+        // Health checks and token lookups are exempt from rate limits, and clear `last_error` when
+        // they succeed. Keep reporting a recent rate limit anyway.
+        if state.last_error.is_none() {
+            state.last_error = state.recent_rate_limit().map(|limit| limit.fault.clone());
+        }
         state
     }
 
-    /// Whether a health check has recently found a standby. An endpoint that is active and was a
-    /// standby a moment ago may be a load balancer in front of many nodes.
-    pub fn was_standby(&self) -> bool {
-        self.state.lock().standby_at.is_some_and(|at| at.elapsed() < RECENTLY)
+    /// Whether a health check has recently found a standby. An endpoint that alternates between
+    /// active and standby may be a load balancer in front of several nodes.
+    pub fn was_recently_standby(&self) -> bool {
+        self.state.lock().last_standby_at.is_some_and(|at| at.elapsed() < STANDBY_RETENTION)
     }
 
-    /// Begins a request.
+    /// Acquires permission from the circuit breaker to send a request.
     ///
     /// # Errors
-    /// If the endpoint must not be asked now. The error is the time from which it may be asked.
-    pub fn begin(self: &Arc<Self>) -> Result<InFlight, Instant> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        if let Some(at) = state.next_request.max(state.paused_until).filter(|at| *at > now) {
-            return Err(at);
-        }
-        if state.limits_requests() {
-            state.next_request = Some(now + jitter::around(INTERVAL));
-        }
+    /// Returns the earliest time at which a request will be admitted, if none is admitted now.
+    pub fn try_acquire(self: &Arc<Self>) -> Result<Permit, Instant> {
+        let mut state = self.state.lock();
+        state.circuit.try_admit()?;
         state.in_flight += 1;
         state.requests += 1;
-        Ok(InFlight(Arc::clone(self)))
+        Ok(Permit(Arc::clone(self)))
     }
 
-    /// A request was answered after `took`.
-    pub fn answered(&self, took: Duration) {
+    /// Records that the endpoint served a request. This closes the circuit and ends any backoff.
+    pub fn record_success(&self, latency: Duration) {
         let mut state = self.state.lock();
-        // A slow answer counts at once, and fades with the next ones.
-        state.latency = Some(state.latency.map_or(took, |known| took.max((known * 7 + took) / 8)));
-        state.limit = None;
-        state.declined = None;
-        self.recover(&mut state);
+        // This is a peak EWMA (exponentially weighted moving average). A slow response raises the
+        // estimate immediately, and faster responses lower it gradually.
+        let average = state.latency.map_or(latency, |estimate| (estimate * 7 + latency) / 8);
+        state.latency = Some(latency.max(average));
+        state.rate_limit = None;
+        state.last_declined = None;
+        self.close_circuit(&mut state);
+        state.circuit.end_backoff();
     }
 
-    /// A test request was answered. A pause stays, because it may apply only to other requests.
-    pub(super) fn works(&self) {
+    /// Records that the token probe succeeded. This closes the circuit, but does not end a backoff,
+    /// because the probe may be exempt from the rate limit that caused the backoff.
+    pub(super) fn record_probe_success(&self) {
+        self.close_circuit(&mut self.state.lock());
+    }
+
+    /// Records a failed request, and triggers a health check. `open` selects when the circuit
+    /// opens.
+    pub fn record_failure(&self, fault: Fault, open: OpenCircuit) {
+        self.count_failure(&mut self.state.lock(), fault, FailureSource::Request, open);
+        self.check_trigger.notify_one();
+    }
+
+    /// Records that the endpoint [declined](Fault::Declined) a request, or cannot serve it for a
+    /// similar reason, such as a rate limit. This does not count as a failure. `backoff` is the
+    /// delay that the endpoint requested, because of a rate limit or a leader election.
+    pub fn record_declined(&self, fault: Fault, backoff: Option<Duration>) {
         let mut state = self.state.lock();
-        let paused_until = state.paused_until;
-        self.recover(&mut state);
-        state.paused_until = paused_until;
-    }
-
-    /// A request failed. If the endpoint cannot serve any request now, its circuit opens at once.
-    pub fn failed(&self, fault: Fault, cannot_serve: bool) {
-        self.fail(&mut self.state.lock(), fault, cannot_serve, false);
-        self.check_now.notify_one();
-    }
-
-    /// The endpoint could not answer a request, but has not failed. It may have asked for a
-    /// `pause`, because of a rate limit or an election.
-    pub fn declined(&self, fault: Fault, pause: Option<Duration>) {
-        let mut state = self.state.lock();
-        if let Fault::RateLimited { pause, .. } = &fault {
-            let since = state.limit().map_or_else(Instant::now, |(since, ..)| *since);
-            state.limit = Some((since, Instant::now() + *pause, fault.clone()));
+        let now = Instant::now();
+        if let Fault::RateLimited { delay, .. } = &fault {
+            let since = state.recent_rate_limit().map_or(now, |limit| limit.since);
+            let until = now + *delay;
+            state.rate_limit = Some(RateLimit { since, until, fault: fault.clone() });
         }
         if matches!(fault, Fault::Forbidden(_)) {
-            state.latency = state.latency.max(Some(FAILURE_COST));
+            state.penalize();
         }
-        state.declined = Some((Instant::now(), fault.clone()));
+        state.last_declined = Some((now, fault.clone()));
         state.last_error = Some(fault);
-        if let Some(pause) = pause {
-            state.latency = state.latency.max(Some(FAILURE_COST));
-            state.paused_until = Some(Instant::now() + jitter::around(pause));
-            state.next_request = None;
-            self.check_now.notify_one();
+
+        if let Some(delay) = backoff {
+            state.penalize();
+            state.circuit.back_off(delay);
+            self.check_trigger.notify_one();
         }
     }
 
-    /// The endpoint could not forward a request to the active node. The endpoint itself may work.
-    pub(super) fn declined_to_forward(&self, fault: Fault) {
-        self.state.lock().declined = Some((Instant::now(), fault));
+    /// Records that the endpoint could not forward a request to the active node. It may still be
+    /// able to serve other requests.
+    pub(super) fn record_forwarding_failure(&self, fault: Fault) {
+        self.state.lock().last_declined = Some((Instant::now(), fault));
     }
 
-    /// An endpoint that may be a load balancer has redirected a request. See [`Redirects`].
-    pub(super) fn redirected(&self, kind: ServedBy, fault: Fault) {
+    /// Records a redirect from an endpoint that may be a load balancer. See [`Redirects`].
+    pub(super) fn record_redirect(&self, kind: ServedBy, fault: Fault) {
         let may_retry = {
             let redirects = &mut self.state.lock().redirects;
             redirects.record_redirect(kind, &fault);
@@ -210,157 +212,193 @@ impl Health {
         };
         match kind {
             ServedBy::AnyNode => {
-                let pause = fault.retry_after().filter(|_| !may_retry);
-                self.declined(fault, pause);
+                let backoff = if may_retry { None } else { fault.retry_after() };
+                self.record_declined(fault, backoff);
             }
-            ServedBy::ActiveNode => self.declined_to_forward(fault),
+            ServedBy::ActiveNode => self.record_forwarding_failure(fault),
         }
     }
 
-    /// A request was answered, so a series of redirects of its `kind` has ended.
+    /// Records that a request of this `kind` was served, which ends a series of redirects.
     pub(super) fn end_redirects(&self, kind: ServedBy) {
         self.state.lock().redirects.record_success(kind);
     }
 
-    /// Records what a health check has found. Returns whether the node may serve requests.
-    pub fn record_check(&self, result: Result<Checked, Fault>, took: Duration) -> bool {
+    /// Records the result of a health check. Returns whether the node can serve requests.
+    pub fn record_check(&self, result: Result<HealthReport, Fault>, latency: Duration) -> bool {
         let mut state = self.state.lock();
-        let role = result.as_ref().map_or(Role::Unknown, |checked| checked.role);
-        let is_standby = matches!(role, Role::Standby | Role::PerformanceStandby);
-        if is_standby {
-            state.standby_at = Some(Instant::now());
-        }
-        let previous = std::mem::replace(&mut state.role, role);
-        // A node that does not work is logged as a problem.
-        if role != previous && (is_standby || role == Role::Active) {
-            let endpoint = &self.endpoint;
-            tracing::info!(%endpoint, %role, %previous, "A Vault node changed its role.");
-        }
-        let is_first = !std::mem::replace(&mut state.is_checked, true);
-        let was_open = state.is_open();
+        let was_open = state.circuit.is_open();
+        let is_first_check = !state.is_checked;
+        state.is_checked = true;
+
+        let role = result.as_ref().map_or(Role::Unknown, |report| report.role);
+        let role_changed = self.update_role(&mut state, role);
         let fault = match result {
-            Ok(checked) => {
-                state.standbys_forward = checked.standbys_forward;
-                state.forwards_on_request = checked.forwards_on_request;
-                state.is_bad_request = checked.is_bad_request;
-                state.cluster_id = checked.cluster_id.or_else(|| state.cluster_id.take());
+            Ok(report) => {
+                state.update_node_details(report);
                 role.problem().map(Fault::Unusable)
             }
             Err(fault) => Some(fault),
         };
-        let ends_pause = role == Role::Active && state.redirects.record_active_node();
-        if ends_pause {
-            state.paused_until = None;
+
+        let election_ended = role == Role::Active && state.redirects.record_active_node();
+        if election_ended {
+            state.circuit.end_backoff();
         }
-        let is_good = fault.is_none();
+
+        let is_healthy = fault.is_none();
         if let Some(fault) = fault {
-            self.fail(&mut state, fault, role.problem().is_some(), true);
+            let open = if role.problem().is_some() {
+                OpenCircuit::Immediately
+            } else {
+                OpenCircuit::AtThreshold
+            };
+            self.count_failure(&mut state, fault, FailureSource::HealthCheck, open);
         } else {
-            // The first check also opens a connection.
-            let took = if is_first { took / 4 } else { took };
-            state.latency = Some(state.latency.map_or(took, |known| (known + 3 * took) / 4));
-            // A node can pass health checks and still fail requests. The token test would repeat this.
-            state.failures.take_if(|it| it.is_of_check || it.last.elapsed() > 6 * DOWN);
-            state.next_request = None;
-            if !state.is_open() {
-                state.last_error = None;
-            }
-            self.show(&state);
+            // The first check includes the TCP and TLS handshakes, so it overstates the latency.
+            let latency = if is_first_check { latency / 4 } else { latency };
+            state.record_passed_check(latency);
+            self.update_metrics(&state);
         }
-        if is_first || role != previous || is_good && was_open || ends_pause {
-            self.improved.notify_waiters(); // calls may wait for the active node, or for any node
+
+        // Calls may be waiting for the active node, or for any usable node.
+        if is_first_check || role_changed || (is_healthy && was_open) || election_ended {
+            self.availability_changed.notify_waiters();
         }
-        is_good
+        is_healthy
     }
 
-    fn recover(&self, state: &mut State) {
+    /// Stores the role that a health check found. Returns whether it has changed.
+    fn update_role(&self, state: &mut State, role: Role) -> bool {
+        let is_standby = matches!(role, Role::Standby | Role::PerformanceStandby);
+        if is_standby {
+            state.last_standby_at = Some(Instant::now());
+        }
+        let previous = std::mem::replace(&mut state.role, role);
+        // Do not log other roles, such as sealed. The daemon already logs them as problems of the
+        // endpoint.
+        if role != previous && (is_standby || role == Role::Active) {
+            let endpoint = &self.endpoint;
+            tracing::info!(%endpoint, %role, %previous, "A Vault node changed its role.");
+        }
+        role != previous
+    }
+
+    fn close_circuit(&self, state: &mut State) {
         state.last_error = None;
+        // A node that serves requests cannot still be sealed or otherwise unusable. The next health
+        // check finds its new role.
         if state.role.problem().is_some() {
             state.role = Role::Unknown;
         }
-        let was_limited = state.limits_requests();
-        (state.failures, state.paused_until, state.next_request) = (None, None, None);
+        let was_limited = state.circuit.limits_requests();
+        state.circuit.close();
         if was_limited {
-            self.show(state);
-            self.improved.notify_waiters();
+            self.update_metrics(state);
+            self.availability_changed.notify_waiters();
         }
     }
 
-    fn fail(&self, state: &mut State, fault: Fault, cannot_serve: bool, is_of_check: bool) {
-        let now = Instant::now();
-        let was_open = state.is_open();
-        let (count, first) = state.failures.map_or((0, now), |it| (it.count, it.first));
-        let count = count.saturating_add(if cannot_serve { MAX_FAILURES } else { 1 });
-        state.failures = Some(Failures { count, first, last: now, is_of_check });
-        if state.is_open() && !was_open {
-            state.next_request = Some(now + jitter::around(INTERVAL));
-        }
+    /// Counts a failure toward opening the circuit, and stores `fault` as the last error.
+    fn count_failure(
+        &self,
+        state: &mut State,
+        fault: Fault,
+        source: FailureSource,
+        open: OpenCircuit,
+    ) {
+        state.circuit.record_failure(source, open);
         state.last_error = Some(fault);
-        state.latency = state.latency.max(Some(FAILURE_COST));
-        self.show(state);
+        state.penalize();
+        self.update_metrics(state);
     }
 
-    fn show(&self, state: &State) {
+    fn update_metrics(&self, state: &State) {
         metrics::set(Metric::EndpointRole, f64::from(state.role as u8), &self.labels);
-        metrics::set(Metric::CircuitOpen, f64::from(u8::from(state.is_open())), &self.labels);
+        metrics::set(Metric::CircuitOpen, f64::from(state.circuit.is_open()), &self.labels);
     }
 }
 
 // === impl State ===
 
 impl State {
-    pub fn is_open(&self) -> bool {
-        self.failures.is_some_and(|it| it.count >= MAX_FAILURES)
+    /// Whether the circuit breaker is open.
+    pub fn is_circuit_open(&self) -> bool {
+        self.circuit.is_open()
     }
 
-    fn limits_requests(&self) -> bool {
-        self.is_open() || self.paused_until.is_some()
-    }
-
-    /// Whether it does not work now, so that another Vault in `addr` may take its place.
+    /// Whether the endpoint is currently failing, in which case another Vault cluster in the `addr`
+    /// setting may take over.
     pub fn is_down(&self) -> bool {
-        self.is_open() && self.failures.is_some_and(|it| it.last.elapsed() < DOWN)
+        self.circuit.is_down()
     }
 
-    /// Why a call that is still waiting has not been served by this endpoint. Unlike [`Self::last_error`], this
-    /// survives a good health check, so that a response is not reported as a timeout.
-    pub(super) fn recent_error(&self) -> Option<&Fault> {
-        let declined = self.declined.as_ref().filter(|(at, _)| at.elapsed() < DOWN);
-        self.last_error.as_ref().or(declined.map(|(_, fault)| fault))
-    }
-
-    /// Whether the endpoint owes a response to a request or to its first health check.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.in_flight > 0 || !self.is_checked
-    }
-
-    /// The rate limit, unless no request has met it for some time.
-    fn limit(&self) -> Option<&(Instant, Instant, Fault)> {
-        self.limit.as_ref().filter(|(_, until, _)| until.elapsed() < DOWN)
-    }
-
-    /// Why the endpoint does not work, and for how long. `None` unless its circuit is open, or a rate limit blocks it.
+    /// For how long and why the endpoint has been unusable. `None` unless its circuit is open or a
+    /// rate limit keeps rejecting every request.
     pub fn outage(&self) -> Option<(Duration, &Fault)> {
-        let blocked =
-            self.limit().filter(|(since, until, _)| *until > *since + BLOCKED).map(|it| it.0);
-        let since = self.failures.map(|it| it.first).filter(|_| self.is_open()).or(blocked)?;
+        let rate_limited_since = self
+            .recent_rate_limit()
+            .filter(|limit| limit.until > limit.since + RATE_LIMIT_OUTAGE)
+            .map(|limit| limit.since);
+        let since = self.circuit.open_since().or(rate_limited_since)?;
         Some((since.elapsed(), self.last_error.as_ref()?))
     }
 
-    /// How long one more request is expected to take.
+    /// The expected latency of one more request, given the requests that are already in flight.
     pub fn cost(&self) -> Option<Duration> {
         self.latency.map(|latency| latency * (self.in_flight + 1))
     }
 
-    /// Whether the last health check was good, as far as there was one.
+    /// The error to report for this endpoint when a waiting call gives up. A successful health
+    /// check clears [`Self::last_error`], so this falls back to the error of a recently declined
+    /// request. Otherwise, an endpoint that did respond would be reported as timing out.
+    pub(super) fn recent_error(&self) -> Option<&Fault> {
+        let declined = self.last_declined.as_ref().filter(|(at, _)| at.elapsed() < ERROR_RETENTION);
+        self.last_error.as_ref().or(declined.map(|(_, fault)| fault))
+    }
+
+    /// Whether a request or the first health check is waiting for the endpoint to respond.
+    pub(super) fn has_pending_request(&self) -> bool {
+        self.in_flight > 0 || !self.is_checked
+    }
+
+    /// Whether the endpoint passes its health checks. This is also true before the first check.
     pub(super) fn passes_checks(&self) -> bool {
-        self.failures.is_none_or(|it| !it.is_of_check)
+        self.circuit.last_failure_source() != Some(FailureSource::HealthCheck)
+    }
+
+    fn recent_rate_limit(&self) -> Option<&RateLimit> {
+        self.rate_limit.as_ref().filter(|limit| limit.until.elapsed() < ERROR_RETENTION)
+    }
+
+    /// Raises the latency estimate, so that failover prefers other endpoints.
+    fn penalize(&mut self) {
+        self.latency = self.latency.max(Some(FAILURE_PENALTY));
+    }
+
+    fn update_node_details(&mut self, report: HealthReport) {
+        self.standbys_forward = report.standbys_forward;
+        self.forwards_on_request = report.forwards_on_request;
+        self.proxy_rejects_client = report.proxy_rejects_client;
+        // A sealed node does not report its cluster ID.
+        if report.cluster_id.is_some() {
+            self.cluster_id = report.cluster_id;
+        }
+    }
+
+    fn record_passed_check(&mut self, latency: Duration) {
+        // The new sample has a high weight, so that a recovered endpoint soon loses its penalty.
+        self.latency = Some(self.latency.map_or(latency, |estimate| (estimate + 3 * latency) / 4));
+        self.circuit.record_passed_health_check();
+        if !self.circuit.is_open() {
+            self.last_error = None;
+        }
     }
 }
 
-// === impl InFlight ===
+// === impl Permit ===
 
-impl Drop for InFlight {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.state.lock().in_flight -= 1;
     }
@@ -375,27 +413,26 @@ mod tests {
     }
 
     impl State {
-        /// The same with an open circuit.
-        pub(in crate::vault) fn opened(self) -> Self {
-            let (first, last) = (Instant::now(), Instant::now());
-            let failures = Failures { count: MAX_FAILURES, first, last, is_of_check: false };
-            Self { failures: Some(failures), ..self }
+        /// Returns this state with an open circuit.
+        pub(in crate::vault) fn with_open_circuit(mut self) -> Self {
+            self.circuit.record_failure(FailureSource::Request, OpenCircuit::Immediately);
+            self
         }
     }
 
     fn health() -> Arc<Health> {
-        let endpoint = EndpointName::of(&http::Uri::from_static("https://vault:8200"));
+        let endpoint = EndpointName::from_url(&http::Uri::from_static("https://vault:8200"));
         let cluster = ClusterName::try_new("test").unwrap();
         Health::new(&cluster, endpoint, Arc::default())
     }
 
     fn fail(health: &Health, times: u32) {
         let fault = Fault::Unreachable("connection refused".to_owned());
-        (0..times).for_each(|_| health.failed(fault.clone(), false));
+        (0..times).for_each(|_| health.record_failure(fault.clone(), OpenCircuit::AtThreshold));
     }
 
     fn check(health: &Health, role: Role) {
-        health.record_check(Ok(Checked { role, ..Checked::default() }), ms(1));
+        health.record_check(Ok(HealthReport { role, ..HealthReport::default() }), ms(1));
     }
 
     fn fail_check(health: &Health) {
@@ -403,18 +440,18 @@ mod tests {
     }
 
     fn is_open(health: &Health) -> bool {
-        health.state().is_open()
+        health.state().is_circuit_open()
     }
 
-    fn pause(health: &Health, pause: Duration) {
-        health.declined(Fault::Unreachable("limits our rate".to_owned()), Some(pause));
+    fn back_off(health: &Health, delay: Duration) {
+        health.record_declined(Fault::Unreachable("rate limited".to_owned()), Some(delay));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn five_failures_in_a_row_open_the_circuit() {
+    async fn five_consecutive_failures_open_the_circuit() {
         let health = health();
         fail(&health, 4);
-        health.answered(ms(1));
+        health.record_success(ms(1));
         fail(&health, 4);
         assert!(!is_open(&health));
         fail(&health, 1);
@@ -426,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rare_failures_of_health_checks_do_not_open_the_circuit() {
+    async fn occasional_health_check_failures_do_not_open_the_circuit() {
         let health = health();
         for _ in 0..10 {
             fail_check(&health);
@@ -436,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_circuit_closes_when_what_has_failed_succeeds() {
+    async fn a_health_check_closes_the_circuit_only_if_health_checks_opened_it() {
         let health = health();
         check(&health, Role::Sealed);
         assert!(is_open(&health));
@@ -450,60 +487,60 @@ mod tests {
         fail(&health, 5);
         check(&health, Role::Standby);
         assert!(is_open(&health) && health.state().outage().is_some());
-        health.works();
+        health.record_probe_success();
         assert!(!is_open(&health) && health.state().last_error.is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_circuit_lets_two_requests_per_second_through() {
+    async fn an_open_circuit_admits_two_requests_per_second() {
         let health = health();
-        health.failed(Fault::Unreachable("is sealed".to_owned()), true);
+        health.record_failure(Fault::Unreachable("is sealed".to_owned()), OpenCircuit::Immediately);
         let mut requests = 0;
         for _ in 0..10_000 {
-            requests += u32::from(health.begin().is_ok());
+            requests += u32::from(health.try_acquire().is_ok());
             tokio::time::advance(ms(1)).await;
         }
-        assert_eq!(requests, 19, "the first after half a second");
-        health.answered(ms(1));
-        assert!(health.begin().is_ok() && health.begin().is_ok());
+        assert_eq!(requests, 19, "the first trial follows after half a second");
+        health.record_success(ms(1));
+        assert!(health.try_acquire().is_ok() && health.try_acquire().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_good_health_check_lets_one_request_through() {
+    async fn a_successful_health_check_admits_one_request() {
         let health = health();
         fail(&health, 5);
         check(&health, Role::Standby);
-        assert!(health.begin().is_ok() && health.begin().is_err());
+        assert!(health.try_acquire().is_ok() && health.try_acquire().is_err());
         check(&health, Role::Sealed);
-        health.answered(ms(1));
-        assert_eq!(health.state().role, Role::Unknown, "a node that answers is not sealed");
+        health.record_success(ms(1));
+        assert_eq!(health.state().role, Role::Unknown, "a node that serves requests is not sealed");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_is_kept_and_a_health_check_does_not_end_it() {
+    async fn a_health_check_does_not_end_a_backoff() {
         for failures in [0, 5] {
             let health = health();
             fail(&health, failures);
-            pause(&health, ms(700));
+            back_off(&health, ms(700));
             check(&health, Role::Active);
-            assert_eq!(health.begin().unwrap_err(), Instant::now() + ms(700));
+            assert_eq!(health.try_acquire().unwrap_err(), Instant::now() + ms(700));
             tokio::time::advance(ms(700)).await;
-            assert!(health.begin().is_ok());
-            assert!(health.begin().is_err(), "one at a time until one is answered");
+            assert!(health.try_acquire().is_ok());
+            assert!(health.try_acquire().is_err(), "one at a time until one succeeds");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_answer_counts_at_once_and_fades() {
+    async fn a_slow_response_raises_the_cost_immediately_and_then_decays() {
         let health = health();
         let cost = || health.state().cost().map(|cost| cost.as_millis());
         assert_eq!(cost(), None);
-        health.answered(ms(2));
-        health.answered(ms(100));
+        health.record_success(ms(2));
+        health.record_success(ms(100));
         assert_eq!(cost(), Some(100));
         (0..10).for_each(|_| check(&health, Role::Active));
         assert_eq!(cost(), Some(1));
-        let _busy = health.begin().unwrap();
+        let _busy = health.try_acquire().unwrap();
         assert_eq!(cost(), Some(2), "requests in flight add to the cost");
     }
 }

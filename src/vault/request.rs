@@ -1,4 +1,4 @@
-//! Requests to Vault.
+//! The request type of the Vault client, and the encoding of API paths.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::clock::Deadline;
 /// The characters to percent-encode: all but letters, digits and `-._~` (RFC 3986, section 2.3).
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A request to Vault's API.
+/// A request to Vault's API. One call can result in several attempts at different endpoints.
 #[derive(Clone)]
 pub struct Call {
     pub verb: Verb,
@@ -21,39 +21,45 @@ pub struct Call {
     pub path: String,
     /// Sent as `X-Vault-Namespace`.
     pub namespace: Option<String>,
-    /// A request with a body is a POST.
+    /// A JSON body. A request with a body is a POST, and one without is a GET.
     pub body: Option<Bytes>,
+    /// Which node must serve the request.
     pub node: Node,
     /// Sent as `X-Vault-Token`. `None` for logins and health checks.
     pub token: Option<Arc<SecretString>>,
+    /// Covers all attempts of the call.
     pub deadline: Deadline,
     /// Sent as `X-Vault-Index`, so that a standby forwards the request to the active node.
-    pub forward: Option<HeaderValue>,
+    pub forwarding_index: Option<HeaderValue>,
 }
 
-/// What a request does.
+/// The operation that a request performs. It decides how the request is routed and retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Verb {
     Encrypt,
     Decrypt,
     Hmac,
-    /// Transit key metadata.
+    /// Fetches the metadata of a Transit key.
     ReadKey,
-    /// A login, by any method.
+    /// A login with any auth method.
     Login,
     /// `auth/token/lookup-self`.
     LookupSelf,
     /// `auth/token/renew-self`.
     RenewSelf,
+    /// `sys/health` or `sys/leader`, which need no token.
     Health,
-    /// Anything else, such as what `check` reads.
+    /// Any other request, such as those that the `check` command sends. Despite the name, this
+    /// includes POST requests.
     Read,
 }
 
-/// Which node has to answer. A standby may lack new data, or still have data that was removed.
+/// Which Vault node must serve a request. A standby may lack recent data, or still have deleted
+/// data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Node {
+    /// Any node, including a standby.
     Any,
     /// The active node. The request fails if none is found.
     Active,
@@ -62,7 +68,7 @@ pub enum Node {
 /// Percent-encodes one segment of a URL path.
 pub(crate) fn encode_segment(segment: &str) -> String {
     if matches!(segment, "." | "..") {
-        return segment.replace('.', "%2E"); // a proxy would resolve them
+        return segment.replace('.', "%2E"); // otherwise a proxy could normalize the path
     }
     utf8_percent_encode(segment, RESERVED).to_string()
 }
@@ -75,49 +81,59 @@ pub(crate) fn encode_path(path: &str) -> String {
 // === impl Call ===
 
 impl Call {
-    /// A GET without a token that any node may answer.
+    /// Creates an unauthenticated GET request that any node may serve.
     pub fn new(verb: Verb, path: impl Into<String>, deadline: Deadline) -> Self {
-        let (path, node) = (path.into(), Node::Any);
-        Self { verb, path, namespace: None, body: None, node, token: None, deadline, forward: None }
+        Self {
+            verb,
+            path: path.into(),
+            namespace: None,
+            body: None,
+            node: Node::Any,
+            token: None,
+            deadline,
+            forwarding_index: None,
+        }
     }
 
     pub fn method(&self) -> Method {
         if self.body.is_some() { Method::POST } else { Method::GET }
     }
 
-    /// Whether a copy of the Vault may answer, too. It may have encrypted an object earlier.
-    pub(super) fn may_reach_copy(&self) -> bool {
+    /// Whether the call may also go to a [clone](super::clone_detection), a second Vault cluster
+    /// that was restored from a snapshot. Only Decrypt may, because the clone may have encrypted
+    /// data before the daemon detected it.
+    pub(super) fn may_reach_clone(&self) -> bool {
         self.verb == Verb::Decrypt && self.node == Node::Any
     }
 }
 
 impl fmt::Debug for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.method(), self.path) // the body has secrets
+        write!(f, "{} {}", self.method(), self.path) // omits the body, which is sensitive
     }
 }
 
 // === impl Verb ===
 
 impl Verb {
-    /// Whether it is safe if Vault processes the request twice. This is not the case for a login,
-    /// because a secret ID may be valid for one use only.
+    /// Whether it is safe for Vault to process the request twice. Repeating a login is not safe,
+    /// because an AppRole secret ID may be valid for one use only.
     pub const fn is_repeatable(self) -> bool {
         !matches!(self, Self::Login)
     }
 
-    /// Whether a standby can serve the request itself. It forwards other requests to the active
-    /// node, so their errors say nothing about the standby.
+    /// Whether a standby can serve the request itself. A standby forwards all other requests to the
+    /// active node, so their errors do not reflect the standby's health.
     pub const fn is_served_by_any_node(self) -> bool {
         matches!(self, Self::Encrypt | Self::Decrypt | Self::Hmac | Self::ReadKey)
     }
 
     /// Whether the request changes Vault's storage. Only the active node can do this.
-    pub const fn writes(self) -> bool {
+    pub const fn is_write(self) -> bool {
         matches!(self, Self::Login | Self::RenewSelf)
     }
 
-    /// The name in metrics and spans.
+    /// The value used in metric labels and span attributes.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -128,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mounts_keep_their_slashes_and_names_do_not() {
+    fn slashes_are_kept_in_paths_and_encoded_in_segments() {
         assert_eq!(encode_path("team a/transit"), "team%20a/transit");
         assert_eq!(encode_segment("a/b?c#d%"), "a%2Fb%3Fc%23d%25");
         assert_eq!(encode_path("a/../b"), "a/%2E%2E/b");

@@ -1,5 +1,7 @@
-//! The role of a Vault node.
+//! The role of a Vault node in its cluster, and the other results of a health check.
 
+/// The role of a Vault node in its cluster. It is unrelated to the roles of auth methods. The
+/// display names appear in `/statusz`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
@@ -7,14 +9,15 @@ pub enum Role {
     Unknown,
     /// The active node: the only one that can write.
     Active,
-    /// A standby. In OpenBao, it answers Transit requests itself. In Vault, it forwards them.
+    /// A standby. An OpenBao standby serves Transit requests itself, whereas a Vault standby
+    /// forwards them to the active node.
     Standby,
-    /// A standby of Vault Enterprise that serves reads itself.
+    /// A Vault Enterprise standby that serves reads itself.
     #[strum(serialize = "performance standby")]
     PerformanceStandby,
     Sealed,
     #[strum(serialize = "not initialised")]
-    Uninitialised,
+    Uninitialized,
     /// Part of a disaster recovery secondary, which serves no requests.
     #[strum(serialize = "disaster recovery secondary")]
     DrSecondary,
@@ -22,30 +25,31 @@ pub enum Role {
     Removed,
 }
 
-/// What a health check has found.
+/// The result of a health check that got a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
+pub struct HealthReport {
     pub role: Role,
-    /// All nodes of a cluster have the same one. `None` if the node is sealed or did not say.
+    /// The same on all nodes of a cluster. `None` if the node is sealed or did not report it.
     pub cluster_id: Option<String>,
     /// Whether the standbys forward every request to the active node, as in Vault Community.
     pub standbys_forward: bool,
-    /// Whether a standby forwards a request that has the header of `forwarding.rs`, as in OpenBao 2.7
-    /// and later.
+    /// Whether a standby forwards a request to the active node when a header asks it to, as in
+    /// OpenBao 2.7 and later. See the `forwarding` module.
     pub forwards_on_request: bool,
-    /// Whether the health check itself got status 400. Vault never sends that, so a proxy rejects this client.
-    pub is_bad_request: bool,
+    /// Whether the health check itself got HTTP status 400. Vault never responds that way, so a
+    /// proxy in front of Vault must be rejecting this client.
+    pub proxy_rejects_client: bool,
 }
 
 // === impl Role ===
 
 impl Role {
-    /// Why a node with this role serves no requests, and what to do. `None` if it may serve them.
+    /// Explains why a node with this role cannot serve requests. `None` if it can.
     pub const fn problem(self) -> Option<&'static str> {
         match self {
             Self::Unknown | Self::Active | Self::Standby | Self::PerformanceStandby => None,
             Self::Sealed => Some("is sealed; unseal it"),
-            Self::Uninitialised => Some("is not initialised"),
+            Self::Uninitialized => Some("is not initialized"),
             Self::DrSecondary => Some("is a disaster recovery secondary"),
             Self::Removed => Some("was removed from its cluster"),
         }

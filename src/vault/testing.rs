@@ -1,4 +1,5 @@
-//! A scripted Vault for unit tests: a closure answers the requests.
+//! Test doubles for the Vault client. [`ScriptedVault`] takes the place of failover and HTTP, and
+//! responds to each request with the result of a closure.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,10 +9,12 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode};
 use secrecy::ExposeSecret as _;
 
+use super::attempt::{Attempt, Reason};
 use super::endpoints::Endpoints;
+use super::role::Role;
 use super::{
-    Answer, AttemptError, Call, CallError, CallErrorKind, Cluster, Dispatch, EndpointName, Fault,
-    Node, Verb,
+    AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
+    Node, Response, Transport, Verb,
 };
 use crate::clock::Deadline;
 use crate::config::settings::{
@@ -20,7 +23,7 @@ use crate::config::settings::{
 
 /// A request that the scripted Vault received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ReceivedRequest {
     pub(crate) verb: Verb,
     pub(crate) method: http::Method,
     pub(crate) path: String,
@@ -30,57 +33,61 @@ pub(crate) struct Seen {
     pub(crate) node: Node,
 }
 
-/// How the scripted Vault answers a request.
+/// How the scripted Vault responds to a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
+    /// An HTTP status and a body.
     Http(u16, String),
-    Dated(u16, String, &'static str),
-    /// Like [`Self::Http`], but certainly from the active node.
+    /// Like [`Self::Http`], with a `Date` header.
+    HttpWithDate(u16, String, &'static str),
+    /// Like [`Self::Http`], but confirmed to come from the active node.
     FromActive(u16, String),
     Unreachable,
-    /// No answer, not even at the deadline.
+    /// The request never completes, not even at its deadline.
     Never,
 }
 
-type Script = dyn Fn(&Seen) -> Reply + Send + Sync;
+type Script = dyn Fn(&ReceivedRequest) -> Reply + Send + Sync;
 
-/// A Vault whose answers come from `script`. Each answer takes 1 ms.
-pub(crate) struct Scripted {
+/// A Vault whose responses come from `script`. Each response takes 1 ms.
+pub(crate) struct ScriptedVault {
     script: Box<Script>,
-    seen: Mutex<Vec<Seen>>,
+    requests: Mutex<Vec<ReceivedRequest>>,
 }
 
-/// An id in the form that Vault gives it.
+/// A role ID in Vault's format.
 pub(crate) const ROLE_ID: &str = "6a174c20-f6de-a53c-74d2-6018fcceff64";
 
-/// An id in the form that Vault gives it.
+/// A secret ID in Vault's format.
 pub(crate) const SECRET_ID: &str = "0d1f2e3a-aaaa-bbbb-cccc-1234567890ab";
 
-/// The body of Vault's answer to an invalid token.
+/// The body of Vault's response to an invalid token: a bare `permission denied`. Compare
+/// [`POLICY_403`].
 pub(crate) const BARE_403: &str = r#"{"errors":["permission denied"]}"#;
 
-/// The body of Vault's answer to a request that the policy forbids.
+/// The body of Vault's response to a request that the policy denies.
 pub(crate) const POLICY_403: &str =
     r#"{"errors":["1 error occurred:\n\t* permission denied\n\n"]}"#;
 
-/// The body of Vault's answer to a login with a wrong secret ID.
+/// The body of Vault's response to a login with a wrong secret ID.
 pub(crate) const WRONG_SECRET: &str = r#"{"errors":["invalid role or secret ID"]}"#;
 
-/// A Vault with a set of valid tokens. Logins create `t1`, `t2`, and so on.
+/// A minimal model of Vault that tracks which tokens are valid. Logins create `t1`, `t2`, and so
+/// on.
 #[derive(Default)]
-pub(crate) struct Vault {
-    pub(crate) live: Mutex<HashSet<String>>,
+pub(crate) struct FakeVault {
+    pub(crate) valid_tokens: Mutex<HashSet<String>>,
     logins: AtomicU64,
-    pub(crate) down: AtomicBool,
-    /// Logins are refused: the secret id is not valid any more.
-    pub(crate) rejects: AtomicBool,
+    pub(crate) is_down: AtomicBool,
+    /// Whether logins fail because the secret ID is no longer valid.
+    pub(crate) rejects_logins: AtomicBool,
 }
 
-/// The token of [`rooted`].
-pub(crate) const ROOT: &str = "hvs.CAESIJroot4kube";
+/// The token of [`cluster_with_root_token`].
+pub(crate) const ROOT_TOKEN: &str = "hvs.CAESIJroot4kube";
 
-/// The deadline of an apiserver's call.
-pub(crate) fn soon() -> Deadline {
+/// Returns a deadline that matches kube-apiserver's default timeout.
+pub(crate) fn default_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(3))
 }
 
@@ -98,6 +105,7 @@ pub(crate) fn lookup(ttl: u64, renewable: bool) -> Reply {
     ))
 }
 
+/// A reply to a login or a renewal.
 pub(crate) fn login(token: &str, ttl: u64, renewable: bool) -> Reply {
     ok(format!(
         r#"{{"auth":{{"client_token":"{token}","lease_duration":{ttl},"renewable":{renewable},
@@ -105,17 +113,18 @@ pub(crate) fn login(token: &str, ttl: u64, renewable: bool) -> Reply {
     ))
 }
 
-/// The body of Vault's answer with this error.
+/// The body of Vault's response with this error.
 pub(crate) fn error(text: &str) -> String {
     serde_json::json!({ "errors": [text] }).to_string()
 }
 
-pub(crate) fn answer(verb: Verb, status: u16, body: &str) -> Answer {
+/// Builds a classified response.
+pub(crate) fn response(verb: Verb, status: u16, body: &str) -> Response {
     let body = serde_json::from_str(body).unwrap_or_else(|_| body.into());
-    Answer::new(verb, StatusCode::from_u16(status).unwrap(), HeaderMap::new(), body, endpoint())
+    Response::new(verb, StatusCode::from_u16(status).unwrap(), HeaderMap::new(), body, endpoint())
 }
 
-/// Settings of a cluster called `bao` in namespace `ops`.
+/// Settings of a Vault cluster called `bao`, with the Vault namespace `ops`.
 pub(crate) fn settings(auth: AuthSettings) -> Arc<ClusterSettings> {
     Arc::new(ClusterSettings {
         name: ClusterName::try_new("bao").unwrap(),
@@ -129,43 +138,43 @@ pub(crate) fn settings(auth: AuthSettings) -> Arc<ClusterSettings> {
     })
 }
 
-/// Creates a cluster with a root token. `script` answers all requests except token lookups.
-pub(crate) fn rooted(
-    script: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-) -> (Arc<Cluster>, Arc<Scripted>) {
-    let token = static_token(ROOT);
-    cluster(token, move |seen| match seen.verb {
+/// Creates a cluster with a root token. `script` handles all requests except token lookups.
+pub(crate) fn cluster_with_root_token(
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (Arc<Cluster>, Arc<ScriptedVault>) {
+    let token = static_token(ROOT_TOKEN);
+    cluster(token, move |request| match request.verb {
         Verb::LookupSelf => lookup(0, false),
-        _ => script(seen),
+        _ => script(request),
     })
 }
 
-/// Creates a cluster without jitter. `script` answers its requests.
+/// Creates a cluster client. `script` handles all its requests.
 pub(crate) fn cluster(
     auth: AuthSettings,
-    script: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-) -> (Arc<Cluster>, Arc<Scripted>) {
-    cluster_of(settings(auth), script)
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (Arc<Cluster>, Arc<ScriptedVault>) {
+    cluster_with_settings(settings(auth), script)
 }
 
 /// Like `cluster`, but takes all settings.
-pub(crate) fn cluster_of(
+pub(crate) fn cluster_with_settings(
     settings: Arc<ClusterSettings>,
-    script: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-) -> (Arc<Cluster>, Arc<Scripted>) {
-    let scripted = Arc::new(Scripted { script: Box::new(script), seen: Mutex::default() });
-    let answering = Arc::clone(&scripted);
-    let dispatch = Dispatch::new(tower::service_fn(move |call| {
-        let answering = Arc::clone(&answering);
-        async move { answering.answer(call).await }
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (Arc<Cluster>, Arc<ScriptedVault>) {
+    let scripted = Arc::new(ScriptedVault { script: Box::new(script), requests: Mutex::default() });
+    let responder = Arc::clone(&scripted);
+    let failover = ClusterService::new(tower::service_fn(move |call| {
+        let responder = Arc::clone(&responder);
+        async move { responder.respond(call).await }
     }));
-    let none = ClusterSettings { addresses: Vec::new(), ..(*settings).clone() };
-    let connect = Box::new(|_: &_, _: &_, _| unreachable!("there is no endpoint"));
-    let (endpoints, _) = Endpoints::start(&none, connect);
-    (Cluster::new(settings, dispatch, endpoints, Vec::new()), scripted)
+    let without_addresses = ClusterSettings { addresses: Vec::new(), ..(*settings).clone() };
+    let make_transport = Box::new(|_: &_, _: &_, _| unreachable!("there is no endpoint"));
+    let (endpoints, _) = Endpoints::start(&without_addresses, make_transport);
+    (Cluster::with_failover(settings, failover, endpoints, Vec::new()), scripted)
 }
 
-/// AppRole with both ids.
+/// AppRole settings with a role ID and a secret ID.
 pub(crate) fn app_role() -> AuthSettings {
     let inline = |text: &str| SecretSource::Inline(text.into());
     login_with(
@@ -175,68 +184,115 @@ pub(crate) fn app_role() -> AuthSettings {
     )
 }
 
+/// Settings for a login with the auth `method` at `mount`. `fields` holds the credentials.
 pub(crate) fn login_with<const N: usize>(
     method: &'static str,
     mount: &str,
     fields: [(&'static str, SecretSource); N],
 ) -> AuthSettings {
-    let (mount, fields) = (mount.to_owned(), fields.into());
-    AuthSettings::Login(Login { method, title: "AppRole", mount, fields })
+    AuthSettings::Login(Login {
+        method,
+        title: "AppRole",
+        mount: mount.to_owned(),
+        fields: fields.into(),
+    })
 }
 
 pub(crate) fn static_token(token: &str) -> AuthSettings {
     AuthSettings::Token(SecretSource::Inline(token.into()))
 }
 
-/// A cluster that logs in with AppRole at a Vault whose tokens live for `ttl` seconds.
-pub(crate) fn logged_in(ttl: u64, renewable: bool) -> (Arc<Cluster>, Arc<Scripted>, Arc<Vault>) {
-    let vault = Arc::new(Vault::default());
-    let answering = Arc::clone(&vault);
+/// Creates a cluster client that logs in to a [`FakeVault`] with AppRole. Tokens live for `ttl`
+/// seconds.
+pub(crate) fn cluster_with_app_role(
+    ttl: u64,
+    renewable: bool,
+) -> (Arc<Cluster>, Arc<ScriptedVault>, Arc<FakeVault>) {
+    let vault = Arc::new(FakeVault::default());
+    let responder = Arc::clone(&vault);
     let (cluster, scripted) =
-        cluster(app_role(), move |seen| answering.answer(seen, ttl, renewable));
+        cluster(app_role(), move |request| responder.respond(request, ttl, renewable));
     (cluster, scripted, vault)
 }
 
-/// Any call that needs a token.
+/// Builds a Decrypt call, as an example of a call that needs a token.
 pub(crate) fn decrypt(deadline: Deadline) -> Call {
     Call::new(Verb::Decrypt, "/v1/transit/decrypt/kube", deadline)
 }
 
-/// Waits for `seconds` and a little longer.
-pub(crate) async fn pass(seconds: u64) {
+/// Waits slightly longer than `seconds`, so that the timers that are due by then have fired.
+pub(crate) async fn wait_seconds(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds) + Duration::from_millis(50)).await;
 }
 
-fn endpoint() -> EndpointName {
-    EndpointName::of(&http::Uri::from_static("https://b0:8200"))
+/// Starts one endpoint for each of `roles`, and waits until health checks have reported the roles.
+/// The endpoints serve only health checks.
+pub(super) async fn endpoints(roles: &[Role]) -> Arc<Endpoints> {
+    let addresses =
+        (0..roles.len()).map(|index| format!("https://127.0.0.1:{index}").parse().unwrap());
+    let settings = ClusterSettings {
+        addresses: addresses.collect(),
+        ..(*settings(static_token("t"))).clone()
+    };
+    let roles = roles.to_vec();
+    let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+        let is_standby = roles[usize::from(url.port_u16().unwrap())] == Role::Standby;
+        Transport::new(tower::service_fn(move |_| async move {
+            let body = format!(r#"{{"initialized":true,"sealed":false,"standby":{is_standby}}}"#);
+            Ok(response(Verb::Health, 200, &body))
+        }))
+    });
+
+    let (endpoints, _) = Endpoints::start(&settings, make_transport);
+    while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
+        tokio::task::yield_now().await;
+    }
+    endpoints
 }
 
-// === impl Vault ===
+/// Builds a Decrypt attempt for the first endpoint, unless its circuit breaker rejects the attempt.
+pub(super) fn attempt(endpoints: &Arc<Endpoints>) -> Option<Arc<Attempt>> {
+    let endpoint = Arc::clone(&endpoints.current()[0]);
+    Some(Arc::new(Attempt {
+        _permit: endpoint.health.try_acquire().ok()?,
+        call: decrypt(default_deadline()),
+        endpoint,
+        endpoints: Arc::clone(endpoints),
+        number: 1,
+        reason: Reason::First,
+    }))
+}
 
-impl Vault {
+fn endpoint() -> EndpointName {
+    EndpointName::from_url(&http::Uri::from_static("https://b0:8200"))
+}
+
+// === impl FakeVault ===
+
+impl FakeVault {
     /// Makes all tokens invalid.
     pub(crate) fn revoke_all(&self) {
-        self.live.lock().unwrap().clear();
+        self.valid_tokens.lock().unwrap().clear();
     }
 
-    /// Answers a request. New and renewed tokens live for `ttl` seconds.
-    pub(crate) fn answer(&self, seen: &Seen, ttl: u64, renewable: bool) -> Reply {
-        if self.down.load(Ordering::Relaxed) {
+    /// Responds to a request. New and renewed tokens live for `ttl` seconds.
+    pub(crate) fn respond(&self, request: &ReceivedRequest, ttl: u64, renewable: bool) -> Reply {
+        if self.is_down.load(Ordering::Relaxed) {
             return Reply::Unreachable;
         }
-        if seen.verb == Verb::Login && self.rejects.load(Ordering::Relaxed) {
+        if request.verb == Verb::Login && self.rejects_logins.load(Ordering::Relaxed) {
             return Reply::FromActive(400, WRONG_SECRET.to_owned());
         }
-        if seen.verb == Verb::Login {
+        if request.verb == Verb::Login {
             let token = format!("t{}", self.logins.fetch_add(1, Ordering::Relaxed) + 1);
-            self.live.lock().unwrap().insert(token.clone());
+            self.valid_tokens.lock().unwrap().insert(token.clone());
             return login(&token, ttl, renewable);
         }
-        let token = seen.token.clone().expect("everything but a login has a token");
-        if !self.live.lock().unwrap().contains(&token) {
+        let token = request.token.clone().expect("everything but a login has a token");
+        if !self.valid_tokens.lock().unwrap().contains(&token) {
             return Reply::Http(403, BARE_403.to_owned());
         }
-        match seen.verb {
+        match request.verb {
             Verb::LookupSelf => lookup(ttl, renewable),
             Verb::RenewSelf => login(&token, ttl, renewable),
             _ => ok(r#"{"data":{}}"#),
@@ -244,40 +300,41 @@ impl Vault {
     }
 }
 
-// === impl Scripted ===
+// === impl ScriptedVault ===
 
-impl Scripted {
-    /// Every request so far.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
-        self.seen.lock().unwrap().clone()
+impl ScriptedVault {
+    /// Returns every request received so far.
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
+        self.requests.lock().unwrap().clone()
     }
 
-    /// How many requests of this kind there were.
+    /// Counts the requests received with this `verb`.
     pub(crate) fn count(&self, verb: Verb) -> usize {
-        self.seen.lock().unwrap().iter().filter(|seen| seen.verb == verb).count()
+        self.requests.lock().unwrap().iter().filter(|request| request.verb == verb).count()
     }
 
-    async fn answer(&self, call: Call) -> Result<Answer, CallError> {
-        let body = call.body.as_ref().map(|b| String::from_utf8(b.to_vec()).unwrap());
-        let seen = Seen {
+    async fn respond(&self, call: Call) -> Result<Response, CallError> {
+        let body = call.body.as_ref().map(|body| String::from_utf8(body.to_vec()).unwrap());
+        let request = ReceivedRequest {
             verb: call.verb,
             method: call.method(),
             path: call.path.clone(),
             namespace: call.namespace.clone(),
-            token: call.token.as_ref().map(|t| t.expose_secret().to_owned()),
+            token: call.token.as_ref().map(|token| token.expose_secret().to_owned()),
             body: body.unwrap_or_default(),
             node: call.node,
         };
-        self.seen.lock().unwrap().push(seen.clone());
-        let reply = (self.script)(&seen);
+        self.requests.lock().unwrap().push(request.clone());
+        let reply = (self.script)(&request);
         if matches!(reply, Reply::Never) {
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
-        Self::judge(&call, reply)
+        Self::to_result(&call, reply)
     }
 
-    fn judge(call: &Call, reply: Reply) -> Result<Answer, CallError> {
+    /// Converts `reply` to the result that failover would return for it.
+    fn to_result(call: &Call, reply: Reply) -> Result<Response, CallError> {
         let fail = |kind, fault| {
             let attempts = vec![AttemptError { endpoint: endpoint(), fault }];
             Err(CallError { cluster: ClusterName::try_new("bao").unwrap(), kind, attempts })
@@ -285,19 +342,19 @@ impl Scripted {
         let is_from_active = matches!(reply, Reply::FromActive(..)) || call.node == Node::Active;
         let (status, body, date) = match reply {
             Reply::Http(status, body) | Reply::FromActive(status, body) => (status, body, None),
-            Reply::Dated(status, body, date) => (status, body, Some(date)),
+            Reply::HttpWithDate(status, body, date) => (status, body, Some(date)),
             Reply::Unreachable | Reply::Never => {
                 let fault = Fault::Connection("connection refused".to_owned());
                 return fail(CallErrorKind::Unavailable, fault);
             }
         };
-        let mut answer = answer(call.verb, status, &body);
+        let mut response = response(call.verb, status, &body);
         if let Some(date) = date {
-            answer.headers.insert(http::header::DATE, http::HeaderValue::from_static(date));
+            response.headers.insert(http::header::DATE, http::HeaderValue::from_static(date));
         }
-        answer.is_from_active = is_from_active;
-        match answer.fault.clone() {
-            None => Ok(answer),
+        response.is_from_active = is_from_active;
+        match response.fault.clone() {
+            None => Ok(response),
             Some(Fault::Refused(refusal)) if call.verb == Verb::Login && !is_from_active => {
                 fail(CallErrorKind::Unconfirmed, Fault::Stale(refusal))
             }

@@ -1,13 +1,17 @@
-//! The token of a cluster.
+//! Manages the daemon's token for one Vault cluster.
 //!
-//! One task gets, renews and replaces it (`keeper`), and publishes a [`TokenState`]. Calls wait for a
-//! token there. `next_login` tests the next login, and tries it early if requests are denied. `client` sends the
-//! requests about tokens, and `everywhere` tries the token at each endpoint.
+//! A background task obtains, renews and replaces the token, and publishes a [`TokenState`]. Calls
+//! to Vault take their token from that state, and wait if no token is available.
+//!
+//! - `lifecycle` is the background task.
+//! - `next_login` checks that the next login would work, and logs in early if requests are denied.
+//! - `probe` periodically checks that every endpoint accepts the token.
+//! - `client` sends the login, lookup, renewal and revocation requests.
 
 mod client;
-mod everywhere;
-mod keeper;
+mod lifecycle;
 mod next_login;
+mod probe;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +25,8 @@ use tracing::{Instrument as _, info, info_span};
 
 use self::client::Client;
 pub use self::client::{LOOKUP_SELF, role_name};
-use super::Dispatch;
-use super::auth::{self, AuthError};
+use super::ClusterService;
+use super::auth_method::{self, AuthError};
 use super::endpoints::Endpoints;
 use super::error::{CallError, CallErrorKind};
 use super::request::Call;
@@ -30,377 +34,443 @@ use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
 use crate::telemetry::findings::{Finding, Level};
 
-/// How long after a login a standby may still not know the new token.
-const NEW: Duration = Duration::from_secs(3);
+/// How long a new token may take to replicate to the standbys.
+const REPLICATION_LAG: Duration = Duration::from_secs(3);
 
-/// The least time between two logins, two renewals, or two checks of a rejected token.
-const SPACING: Duration = Duration::from_secs(1);
+/// The minimum time between two logins, two renewals, or two lookups of a rejected token.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A token is short-lived if Vault rejects it so soon after its login.
-const SHORT_LIFE: Duration = Duration::from_secs(30);
+/// A token counts as short-lived if Vault rejects it within this time after the login.
+const SHORT_LIFETIME: Duration = Duration::from_secs(30);
 
-/// After so many short-lived tokens in a row, Vault probably rejects each token of this node.
-const MANY: u32 = 4;
+/// After this many short-lived tokens in a row, Vault probably rejects every token from this
+/// control plane node.
+const SHORT_LIVED_THRESHOLD: u32 = 4;
 
-/// Longer TTLs are reduced to this one (a hundred years), so that no sum overflows.
-const LONGEST_TTL: u64 = 100 * 366 * 24 * 3_600;
+/// TTLs are capped at a hundred years, so that time arithmetic cannot overflow.
+const MAX_TTL_SECS: u64 = 100 * 366 * 24 * 3_600;
 
-/// What is known about the token of a cluster. Each new token replaces all of it.
+/// The current token for a Vault cluster, and any problems with it. Each new token resets the whole
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct TokenState {
     /// `None` before the first login, and after Vault has rejected the token.
     token: Option<Token>,
-    /// For how many requests the token is valid, and how to change this. `None`: no limit.
-    pub use_limit: Option<String>,
-    /// Whether another token can follow this one.
+    /// A warning for the operator if the token is valid for only a limited number of requests.
+    pub use_limit_warning: Option<String>,
+    /// Whether the token can be replaced when it expires.
     pub next_login: NextLogin,
-    /// The role that Vault chose at the login. `None` for a token from the configuration or a file.
+    /// The auth role that Vault chose at login. `None` for a token from the configuration or a
+    /// file.
     pub role: Option<String>,
-    /// Set from a forbidden lookup of the token until a request with the token succeeds.
-    forbidden: Option<Forbidden>,
-    /// Whether a policy denies a request, and the daemon will not try another login to get new policies.
+    /// Set when a token lookup fails with an [ambiguous 403](ForbiddenLookup), and cleared when a
+    /// request succeeds.
+    forbidden_lookup: Option<ForbiddenLookup>,
+    /// Whether the daemon must be restarted to pick up a change in which policies the role has.
+    /// Such a change needs a new token. The flag is set when a policy denies a request but the
+    /// daemon does not log in again, because a login could use up the AppRole secret ID.
     needs_restart: bool,
-    /// Whether Vault has rejected the previous token, and no other one has followed yet.
+    /// Whether Vault rejected the previous token, and it has not been replaced yet.
     was_rejected: bool,
     /// Whether renewals can no longer keep the token alive.
-    is_ending: bool,
+    needs_replacement: bool,
     /// Why the last renewal failed.
     renewal_error: Option<String>,
-    /// Why the last login failed. Only if it was refused, also the earliest time of the next one.
-    login_error: Option<(String, Option<Instant>)>,
-    /// Short-lived tokens in a row before this one.
-    short_lives: u32,
+    /// Why the last login failed.
+    login_failure: Option<LoginFailure>,
+    /// The number of consecutive [short-lived](SHORT_LIFETIME) tokens before this one.
+    short_lived_tokens: u32,
 }
 
-/// A token whose lookup gets a 403 that does not show whether the token is invalid, or a proxy blocks the request.
-/// The token stays in use until another one works.
 #[derive(Clone, Debug)]
-struct Forbidden {
+struct LoginFailure {
+    message: String,
+    /// The earliest time of the next login. `None` if the login failed because Vault was
+    /// unavailable.
+    retry_at: Option<Instant>,
+}
+
+/// A token lookup (`lookup-self`) failed with an ambiguous 403, which is one without a known Vault
+/// error message. Either the token is invalid and a proxy in front of Vault has replaced the
+/// message, or that proxy is blocking the request. The token stays in use until a replacement is
+/// known to work.
+#[derive(Clone, Debug)]
+struct ForbiddenLookup {
     /// The response to the lookup, and what happens next.
     explanation: String,
-    /// Why the last attempt to replace the token has failed.
+    /// Why the last attempt to replace the token failed.
     login_error: Option<String>,
 }
 
-/// Whether another token can follow the present one. The texts are for an operator.
+/// Whether the current token can be replaced when it expires. The strings are messages for the
+/// operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum NextLogin {
-    /// It was not tested yet.
+    /// The next login has not been tested yet.
     #[default]
     Unknown,
-    /// Nothing is known against it.
+    /// There is no known problem.
     Works,
     /// The secret ID cannot be looked up, so its remaining uses are unknown.
     Untested(String),
     /// The secret ID has unlimited uses, but will expire.
     Expiring(String),
-    /// Each login uses up some of the secret ID.
+    /// The secret ID has a limited number of uses, and each login consumes one.
     Limited(String),
+    /// The token cannot be replaced until an operator intervenes.
     Fails(String),
 }
 
+/// A Vault token, and what is known about its lifetime.
 #[derive(Clone, Debug)]
 pub(super) struct Token {
     pub(super) value: Arc<SecretString>,
-    /// `None` if Vault did not say how long the token lives.
+    /// `None` if Vault did not report the token's TTL.
     lease: Option<Lease>,
-    /// When a login returned it. `None` if it is from the configuration or a file.
-    issued: Option<Instant>,
-    /// False for a token from the configuration or a file while Vault cannot check it.
+    /// When a login returned the token. `None` for a token from the configuration or a file.
+    issued_at: Option<Instant>,
+    /// False for a token from the configuration or a file that Vault has not verified yet.
     is_accepted: bool,
 }
 
-/// What Vault says about a token.
+/// The lifetime and usage limit of a token, as reported by Vault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    learnt: Instant,
-    /// `None` if the token never expires, like a root token.
+    received_at: Instant,
+    /// The TTL at the time of Vault's response. `None` if the token never expires, like a root
+    /// token.
     pub ttl: Option<Duration>,
-    /// The original TTL of the token. Renewals request it, because Vault's default may be longer.
+    /// The TTL that the token was created with. Renewals request this TTL explicitly, because
+    /// Vault's default may be longer.
     original_ttl: Duration,
-    /// Whether a renewal gives the token its original TTL again.
+    /// Whether a renewal restores the original TTL.
     pub renewable: bool,
-    /// It becomes invalid after so many uses. 0 means no limit. `None` if Vault did not say.
+    /// The token's `num_uses`, where 0 means unlimited. `None` if Vault did not report it.
     uses: Option<u64>,
 }
 
-/// Gives the token of a cluster to its calls.
-pub(super) struct Tokens {
+/// Holds the token for a Vault cluster, hands it out to calls, and keeps it valid.
+pub(super) struct TokenManager {
     pub(super) client: Client,
     endpoints: Arc<Endpoints>,
     pub(super) state: watch::Sender<TokenState>,
-    /// The last request that a policy has denied, without its data.
-    pub(super) denied: ArcSwapOption<Call>,
-    /// When the last check of a rejected token began. A check holds the lock.
-    checked: Mutex<Option<Instant>>,
+    /// The last request that a policy denied, with its payload removed.
+    pub(super) denied_request: ArcSwapOption<Call>,
+    /// When the last [revalidation](Self::revalidate) of a rejected token started. The lock is held
+    /// for the whole revalidation.
+    last_revalidation: Mutex<Option<Instant>>,
 }
 
 // === impl TokenState ===
 
 impl TokenState {
-    /// The token, unless it has expired.
+    /// Returns the token, unless it has expired.
     pub(super) fn token(&self) -> Option<&Token> {
         self.token.as_ref().filter(|token| !token.has_expired())
     }
 
-    /// Whether calls have a token.
+    /// Whether a token is available for calls.
     pub fn has_token(&self) -> bool {
         self.token().is_some()
     }
 
-    /// What Vault has said about the token.
+    /// Returns the token's lease, if Vault reported one.
     pub fn lease(&self) -> Option<Lease> {
         self.token.as_ref()?.lease
     }
 
-    /// Why the last login was refused, or why the next one will be.
-    pub fn refusal(&self) -> Option<&str> {
-        match (&self.login_error, &self.next_login) {
-            (Some((why, Some(_))), _) | (_, NextLogin::Fails(why)) => Some(why),
+    /// Returns why the last login was rejected, or why the next one will fail.
+    pub fn login_problem(&self) -> Option<&str> {
+        match (&self.login_failure, &self.next_login) {
+            (Some(LoginFailure { message, retry_at: Some(_) }), _)
+            | (_, NextLogin::Fails(message)) => Some(message),
             _ => None,
         }
     }
 
-    /// Why the next login may not work.
-    pub fn doubt(&self) -> Option<&str> {
+    /// Returns why the next login might not work.
+    pub fn next_login_warning(&self) -> Option<&str> {
         match &self.next_login {
-            NextLogin::Untested(why) | NextLogin::Expiring(why) | NextLogin::Limited(why) => {
-                Some(why)
-            }
+            NextLogin::Untested(warning)
+            | NextLogin::Expiring(warning)
+            | NextLogin::Limited(warning) => Some(warning),
             _ => None,
         }
     }
 
-    /// Why the last login or renewal has failed, or why new tokens do not help.
+    /// Returns why the last login or renewal failed. If neither failed but Vault rejects every new
+    /// token, returns a message that explains this.
     pub fn last_error(&self) -> Option<&str> {
-        let is_young = self.token.as_ref().is_none_or(|it| it.is_fresh(SHORT_LIFE));
-        let rejected = (is_young && self.short_lives >= MANY).then_some(
-            "Vault logs this node in, but then rejects the new token. Look at token_bound_cidrs, and \
-             whether a proxy is in between",
+        let is_unproven =
+            self.token.as_ref().is_none_or(|token| token.is_recently_issued(SHORT_LIFETIME));
+        let rejects_new_tokens = is_unproven && self.short_lived_tokens >= SHORT_LIVED_THRESHOLD;
+        let rejection = rejects_new_tokens.then_some(
+            "the login succeeds, but Vault then rejects the new token. Check token_bound_cidrs, \
+             and whether there is a proxy in front of Vault",
         );
-        let login_error = self.login_error.as_ref().map(|(why, _)| why.as_str());
-        login_error.or(self.renewal_error.as_deref()).or(rejected)
+        let login_error = self.login_failure.as_ref().map(|failure| failure.message.as_str());
+        login_error.or(self.renewal_error.as_deref()).or(rejection)
     }
 
-    /// Whether calls have a token, and whether the next login will work.
+    /// Returns the [`Finding`] (health report) that states whether a token is available, and
+    /// whether the next login will work.
     pub(super) fn finding(&self, subject: String) -> Finding {
-        if let Some(forbidden) = self.forbidden.as_ref().filter(|_| self.has_token()) {
+        if let Some(forbidden) = self.forbidden_lookup.as_ref().filter(|_| self.has_token()) {
             let mut text = forbidden.explanation.clone();
             if let Some(error) = &forbidden.login_error {
                 text += &format!(". The last login did not help: {error}");
             }
             return Finding::new(subject, Level::Error, text);
         }
-        let (level, text) = match (self.has_token(), self.refusal(), self.last_error()) {
+
+        let (level, text) = match (self.has_token(), self.login_problem(), self.last_error()) {
             (false, _, Some(error)) => (Level::Error, format!("no token, so calls fail: {error}")),
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
-            (true, Some(error), _) => {
-                (Level::Warning, format!("calls work until the token ends, and then fail: {error}"))
+            (true, Some(error), _) => (
+                Level::Warning,
+                format!("calls work until the token expires, and then fail: {error}"),
+            ),
+            (true, None, _) if self.use_limit_warning.is_some() => {
+                (Level::Warning, self.use_limit_warning.clone().unwrap_or_default())
             }
-            (true, None, _) if self.use_limit.is_some() => {
-                (Level::Warning, self.use_limit.clone().unwrap_or_default())
-            }
-            // The renewal is repeated. If it never succeeds, a login replaces the token.
+            // The renewal is retried. If it never succeeds, a login replaces the token.
             (true, None, Some(error)) => (Level::Pending, format!("has a token; {error}")),
             (true, None, None) => (Level::Ok, "has a token".to_owned()),
         };
         Finding::new(subject, level, text)
     }
 
-    /// Tells an operator how a corrected role reaches the daemon, if that does not happen automatically.
+    /// Returns a notice if changes to the role take effect only after the daemon is restarted.
     pub(super) fn restart_finding(&self, cluster: &str) -> Option<Finding> {
-        let text = "a policy or a proxy denies a request. A corrected policy takes effect at once. If you \
-            change which policies the role has, restart the daemon: it does not log in again automatically, \
-            because that could use up the secret ID. The restart needs a secret ID that still works";
+        let text = "a policy or a proxy denies a request. A corrected policy takes effect \
+            immediately. If you change which policies the role has, restart the daemon: it does \
+            not log in again automatically, because that could use up the secret ID. The restart \
+            needs a secret ID that still works";
         let subject = format!("role in {cluster}");
         self.needs_restart.then(|| Finding::new(subject, Level::Notice, text))
     }
 
     fn needs_login(&self) -> bool {
-        self.token.is_none() || self.is_ending
+        self.token.is_none() || self.needs_replacement
     }
 
-    /// Whether `token` was neither replaced nor dropped.
-    fn holds(&self, token: &Token) -> bool {
-        self.token.as_ref().is_some_and(|it| Arc::ptr_eq(&it.value, &token.value))
+    /// Whether `token` is still the current token, that is, it was neither replaced nor discarded.
+    fn is_current(&self, token: &Token) -> bool {
+        self.token.as_ref().is_some_and(|current| Arc::ptr_eq(&current.value, &token.value))
     }
 }
 
 // === impl Token ===
 
 impl Token {
-    /// Whether the token is so new that a standby may not know it.
+    /// Whether the token is so new that it may not have replicated to every standby yet.
     pub(super) fn is_new(&self) -> bool {
-        self.is_fresh(NEW)
+        self.is_recently_issued(REPLICATION_LAG)
     }
 
-    /// Whether its login was less than `age` ago, so that a rejection is surprising. It never is for a token
-    /// with limited uses.
-    fn is_fresh(&self, age: Duration) -> bool {
+    /// Whether the token was issued less than `max_age` ago. Vault is not expected to reject such a
+    /// token. Always false for a token with limited uses, because that token can be used up at any
+    /// age.
+    fn is_recently_issued(&self, max_age: Duration) -> bool {
         let is_limited = self.lease.and_then(Lease::limited_uses).is_some();
-        !is_limited && self.issued.is_some_and(|at| at.elapsed() < age)
+        !is_limited && self.issued_at.is_some_and(|issued_at| issued_at.elapsed() < max_age)
     }
 
-    /// Known only for the token of a login, because another program may renew other tokens.
+    /// Whether the token's TTL has elapsed. Always false for a token from the configuration or a
+    /// file, because another program, such as Vault Agent, may have renewed it.
     fn has_expired(&self) -> bool {
-        self.issued.is_some() && self.lease.and_then(Lease::remaining) == Some(Duration::ZERO)
+        self.issued_at.is_some() && self.lease.and_then(Lease::remaining) == Some(Duration::ZERO)
     }
 }
 
 // === impl Lease ===
 
 impl Lease {
-    /// Reads `auth` in the answer to a login or renewal, or `data` in that to a lookup.
-    fn read(token: &Value) -> Option<Self> {
-        let seconds =
-            |name: &str| Some(Duration::from_secs(token[name].as_u64()?.min(LONGEST_TTL)));
-        let ttl = seconds("lease_duration").or_else(|| seconds("ttl"))?;
-        let is_unlimited = ttl.is_zero() && token["expire_time"].is_null();
+    /// Parses the `auth` object of a login or renewal response, or the `data` object of a lookup
+    /// response.
+    fn parse(token: &Value) -> Option<Self> {
+        let duration =
+            |field: &str| Some(Duration::from_secs(token[field].as_u64()?.min(MAX_TTL_SECS)));
+        let ttl = duration("lease_duration").or_else(|| duration("ttl"))?;
+        let never_expires = ttl.is_zero() && token["expire_time"].is_null();
         Some(Self {
-            learnt: Instant::now(),
-            ttl: (!is_unlimited).then_some(ttl),
-            original_ttl: seconds("creation_ttl").unwrap_or_default().max(ttl),
+            received_at: Instant::now(),
+            ttl: (!never_expires).then_some(ttl),
+            original_ttl: duration("creation_ttl").unwrap_or_default().max(ttl),
             renewable: token["renewable"] == true,
             uses: token["num_uses"].as_u64(),
         })
     }
 
-    /// Time until the token expires. `None` if it never expires.
+    /// Returns the time until the token expires, or `None` if it never expires.
     pub fn remaining(self) -> Option<Duration> {
-        self.ttl.map(|ttl| ttl.saturating_sub(self.learnt.elapsed()))
+        self.ttl.map(|ttl| ttl.saturating_sub(self.received_at.elapsed()))
     }
 
+    /// Returns the token's use limit, or `None` if the token has no known limit.
     fn limited_uses(self) -> Option<u64> {
         self.uses.filter(|uses| *uses > 0)
     }
 }
 
-// === impl Tokens ===
+// === impl TokenManager ===
 
-impl Tokens {
-    /// There is no token until a task runs [`Self::keep`].
+impl TokenManager {
+    /// Creates a manager without a token. Run [`Self::maintain`] in a task to obtain one.
     pub(super) fn new(
         settings: Arc<ClusterSettings>,
-        dispatch: Dispatch,
+        failover: ClusterService,
         endpoints: Arc<Endpoints>,
     ) -> Self {
-        let (state, denied, checked) = Default::default();
-        Self { client: Client { settings, dispatch }, endpoints, state, denied, checked }
+        Self {
+            client: Client { settings, failover },
+            endpoints,
+            state: watch::Sender::default(),
+            denied_request: ArcSwapOption::default(),
+            last_revalidation: Mutex::default(),
+        }
     }
 
-    /// Returns the token. If there is none, or if `must_be_accepted` and Vault has not accepted it yet,
-    /// waits until `deadline`. Fails at once if the next login starts only after `deadline`.
+    /// Returns the token, waiting for one until `deadline` if necessary. A token from the
+    /// configuration or a file is returned even if Vault has not verified it yet.
     ///
     /// # Errors
-    /// Why there is no token.
-    pub(super) async fn get(
-        &self,
-        must_be_accepted: bool,
-        deadline: Deadline,
-    ) -> Result<Token, CallError> {
-        let token = |now: &TokenState| {
-            now.token().filter(|token| token.is_accepted || !must_be_accepted).cloned()
-        };
-        if let Some(token) = token(&self.state.borrow()) {
-            return Ok(token);
-        }
-        let end = deadline.instant();
-        let is_late = |now: &TokenState| matches!(now.login_error, Some((_, Some(at))) if at > end);
-        let found = self.until(|now| token(now).is_some() || is_late(now));
-        let found = timeout_at(end, found).instrument(info_span!("wait for a token")).await;
-        found.ok().and_then(|now| token(&now)).ok_or_else(|| self.missing())
+    /// Fails if there is no token by `deadline`. Fails immediately if the next login is scheduled
+    /// after `deadline`.
+    pub(super) async fn get(&self, deadline: Deadline) -> Result<Token, CallError> {
+        self.get_matching(|_| true, deadline).await
     }
 
-    /// Drops `token`, which Vault has rejected for a request, if it is invalid. Calls that were rejected
-    /// at the same time share one lookup.
-    pub(super) async fn check(&self, token: &Token) {
-        let rejected = Instant::now();
-        let mut checked = self.checked.lock().await;
-        if !self.state.borrow().holds(token) || *checked >= Some(rejected) {
+    /// Like [`Self::get`], but also waits until Vault has accepted the token.
+    pub(super) async fn get_accepted(&self, deadline: Deadline) -> Result<Token, CallError> {
+        self.get_matching(|token| token.is_accepted, deadline).await
+    }
+
+    /// Like [`Self::get`], but waits for a token that satisfies `is_usable`.
+    async fn get_matching(
+        &self,
+        is_usable: fn(&Token) -> bool,
+        deadline: Deadline,
+    ) -> Result<Token, CallError> {
+        let usable_token =
+            |state: &TokenState| state.token().filter(|token| is_usable(token)).cloned();
+        if let Some(token) = usable_token(&self.state.borrow()) {
+            return Ok(token);
+        }
+
+        let deadline = deadline.instant();
+        let is_login_too_late = |state: &TokenState| {
+            let retry_at = state.login_failure.as_ref().and_then(|failure| failure.retry_at);
+            retry_at.is_some_and(|retry_at| retry_at > deadline)
+        };
+        let wait = self.wait_for(|state| usable_token(state).is_some() || is_login_too_late(state));
+        let state = timeout_at(deadline, wait).instrument(info_span!("wait for a token")).await;
+        state.ok().and_then(|state| usable_token(&state)).ok_or_else(|| self.no_token_error())
+    }
+
+    /// Looks up `token` after a request with it was rejected, and discards the token if it is
+    /// invalid. Calls that were rejected at the same time share one lookup.
+    pub(super) async fn revalidate(&self, token: &Token) {
+        let rejected_at = Instant::now();
+        let mut last_revalidation = self.last_revalidation.lock().await;
+        if !self.state.borrow().is_current(token) || *last_revalidation >= Some(rejected_at) {
             return;
         }
         if !self.state.borrow().has_token() {
-            return self.drop_token(token); // it has expired
+            // The token has expired, so no lookup is needed.
+            self.discard(token);
+            return;
         }
-        sleep_until(checked.map_or(rejected, |at| at + SPACING)).await;
-        *checked = Some(Instant::now());
-        match self.client.look_up(&token.value).await {
-            Ok(_) => self.note_success(),
-            Err(AuthError::DeadToken(_)) => self.drop_token(token),
-            Err(AuthError::Unavailable(error)) => self.note_failed_lookup(token, &error),
+
+        sleep_until(last_revalidation.map_or(rejected_at, |started| started + MIN_INTERVAL)).await;
+        *last_revalidation = Some(Instant::now());
+        match self.client.look_up_token(&token.value).await {
+            Ok(_) => self.record_success(),
+            Err(AuthError::InvalidToken(_)) => self.discard(token),
+            Err(AuthError::Unavailable(error)) => self.record_failed_lookup(token, &error),
             Err(_) => {}
         }
     }
 
-    /// Records that a request with the token has succeeded.
-    pub(super) fn note_success(&self) {
-        if self.state.borrow().forbidden.is_some() {
-            self.state.send_modify(|now| now.forbidden = None);
+    /// Records that a request with the token succeeded.
+    pub(super) fn record_success(&self) {
+        if self.state.borrow().forbidden_lookup.is_some() {
+            self.state.send_modify(|state| state.forbidden_lookup = None);
         }
     }
 
-    /// Marks `token` as [`Forbidden`] if that is why its lookup has failed.
-    fn note_failed_lookup(&self, token: &Token, error: &CallError) {
-        let Some(response) = error.forbidden() else { return };
-        if self.state.borrow().use_limit.is_some() {
-            return self.drop_token(token); // it is probably used up
+    /// Records a [`ForbiddenLookup`] if the lookup of `token` failed with an ambiguous 403.
+    fn record_failed_lookup(&self, token: &Token, error: &CallError) {
+        let Some(response) = error.first_ambiguous_403() else { return };
+        if self.state.borrow().use_limit_warning.is_some() {
+            // The token is probably used up.
+            self.discard(token);
+            return;
         }
-        let remedy = auth::remedy_for_dead_token(&self.client.settings.auth);
+
+        let remedy = auth_method::remedy_for_invalid_token(&self.client.settings.auth);
         let explanation = format!(
-            "the token may have expired or been revoked, because even its lookup is forbidden; {remedy}. \
-             The response was: {response}"
+            "the token may have expired or been revoked, because even a token lookup is forbidden; \
+             {remedy}. The response was: {response}"
         );
-        self.state.send_if_modified(|now| {
-            let is_new = now.holds(token) && now.forbidden.is_none();
-            if is_new {
-                now.forbidden = Some(Forbidden { explanation, login_error: None });
+        self.state.send_if_modified(|state| {
+            let is_first = state.is_current(token) && state.forbidden_lookup.is_none();
+            if is_first {
+                state.forbidden_lookup = Some(ForbiddenLookup { explanation, login_error: None });
             }
-            is_new
+            is_first
         });
     }
 
-    /// The error of a call without a token.
-    pub(super) fn missing(&self) -> CallError {
-        let now = self.state.borrow().clone();
-        let why = now.last_error().or(now.use_limit.as_deref()).map(str::to_owned);
-        let why = why.unwrap_or_else(|| {
-            let rejected =
-                now.was_rejected.then(|| "Vault has rejected the previous token".to_owned());
-            let errors = self.endpoints.errors_while_waiting();
-            let mut causes: Vec<_> = rejected.into_iter().collect();
-            causes.extend(errors.iter().map(ToString::to_string));
-            if errors.is_empty() {
-                causes.push("the next login has not finished".to_owned());
-            }
-            causes.join("; ")
-        });
-        let why = match now.token {
-            Some(_) => format!("the last one has expired, and there is no other yet: {why}"),
-            None => why,
+    /// Builds the error for a call that cannot be sent because there is no token.
+    pub(super) fn no_token_error(&self) -> CallError {
+        let state = self.state.borrow().clone();
+        let cause = match state.last_error().or(state.use_limit_warning.as_deref()) {
+            Some(error) => error.to_owned(),
+            None => self.describe_pending_login(&state),
+        };
+        let reason = match state.token {
+            Some(_) => format!("the previous token has expired and was not replaced yet: {cause}"),
+            None => cause,
         };
         let cluster = self.endpoints.cluster.clone();
-        CallError { cluster, kind: CallErrorKind::NoToken(why), attempts: Vec::new() }
+        CallError { cluster, kind: CallErrorKind::NoToken(reason), attempts: Vec::new() }
     }
 
-    /// Forgets `token`. Its metrics keep their values, for the alert about its expiry.
-    fn drop_token(&self, token: &Token) {
-        let is_dropped = self.state.send_if_modified(|now| {
-            let is_held = now.holds(token);
-            if is_held {
-                now.token = None;
-                now.was_rejected = true;
+    /// Explains why there is no token although no login has failed.
+    fn describe_pending_login(&self, state: &TokenState) -> String {
+        let mut causes = Vec::new();
+        if state.was_rejected {
+            causes.push("Vault rejected the previous token".to_owned());
+        }
+        let endpoint_errors = self.endpoints.errors_while_waiting();
+        causes.extend(endpoint_errors.iter().map(ToString::to_string));
+        if endpoint_errors.is_empty() {
+            causes.push("the next login has not finished".to_owned());
+        }
+        causes.join("; ")
+    }
+
+    /// Discards `token` if it is still the current one. The token metrics are not reset, because
+    /// the token expiry alert depends on them.
+    fn discard(&self, token: &Token) {
+        let was_discarded = self.state.send_if_modified(|state| {
+            let is_current = state.is_current(token);
+            if is_current {
+                state.token = None;
+                state.was_rejected = true;
             }
-            is_held
+            is_current
         });
-        if is_dropped {
+        if was_discarded {
             info!(cluster = %self.endpoints.cluster, "Vault no longer accepts the token.");
         }
     }
 
-    /// Waits until `is_it` holds, and returns that state.
-    async fn until(&self, is_it: impl Fn(&TokenState) -> bool) -> TokenState {
-        let mut state = self.state.subscribe();
-        state.wait_for(is_it).await.expect("`self` owns the sender").clone()
+    /// Waits until the state satisfies `condition`, and returns that state.
+    async fn wait_for(&self, condition: impl Fn(&TokenState) -> bool) -> TokenState {
+        let mut receiver = self.state.subscribe();
+        receiver.wait_for(condition).await.expect("`self` owns the sender").clone()
     }
 }
 

@@ -1,9 +1,9 @@
-//! A socket that the daemon inherits, and its notifications for systemd. `kubeadm` has the same with a real systemd.
+//! Socket activation and systemd notifications. The `kubeadm` tests cover both with a real systemd.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
-use lab::{Config, Daemon, DaemonBuilder, Kms, PATIENCE, eventually};
+use lab::{Config, Daemon, DaemonBuilder, Kms, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -20,10 +20,10 @@ fn without_vault() -> DaemonBuilder {
 
 /// With `Type=notify-reload`, systemd 253 and later ignores a message that is older than its signal.
 #[tokio::test]
-async fn a_reload_is_notified_with_its_time() -> lab::Result {
+async fn a_reload_notification_includes_a_timestamp() -> lab::Result {
     let folder = tempfile::tempdir_in("/tmp")?;
     let notifications = UnixDatagram::bind(folder.path().join("notify"))?;
-    notifications.set_read_timeout(Some(PATIENCE))?;
+    notifications.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let daemon = without_vault().env("NOTIFY_SOCKET", folder.path().join("notify")).start().await?;
     let before = monotonic_usec();
     daemon.sighup()?;
@@ -57,7 +57,7 @@ async fn an_unsuitable_inherited_socket_is_rejected() -> lab::Result {
     ];
     for (daemon, words) in wrong {
         let daemon = daemon.spawn()?;
-        assert_eq!(daemon.wait(PATIENCE).await?, 1, "{}", daemon.log());
+        assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 1, "{}", daemon.log());
         assert!(daemon.log().contains(words), "{}", daemon.log());
         assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
     }
@@ -88,23 +88,23 @@ async fn the_inherited_socket_is_used_unchanged() -> lab::Result {
         daemon.inherit(listener.try_clone()?).spawn()
     };
     let open_to_all = start()?;
-    assert_eq!(open_to_all.wait(PATIENCE).await?, 1);
-    assert!(open_to_all.log().contains("write `SocketMode=0600`"), "{}", open_to_all.log());
+    assert_eq!(open_to_all.wait(WAIT_TIMEOUT).await?, 1);
+    assert!(open_to_all.log().contains("set `SocketMode=0600`"), "{}", open_to_all.log());
     set_mode(0o600)?;
     let daemon = start()?;
     let kms = Kms::new(&inherited);
-    eventually("the inherited socket answers", PATIENCE, || async {
+    eventually("the inherited socket answers", WAIT_TIMEOUT, || async {
         Ok(Some(kms.v1().version().await?))
     })
     .await?;
-    let differs = daemon.wait_for_log("socket.path is not", PATIENCE).await?;
+    let differs = daemon.wait_for_log("socket.path is not", WAIT_TIMEOUT).await?;
     assert!(differs.contains("WARN") && differs.contains("configured.sock"), "{differs}");
     assert!(!configured.exists(), "the configured socket was bound too");
 
     let mark = daemon.log_mark();
     daemon.write_config(config(&folder.path().join("another.sock")))?;
     daemon.sighup()?;
-    let refused = daemon.wait_for_log_after(mark, "Reload failed", PATIENCE).await?;
+    let refused = daemon.wait_for_log_after(mark, "Reload failed", WAIT_TIMEOUT).await?;
     assert!(refused.contains("socket"), "{refused}");
     assert_eq!(kms.v1().version().await?.version, "v1beta1");
     assert_eq!(daemon.stop().await?, 0);

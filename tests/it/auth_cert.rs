@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use lab::{Authority, Cluster, Config, Daemon, PATIENCE, Validity, policy_for};
+use lab::{Authority, Cluster, Config, Daemon, Validity, WAIT_TIMEOUT, policy_for};
 use serde_json::{Value, json};
 
 use crate::support::{Run as _, cli};
@@ -41,7 +41,7 @@ impl Bao {
             });
             admin.write(&role, options).await?;
         }
-        fs::copy(cluster.ca_file(), cluster.folder().join("trusted.pem"))?;
+        fs::copy(cluster.ca_file(), cluster.directory().join("trusted.pem"))?;
         Ok(Self { cluster, this_year, next_year, folder: tempfile::tempdir()? })
     }
 
@@ -51,7 +51,7 @@ impl Bao {
     }
 
     fn trusted(&self) -> PathBuf {
-        self.cluster.folder().join("trusted.pem")
+        self.cluster.directory().join("trusted.pem")
     }
 
     fn write_client(&self, authority: &Authority) -> lab::Result {
@@ -95,7 +95,7 @@ async fn force_login(bao: &Bao, daemon: &Daemon) -> lab::Result {
     let mark = daemon.log_mark();
     bao.cluster.admin().revoke_prefix(LOGIN).await?;
     let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
-    daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, ACCEPTED, WAIT_TIMEOUT).await?;
     check_round_trip(daemon).await
 }
 
@@ -105,23 +105,23 @@ async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
     bao.write_client(&bao.this_year)?;
     let config = bao.daemon_config(json!({ "cert": {} }));
     let printed = bao.check(&config, "", 0).await?;
-    assert!(printed.contains("ok   TLS certificate: a token with a ttl of 1h"), "{printed}");
+    assert!(printed.contains("ok   TLS certificate: token TTL is 1h"), "{printed}");
     // A configuration of the Oracle plugin, which can also log in with a certificate.
     let printed = bao.check(&bao.config(), "--oracle", 0).await?;
-    assert!(printed.contains("ok   TLS certificate: a token with a ttl of 1h"), "{printed}");
+    assert!(printed.contains("ok   TLS certificate: token TTL is 1h"), "{printed}");
     // A role that does not accept the certificate.
     let other = bao.daemon_config(json!({ "cert": { "role": "next-year" } }));
     let printed = bao.check(&other, "", 2).await?;
     assert!(printed.contains("check clientCert against the certificates"), "{printed}");
 
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
 
     // New connections use the certificate of the next CA.
     let mark = daemon.log_mark();
     bao.write_client(&bao.next_year)?;
-    daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, CHANGED, WAIT_TIMEOUT).await?;
     let gone = bao.cluster.admin().call("DELETE", "auth/cert/certs/this-year", Value::Null);
     gone.await?;
     force_login(&bao, &daemon).await?;
@@ -131,7 +131,7 @@ async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
     let whole = fs::read_to_string(bao.combined())?;
     let half = &whole[..whole.find("-----BEGIN PRIVATE").unwrap_or_default()];
     replace(&bao.combined(), half)?;
-    let line = daemon.wait_for_log_after(mark, "not in use yet", PATIENCE).await?;
+    let line = daemon.wait_for_log_after(mark, "not in use yet", WAIT_TIMEOUT).await?;
     assert!(line.contains("client.pem: no items found; write it in PEM format"), "{line}");
     force_login(&bao, &daemon).await?;
     let failed = daemon.metric("vault_kms_proxy_tls_reloads_total", "result=\"failed\"").await?;
@@ -149,11 +149,11 @@ async fn a_token_that_needs_the_old_certificate_is_replaced() -> lab::Result {
     bao.cluster.admin().write("auth/cert/certs/this-year", role).await?;
     bao.write_client(&bao.this_year)?;
     let daemon = Daemon::start(DAEMON, bao.daemon_config(json!({ "cert": {} }))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let mark = daemon.log_mark();
     bao.write_client(if lab::install::is_vault()? { &bao.next_year } else { &bao.this_year })?;
-    daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
-    daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, CHANGED, WAIT_TIMEOUT).await?;
+    daemon.wait_for_log_after(mark, ACCEPTED, WAIT_TIMEOUT).await?;
     assert!(!daemon.log().contains("no endpoint can serve requests"), "{}", daemon.log());
     check_round_trip(&daemon).await
 }
@@ -163,17 +163,17 @@ async fn a_ca_replaced_with_overlap_needs_no_reload() -> lab::Result {
     let bao = Bao::start().await?;
     bao.write_client(&bao.this_year)?;
     let daemon = Daemon::start(DAEMON, bao.daemon_config(json!({ "cert": {} }))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let next = Authority::new("servers, next year")?;
     let mark = daemon.log_mark();
     replace(&bao.trusted(), &format!("{}{}", bao.cluster.ca().pem(), next.pem()))?;
-    daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, CHANGED, WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
 
     // A file without the CA of the current server certificate is reported and not used.
     let mark = daemon.log_mark();
     replace(&bao.trusted(), next.pem())?;
-    let line = daemon.wait_for_log_after(mark, "not in use yet", PATIENCE).await?;
+    let line = daemon.wait_for_log_after(mark, "not in use yet", WAIT_TIMEOUT).await?;
     assert!(line.contains("not signed by the CA"), "{line}");
     check_round_trip(&daemon).await?;
     let failed = daemon.metric("vault_kms_proxy_tls_reloads_total", "result=\"failed\"").await?;
@@ -184,7 +184,7 @@ async fn a_ca_replaced_with_overlap_needs_no_reload() -> lab::Result {
     bao.cluster.replace_certificate_of(bao.cluster.node(0), &next).await?;
     let mark = daemon.log_mark();
     replace(&bao.trusted(), next.pem())?;
-    daemon.wait_for_log_after(mark, CHANGED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, CHANGED, WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     Ok(())
 }

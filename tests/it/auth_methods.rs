@@ -1,12 +1,12 @@
 //! Each auth method against a real OpenBao: the daemon logs in, and `check --online` reports the
-//! same result. A rejected login is reported, and repeated when its file changes.
+//! same result. A rejected login is reported, and retried when its credential file changes.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FakeTokenReview, PATIENCE, TokenIssuer, policy_for};
+use lab::{Config, Daemon, DevNode, FakeTokenReview, TokenIssuer, WAIT_TIMEOUT, policy_for};
 use serde_json::{Value, json};
 
 use crate::support::{Run as _, cli};
@@ -78,7 +78,7 @@ impl Bao {
 /// Starts a daemon and checks that it encrypts and decrypts.
 async fn start(config: &Config) -> lab::Result<Daemon> {
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     Ok(daemon)
 }
@@ -153,24 +153,24 @@ async fn a_jwt_file_is_read_again_at_each_login() -> lab::Result {
     let printed = bao.check(&config, 2).await?;
     assert!(printed.contains("FAIL no token: JWT login refused"), "{printed}");
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let line = daemon.wait_for_log("JWT login refused", PATIENCE).await?;
+    let line = daemon.wait_for_log("JWT login refused", WAIT_TIMEOUT).await?;
     assert!(line.contains("replace the token in its file"), "{line}");
 
     volume.replace(&good)?;
-    daemon.wait_for_log(ACCEPTED, PATIENCE).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_for_log(ACCEPTED, WAIT_TIMEOUT).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     let printed = bao.check(&config, 0).await?;
-    assert!(printed.contains("ok   JWT: a token with a ttl of 1h, renewable"), "{printed}");
+    assert!(printed.contains("ok   JWT: token TTL is 1h, renewable"), "{printed}");
 
     // The token is revoked, and the file holds a JWT that the role rejects.
     volume.replace(&svid("spiffe://example.org/other", 300)?)?;
     let mark = daemon.log_mark();
     bao.node.admin().revoke_prefix("auth/spire/jwt/login").await?;
     daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log_after(mark, "JWT login refused", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "JWT login refused", WAIT_TIMEOUT).await?;
     volume.replace(&good)?;
-    daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, ACCEPTED, WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     assert!(!daemon.log().contains(&good), "the log contains a JWT");
     Ok(())
@@ -211,19 +211,19 @@ async fn kubernetes_login_uses_the_current_service_account_token() -> lab::Resul
 
     let printed = bao.check(&config, 0).await?;
     assert!(printed.contains("neither can start without the other"), "{printed}");
-    assert!(printed.contains("ok   Kubernetes: a token with a ttl of 1h"), "{printed}");
+    assert!(printed.contains("ok   Kubernetes: token TTL is 1h"), "{printed}");
     let daemon = start(&config).await?;
     assert!(apiserver.reviews() >= 2, "OpenBao sent no TokenReview");
 
     // The service account token expires, and the kubelet writes the next one.
-    apiserver.forget_all();
+    apiserver.reject_all();
     apiserver.accept(&second, "kube-system", "kms");
     let mark = daemon.log_mark();
     bao.node.admin().revoke_prefix("auth/kubernetes/login").await?;
     daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log_after(mark, "Kubernetes login refused", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "Kubernetes login refused", WAIT_TIMEOUT).await?;
     volume.replace(&second)?;
-    daemon.wait_for_log_after(mark, ACCEPTED, PATIENCE).await?;
+    daemon.wait_for_log_after(mark, ACCEPTED, WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     assert!(!daemon.log().contains(&first) && !daemon.log().contains(&second));
     Ok(())
@@ -242,14 +242,14 @@ async fn userpass_login_does_not_repeat_a_wrong_password() -> lab::Result {
     });
     let config = bao.config(json!({ "userpass": user }));
     let printed = bao.check(&config, 0).await?;
-    assert!(printed.contains("ok   Userpass: a token with a ttl of 1h"), "{printed}");
+    assert!(printed.contains("ok   Userpass: token TTL is 1h"), "{printed}");
     start(&config).await?.stop().await?;
 
     write_private(&file, "battery staple")?;
     let login = "auth/people/login/kms";
     let before = bao.node.count_requests(login);
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let line = daemon.wait_for_log("Userpass login refused", PATIENCE).await?;
+    let line = daemon.wait_for_log("Userpass login refused", WAIT_TIMEOUT).await?;
     assert!(line.contains("invalid username or password"), "{line}");
     let kms = daemon.kms().timeout(Duration::from_millis(200));
     for _ in 0..20 {
@@ -258,8 +258,8 @@ async fn userpass_login_does_not_repeat_a_wrong_password() -> lab::Result {
     let tries = bao.node.count_requests(login) - before;
     assert!(tries <= 2, "{tries} logins with a wrong password");
     write_private(&file, "correct horse")?;
-    daemon.wait_for_log(ACCEPTED, PATIENCE).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_for_log(ACCEPTED, WAIT_TIMEOUT).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     check_round_trip(&daemon).await?;
     assert!(!daemon.log().contains("battery staple"));
     Ok(())
@@ -286,7 +286,7 @@ async fn login_and_key_can_be_in_different_namespaces_on_openbao() -> lab::Resul
         .keys(&["inner"])
         .with("namespace", "platform");
     let printed = bao.check(&config, 0).await?;
-    assert!(printed.contains("Userpass: a token with a ttl of 2h, renewable"), "{printed}");
+    assert!(printed.contains("Userpass: token TTL is 2h, renewable"), "{printed}");
     start(&config).await?.stop().await?;
 
     // By default the login uses the namespace of the keys, which does not have this auth method.

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lab::{Callers, Config, Daemon, DevNode, FaultProxy, Kms, PATIENCE, eventually, policy_for};
+use lab::{
+    Callers, Config, Daemon, DevNode, FaultProxy, Kms, WAIT_TIMEOUT, eventually, policy_for,
+};
 use serde_json::json;
 use tokio::process::Command;
 use tokio::task::JoinSet;
@@ -73,7 +75,7 @@ impl Bao {
 
 /// Waits until a call succeeds.
 async fn wait_for_success(kms: &Kms) -> lab::Result {
-    eventually("a call succeeds", PATIENCE, || async {
+    eventually("a call succeeds", WAIT_TIMEOUT, || async {
         kms.v1().encrypt(&DEK).await?;
         Ok(Some(()))
     })
@@ -84,13 +86,13 @@ async fn wait_for_success(kms: &Kms) -> lab::Result {
 async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
     let bao = Bao::start("4s", "12s").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     let began = Instant::now();
     // The first token ends after 12 s at the latest, so the daemon must get and renew a second one.
     let what = "the second token was renewed";
     eventually(what, Duration::from_secs(40), || async {
-        let requests = bao.node.audited();
+        let requests = bao.node.audit_log();
         let second = requests.iter().rposition(|r| r.path == LOGIN).filter(|_| bao.logins() >= 2);
         let renewed = second.is_some_and(|at| {
             requests[at..].iter().any(|request| request.path == "auth/token/renew-self")
@@ -100,7 +102,7 @@ async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
     })
     .await?;
     let took = began.elapsed();
-    let calls = callers.expect_no_failure().await?.good;
+    let calls = callers.expect_no_failure().await?.successes;
     println!("{calls} calls in {took:?}, {} logins", bao.logins());
     assert_eq!(bao.logins(), 2, "one login per token");
     assert!(bao.node.count_requests("auth/token/renew-self") >= 3);
@@ -113,20 +115,20 @@ async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
 async fn a_revoked_token_causes_one_login_and_no_failed_call() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 64, &[]);
-    callers.more(500, PATIENCE).await?;
+    callers.wait_for_successes(500, WAIT_TIMEOUT).await?;
     assert_eq!(bao.logins(), 1);
 
     let mark = daemon.log_mark();
     bao.node.admin().revoke_prefix(LOGIN).await?;
-    daemon.wait_for_log_after(mark, "Vault has accepted the token.", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "Vault has accepted the token.", WAIT_TIMEOUT).await?;
     // Continue for longer than the minimum time between two logins.
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
-        callers.more(64, PATIENCE).await?;
+        callers.wait_for_successes(64, WAIT_TIMEOUT).await?;
     }
-    let calls = callers.expect_no_failure().await?.good;
+    let calls = callers.expect_no_failure().await?.successes;
     let lookups = bao.node.count_requests(LOOKUP);
     println!("{calls} calls, {lookups} lookups, {} logins", bao.logins());
     assert_eq!(bao.logins(), 2, "one login for all callers");
@@ -141,13 +143,13 @@ async fn a_token_that_expired_in_an_outage_causes_one_login() -> lab::Result {
     let proxy = FaultProxy::start(bao.node.address()).await?;
     let config = bao.config().await?.addresses(&[&proxy.https()]);
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let logins = bao.logins();
     proxy.refuse().await?;
     let kms = daemon.kms().timeout(Duration::from_millis(500));
-    eventually("the token has expired", PATIENCE, || async {
+    eventually("the token has expired", WAIT_TIMEOUT, || async {
         let refused = kms.v1().encrypt(&DEK).await.unwrap_err();
-        Ok(refused.message().contains("the last one has expired").then_some(()))
+        Ok(refused.message().contains("the previous token has expired").then_some(()))
     })
     .await?;
     proxy.heal().await?;
@@ -158,12 +160,12 @@ async fn a_token_that_expired_in_an_outage_causes_one_login() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_policy_error_is_explained_and_ends_by_itself() -> lab::Result {
+async fn a_policy_error_is_explained_and_clears_automatically() -> lab::Result {
     let start = Instant::now();
     let bao = Bao::start("1h", "24h").await?;
     let admin = bao.node.admin();
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     let cipher = kms.v1().encrypt(&DEK).await?;
 
@@ -187,7 +189,7 @@ async fn a_policy_error_is_explained_and_ends_by_itself() -> lab::Result {
     assert!(status.healthz.contains("policy does not allow it"), "{}", status.healthz);
 
     admin.write_policy("kms", &whole).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     assert_eq!(kms.v1().decrypt(&cipher).await?, DEK);
     // The first other login is tried after ten seconds, however many calls are denied.
     assert!(bao.logins() as u64 <= 1 + start.elapsed().as_secs() / 10, "{}", bao.logins());
@@ -203,15 +205,15 @@ async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
     bao.node.admin().write_policy("wrong", &policy_for(&["other"])).await?;
     bao.node.admin().write(role, json!({ "token_policies": ["wrong"] })).await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_readyz("policy", PATIENCE).await?;
+    daemon.wait_readyz("policy", WAIT_TIMEOUT).await?;
     bao.node.admin().write(role, json!({ "token_policies": ["kms"] })).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     wait_for_success(&daemon.kms()).await
 }
 
 /// One key is denied. Another login would fail, or return a token that may do even less.
 #[tokio::test]
-async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
+async fn the_token_is_kept_when_one_key_is_denied() -> lab::Result {
     let play = async |is_secret_destroyed: bool| {
         let bao = Bao::start("1h", "24h").await?;
         let admin = bao.node.admin();
@@ -219,8 +221,8 @@ async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
         let daemon = Daemon::start(DAEMON, bao.config().await?.keys(&["kube", "other"])).await?;
         wait_for_success(&daemon.kms()).await?;
         // Vault logs a response after it has read the secret ID. The daemon's next lookup follows in five minutes.
-        lab::eventually("the daemon has looked up its secret ID", PATIENCE, || async {
-            let log = std::fs::read_to_string(bao.node.folder().join("audit.log"))?;
+        lab::eventually("the daemon has looked up its secret ID", WAIT_TIMEOUT, || async {
+            let log = std::fs::read_to_string(bao.node.directory().join("audit.log"))?;
             let is_response = |line: &str| {
                 line.contains("secret-id/lookup") && line.contains(r#""type":"response""#)
             };
@@ -233,15 +235,15 @@ async fn a_denied_key_does_not_cost_the_token() -> lab::Result {
             admin.write("auth/approle/role/kms", json!({ "token_policies": ["default"] })).await?;
         }
         let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 1, &[]);
-        daemon.wait_for_log("Another login has not helped", PATIENCE).await?;
-        callers.more(20, PATIENCE).await?;
+        daemon.wait_for_log("Logging in again did not resolve", WAIT_TIMEOUT).await?;
+        callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
         callers.expect_no_failure().await.map(drop)
     };
     tokio::try_join!(Box::pin(play(true)), Box::pin(play(false))).map(drop)
 }
 
 #[tokio::test]
-async fn a_disabled_entity_is_named_as_a_cause() -> lab::Result {
+async fn a_disabled_entity_is_reported_as_a_possible_cause() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let (admin, login) =
         (bao.node.admin(), json!({ "role_id": bao.role_id, "secret_id": bao.secret_id }));
@@ -249,14 +251,14 @@ async fn a_disabled_entity_is_named_as_a_cause() -> lab::Result {
     let entity = answer["auth"]["entity_id"].as_str().unwrap_or_default();
     admin.write(&format!("identity/entity/id/{entity}"), json!({ "disabled": true })).await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_readyz("entity is disabled", PATIENCE).await.map(drop)
+    daemon.wait_readyz("entity is disabled", WAIT_TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]
-async fn a_client_that_a_rate_limit_blocks_says_so() -> lab::Result {
+async fn being_blocked_by_a_rate_limit_is_reported() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let admin = bao.node.admin();
     admin.write("sys/quotas/config", json!({ "enable_rate_limit_response_headers": true })).await?;
     let limit =
@@ -267,7 +269,7 @@ async fn a_client_that_a_rate_limit_blocks_says_so() -> lab::Result {
         let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
         assert!(error.message().contains("rate limit quota in Vault"), "{error}");
     }
-    daemon.wait_readyz("rate limit quota in Vault", PATIENCE).await.map(drop)
+    daemon.wait_readyz("rate limit quota in Vault", WAIT_TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]
@@ -279,21 +281,21 @@ async fn a_replaced_token_file_takes_effect() -> lab::Result {
     let config =
         bao.config_without_login().await?.with("tokenFile", bao.token_file().display().to_string());
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
 
     // The file is replaced first, then the old token is revoked.
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
     let mark = daemon.log_mark();
     replace(&bao.token_file(), &tokens[1])?;
-    daemon.wait_for_log_after(mark, "Vault has accepted the token.", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "Vault has accepted the token.", WAIT_TIMEOUT).await?;
     admin.revoke_token(&tokens[0]).await?;
-    callers.more(80, PATIENCE).await?;
+    callers.wait_for_successes(80, WAIT_TIMEOUT).await?;
 
     // The file is replaced and the old token is revoked at the same time. Rejected calls wait for
     // the new token.
     replace(&bao.token_file(), &tokens[2])?;
     admin.revoke_token(&tokens[1]).await?;
-    callers.more(80, PATIENCE).await?;
+    callers.wait_for_successes(80, WAIT_TIMEOUT).await?;
     callers.expect_no_failure().await?;
 
     // The token is revoked, and the file is replaced too late.
@@ -301,7 +303,7 @@ async fn a_replaced_token_file_takes_effect() -> lab::Result {
     let kms = daemon.kms().timeout(Duration::from_millis(500));
     let refused = kms.v1().encrypt(&DEK).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    daemon.wait_for_log("replace the token in its file", PATIENCE).await?;
+    daemon.wait_for_log("replace the token in its file", WAIT_TIMEOUT).await?;
     replace(&bao.token_file(), &format!("{}\n", bao.token().await?))?;
     wait_for_success(&kms).await?;
     assert_eq!(bao.logins(), 0);
@@ -314,7 +316,7 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
     let token = bao.token().await?;
     let config = bao.config_without_login().await?;
     let daemon = Daemon::start(DAEMON, config.clone().token(&token)).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     bao.node.admin().revoke_token(&token).await?;
 
     let looked = bao.node.count_requests(LOOKUP);
@@ -334,7 +336,7 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
     }
     for last in callers.join_all().await {
         assert_eq!(last.code(), Code::Unavailable, "{last}");
-        let remedy = "put another into the configuration and reload";
+        let remedy = "set a new token in the configuration and reload";
         assert!(last.message().contains(remedy), "{last}");
         assert!(!last.message().contains(&token), "{last}");
     }
@@ -358,7 +360,7 @@ async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
     replace(&bao.secret_file(), "11111111-2222-3333-4444-555555555555")?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
     let kms = daemon.kms().timeout(Duration::from_millis(500));
-    let line = daemon.wait_for_log("AppRole login refused", PATIENCE).await?;
+    let line = daemon.wait_for_log("AppRole login refused", WAIT_TIMEOUT).await?;
     let remedy = "write a new one and check roleID and its mount";
     assert!(line.contains("invalid role or secret ID") && line.contains(remedy), "{line}");
     let refused = kms.v1().encrypt(&DEK).await.unwrap_err();
@@ -382,7 +384,7 @@ async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
     wait_for_success(&kms).await?;
     let mark = daemon.log_mark();
     admin.revoke_prefix(LOGIN).await?;
-    let refused = daemon.wait_for_log_after(mark, "AppRole login refused", PATIENCE);
+    let refused = daemon.wait_for_log_after(mark, "AppRole login refused", WAIT_TIMEOUT);
     kms.v1().encrypt(&DEK).await.unwrap_err();
     refused.await?;
     replace(&bao.secret_file(), &admin.new_secret_id("kms").await?)?;
@@ -396,7 +398,7 @@ async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
         let mark = daemon.log_mark();
         admin.revoke_prefix(LOGIN).await?;
         let _ = kms.v1().encrypt(&DEK).await;
-        daemon.wait_for_log_after(mark, end, PATIENCE).await?;
+        daemon.wait_for_log_after(mark, end, WAIT_TIMEOUT).await?;
     }
     replace(&bao.secret_file(), &admin.new_secret_id("kms").await?)?;
     wait_for_success(&kms).await?;
@@ -430,22 +432,22 @@ async fn the_login_uses_the_configured_mount_and_namespace_on_openbao() -> lab::
         .with("transitPath", "kms/transit");
 
     let wrong = Daemon::start(DAEMON, config.clone()).await?;
-    let line = wrong.wait_for_log("login refused", PATIENCE).await?;
+    let line = wrong.wait_for_log("login refused", WAIT_TIMEOUT).await?;
     assert!(line.contains("the auth method is mounted at the configured path"), "{line}");
     wrong.stop().await?;
 
     let daemon = Daemon::start(DAEMON, config.with("authPath", "auth/team-a")).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let cipher = daemon.kms().v1().encrypt(&DEK).await?;
     assert_eq!(daemon.kms().v1().decrypt(&cipher).await?, DEK);
-    let login = node.audited().into_iter().rfind(|r| r.path.ends_with("approle/login")).unwrap();
+    let login = node.audit_log().into_iter().rfind(|r| r.path.ends_with("approle/login")).unwrap();
     assert!(login.path.ends_with("auth/team-a/approle/login"), "{}", login.path);
     assert_eq!(login.entry["request"]["namespace"]["path"], "platform/");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_token_that_will_end_causes_a_warning_and_is_used() -> lab::Result {
+async fn a_token_with_a_limited_life_is_used_with_a_warning() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let config = bao.config_without_login().await?;
     for (options, warning) in [
@@ -464,8 +466,8 @@ async fn a_token_that_will_end_causes_a_warning_and_is_used() -> lab::Result {
     ] {
         let token = bao.node.admin().create_token(options).await?;
         let daemon = Daemon::start(DAEMON, config.clone().token(&token)).await?;
-        println!("{}", daemon.wait_for_log(warning, PATIENCE).await?);
-        daemon.wait_ready(PATIENCE).await?;
+        println!("{}", daemon.wait_for_log(warning, WAIT_TIMEOUT).await?);
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
         assert!(!daemon.log().contains(&token), "the log contains a token");
         daemon.kill();
     }
@@ -480,20 +482,22 @@ async fn wrong_secret_ids_do_not_lock_out_other_nodes() -> lab::Result {
     let wrong = config.clone().without("secretIDFile").with("secretID", "destroyed");
     for _ in 0..2 {
         let daemon = Daemon::start(DAEMON, &wrong).await?;
-        daemon.wait_for_log("invalid role or secret ID", PATIENCE).await?;
+        daemon.wait_for_log("invalid role or secret ID", WAIT_TIMEOUT).await?;
         let file = daemon.config_file();
         let check = cli(["check", "--online", "--config"]).arg(file).run().await?;
         assert_ne!(check.code, 0);
     }
     assert_eq!(bao.logins(), 4);
-    Daemon::start(DAEMON, &config).await?.wait_ready(PATIENCE).await?;
+    Daemon::start(DAEMON, &config).await?.wait_ready(WAIT_TIMEOUT).await?;
 
     let role = json!({ "role_id": bao.role_id, "secret_id": "destroyed" });
     for _ in 0..5 {
         bao.node.admin().request("POST", LOGIN, &role).await?;
     }
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let text = daemon.wait_for_log("failed logins have locked it for 15 minutes", PATIENCE).await?;
+    let text = daemon
+        .wait_for_log("failed logins have locked the role or user for 15 minutes", WAIT_TIMEOUT)
+        .await?;
     let (_, command) = text.split_once("`vault write").unwrap();
     let (command, _) = command.split_once('`').unwrap();
     let command = command.replace("ROLE_ID", &bao.role_id).replace("vault read", "$BAO read");
@@ -506,5 +510,5 @@ async fn wrong_secret_ids_do_not_lock_out_other_nodes() -> lab::Result {
         .output()
         .await?;
     assert!(unlock.status.success(), "{command}: {unlock:?}");
-    daemon.wait_ready(PATIENCE).await
+    daemon.wait_ready(WAIT_TIMEOUT).await
 }

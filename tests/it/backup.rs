@@ -1,10 +1,10 @@
 //! `scan --verify --snapshot`: whether a backup of etcd can still be restored, after its keys were
-//! rotated, archived, trimmed, and brought back in another Vault.
+//! rotated, archived, trimmed, and restored in another Vault.
 
 use std::path::Path;
 
 use lab::apiserver::sample;
-use lab::{Daemon, DevNode, Etcd, PATIENCE};
+use lab::{Daemon, DevNode, Etcd, WAIT_TIMEOUT};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -25,7 +25,7 @@ async fn verify(daemon: &Daemon, snapshot: &Path, more: &[&str]) -> lab::Result<
 /// Does what `etcdctl snapshot save` does: copies the database, and appends its hash.
 async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
     let revision = format!("at revision {}\n", etcd.client().revision().await?);
-    lab::eventually("etcd has written its database", PATIENCE, || async {
+    lab::eventually("etcd has written its database", WAIT_TIMEOUT, || async {
         copy(etcd, file)?;
         let scan = cli(["scan", "--snapshot"]).arg(file).run().await?;
         Ok(scan.stdout.contains(&revision).then_some(()))
@@ -34,7 +34,7 @@ async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
 }
 
 fn copy(etcd: &Etcd, file: &Path) -> lab::Result {
-    let mut bytes = std::fs::read(etcd.folder().join("data/member/snap/db"))?;
+    let mut bytes = std::fs::read(etcd.directory().join("data/member/snap/db"))?;
     let hash = Sha256::digest(&bytes);
     bytes.extend_from_slice(&hash);
     Ok(std::fs::write(file, bytes)?)
@@ -42,14 +42,14 @@ fn copy(etcd: &Etcd, file: &Path) -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
+async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     let (bao, etcd) = (DevNode::start().await?, Etcd::start().await?);
     let admin = bao.admin();
     admin.mount_transit().await?;
     admin.create_key_with_backup(KEY).await?;
     let daemon = Daemon::start(DAEMON, bao.config(&[KEY]).await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
-    let snapshot = etcd.folder().join("backup.db");
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let snapshot = etcd.directory().join("backup.db");
     copy(&etcd, &snapshot)?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
     assert!(code == 1 && text.contains("contains no objects"), "{text}");
@@ -73,13 +73,13 @@ async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
     assert_eq!(code, 0, "{text}");
     assert!(text.starts_with("600 objects in the snapshot"), "{text}");
-    assert!(text.contains("kube v1  secrets: 600  Vault decrypts all 301 data keys"), "{text}");
+    assert!(text.contains("kube v1  secrets: 600  Vault decrypted all 301 DEKs"), "{text}");
     assert!(text.contains("This backup can be decrypted. It needs kube v1."), "{text}");
     println!("{} requests to Vault", bao.count_requests("transit/decrypt") - before);
 
     let backup = admin.backup(KEY).await?;
     admin.rotate(KEY).await?;
-    daemon.wait_readyz("kube:v2:", PATIENCE).await?;
+    daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     assert_eq!(verify(&daemon, &snapshot, &[]).await?.0, 0, "after a rotation");
     let minimum = json!({ "min_decryption_version": 2, "min_encryption_version": 2 });
     admin.configure_key(KEY, minimum).await?;
@@ -87,9 +87,11 @@ async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
     let cure = "vault write transit/keys/kube/config min_decryption_version=";
     assert!(code == 2 && text.contains(cure), "{text}");
     admin.write("transit/keys/kube/trim", json!({ "min_available_version": 2 })).await?;
-    lab::eventually("the daemon knows that the version was trimmed", PATIENCE, || async {
+    lab::eventually("the daemon knows that the version was trimmed", WAIT_TIMEOUT, || async {
         let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-        Ok((code == 2 && text.contains("start Vault's backup of that time beside")).then_some(()))
+        let advice =
+            "restore a Vault backup that still has this version to a separate Vault server";
+        Ok((code == 2 && text.contains(advice)).then_some(()))
     })
     .await?;
 
@@ -97,7 +99,7 @@ async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
     old.admin().mount_transit().await?;
     old.admin().restore(KEY, &backup).await?;
     let beside = Daemon::start(DAEMON, old.config(&[KEY]).await?).await?;
-    beside.wait_ready(PATIENCE).await?;
+    beside.wait_ready(WAIT_TIMEOUT).await?;
     assert_eq!(verify(&beside, &snapshot, &[]).await?.0, 0, "with Vault's backup");
     old.kill();
     assert_eq!(verify(&beside, &snapshot, &[]).await?.0, 1, "without Vault, nothing is proven");
@@ -106,17 +108,17 @@ async fn a_backup_that_can_be_restored_is_proven() -> lab::Result {
     for cut_off in [32, 512] {
         std::fs::write(&snapshot, &bytes[..bytes.len() - cut_off])?;
         let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-        assert!(code == 1 && text.contains("its hash is wrong"), "{text}");
+        assert!(code == 1 && text.contains("its hash does not match"), "{text}");
     }
     std::fs::write(&snapshot, [&[0x1f, 0x8b, 8, 0], &bytes[..]].concat())?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-    assert!(code == 1 && text.contains("so it was compressed"), "{text}");
+    assert!(code == 1 && text.contains("so the file was compressed"), "{text}");
     // The page size is in the first page.
     let mut changed = bytes[..bytes.len() - 32].to_vec();
     changed[24..28].fill(0);
     let hash = Sha256::digest(&changed);
     std::fs::write(&snapshot, [&changed, &hash[..]].concat())?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-    assert!(code == 1 && text.contains("its page size is wrong"), "{text}");
+    assert!(code == 1 && text.contains("its page size is invalid"), "{text}");
     Ok(())
 }

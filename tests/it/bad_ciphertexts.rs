@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lab::{Daemon, DevNode, Kms, PATIENCE};
+use lab::{Daemon, DevNode, Kms, WAIT_TIMEOUT};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -19,7 +19,7 @@ struct Lab {
 }
 
 #[tokio::test]
-async fn a_bad_ciphertext_gets_a_code_and_a_remedy() -> lab::Result {
+async fn a_bad_ciphertext_is_rejected_with_a_code_and_a_remedy() -> lab::Result {
     let lab = Lab::start(json!({})).await?;
     let good = String::from_utf8(lab.kms.v1().encrypt(&DEK).await?)?;
     let payload = good.rsplit(':').next().unwrap_or_default();
@@ -54,7 +54,7 @@ async fn a_bad_ciphertext_gets_a_code_and_a_remedy() -> lab::Result {
             Code::InvalidArgument,
             &[
                 "KEK `kube-2026`",
-                "was not made by this key, or it was damaged",
+                "was not encrypted with this key, or it is corrupted",
                 "https://127.0.0.1:",
             ],
         ),
@@ -62,27 +62,32 @@ async fn a_bad_ciphertext_gets_a_code_and_a_remedy() -> lab::Result {
             "one bit changed",
             altered.into_bytes(),
             Code::InvalidArgument,
-            &["KEK `kube-2026`: key `transit/kube-2026`", "or it was damaged"],
+            &["KEK `kube-2026`: key `transit/kube-2026`", "or it is corrupted"],
         ),
         ("binary", [0xff, 0, 0xfe, 9].repeat(20), Code::InvalidArgument, &["(80 bytes)"]),
         (
             "no version",
             format!("kube-2026:{secret}").into_bytes(),
             Code::InvalidArgument,
-            &["no Vault KMS plugin that this daemon knows"],
+            &["not in the format of any supported Vault KMS plugin"],
         ),
         (
             "kube-apiserver's own prefix",
             format!("k8s:enc:kms:v1:vault:{secret}").into_bytes(),
             Code::InvalidArgument,
-            &["no Vault KMS plugin that this daemon knows"],
+            &["not in the format of any supported Vault KMS plugin"],
         ),
-        ("aws", aws, Code::InvalidArgument, &["no Vault KMS plugin that this daemon knows"]),
+        (
+            "aws",
+            aws,
+            Code::InvalidArgument,
+            &["not in the format of any supported Vault KMS plugin"],
+        ),
         (
             "azure",
             format!("azure{secret}").into_bytes(),
             Code::InvalidArgument,
-            &["no Vault KMS plugin that this daemon knows"],
+            &["not in the format of any supported Vault KMS plugin"],
         ),
         (
             "a KEK that is not configured",
@@ -98,7 +103,7 @@ async fn a_bad_ciphertext_gets_a_code_and_a_remedy() -> lab::Result {
             "a KEK's name with odd characters",
             format!("../../sys/seal?x=\n\u{1b}[31m:v1:{secret}").into_bytes(),
             Code::InvalidArgument,
-            &["no Vault KMS plugin that this daemon knows"],
+            &["not in the format of any supported Vault KMS plugin"],
         ),
         (
             "version 0",
@@ -172,7 +177,7 @@ async fn a_ciphertext_without_a_key_name_is_tried_with_all_keys() -> lab::Result
         foreign.as_bytes(),
         &refused,
         Code::InvalidArgument,
-        &["no configured KEK can decrypt it", "KEK `kube-2026`", "KEK `kube-2025`"],
+        &["no configured KEK can decrypt the ciphertext", "KEK `kube-2026`", "KEK `kube-2025`"],
     );
 
     let lab = Lab::start(json!({ "key": "kube-2025" })).await?;
@@ -183,7 +188,8 @@ async fn a_ciphertext_without_a_key_name_is_tried_with_all_keys() -> lab::Result
     let other = lab.bao.admin().encrypt("kube-2026", &DEK).await?;
     assert_eq!(lab.kms.v1().decrypt(other.as_bytes()).await?, DEK, "by the other KEK");
     let refused = lab.kms.v1().decrypt(foreign.as_bytes()).await.unwrap_err();
-    let words = &["no configured KEK can decrypt it: KEK `kube-2025`", "; KEK `kube-2026`"];
+    let words =
+        &["no configured KEK can decrypt the ciphertext: KEK `kube-2025`", "; KEK `kube-2026`"];
     assert_error("foreign", foreign.as_bytes(), &refused, Code::InvalidArgument, words);
     assert_eq!(lab.daemon.stop().await?, 0);
     Ok(())
@@ -219,7 +225,7 @@ impl Lab {
             config = config.with("legacy", legacy);
         }
         let daemon = Daemon::start(DAEMON, config).await?;
-        daemon.wait_ready(PATIENCE).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
         let kms = daemon.kms();
         Ok(Self { bao, daemon, kms })
     }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use lab::{
-    Answer, Config, Context, Daemon, DevNode, FakeVault, FaultProxy, PATIENCE, Validity, policy_for,
+    Config, Context, Daemon, DevNode, FakeResponse, FakeVault, FaultProxy, Validity, WAIT_TIMEOUT,
+    policy_for,
 };
 use serde_json::json;
 use tonic::{Code, Status};
@@ -43,7 +44,7 @@ async fn an_unreachable_vault_is_reported_with_the_cause() -> lab::Result {
             what: "slow from the start",
             config: config.clone().addresses(&[proxy.https()]),
             code: Code::Unavailable,
-            words: &["not ready", &proxy.https(), "no answer within the deadline|timed out"],
+            words: &["not ready", &proxy.https(), "no response within the deadline|timed out"],
         },
         Case {
             what: "sealed",
@@ -62,7 +63,7 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
     let proxy = FaultProxy::start(bao.address()).await?;
     let config = bao.config(&["kube"]).await?.addresses(&[proxy.https()]);
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let made = daemon.kms().v1().encrypt(&DEK).await?;
 
     proxy.delay(Duration::from_secs(30));
@@ -76,13 +77,13 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
             "slow later",
             &refused,
             Code::DeadlineExceeded,
-            &[&proxy.https(), "no answer in time"],
+            &[&proxy.https(), "no response in time"],
         );
     }
     assert_eq!(daemon.kms().v2().status().await?.healthz, "ok", "within status.grace");
 
     proxy.refuse().await?;
-    lab::eventually("calls report the refused connection", PATIENCE, || async {
+    lab::eventually("calls report the refused connection", WAIT_TIMEOUT, || async {
         let refused = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
         Ok(refused.message().contains("refused").then_some(refused))
     })
@@ -99,7 +100,7 @@ async fn a_certificate_error_is_reported_with_a_remedy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let config = bao.config(&["kube"]).await?;
-    let other = bao.folder().join("other-ca.pem");
+    let other = bao.directory().join("other-ca.pem");
     std::fs::write(&other, lab::Authority::new("other")?.pem())?;
     let expired = bao.ca().server_for(&["127.0.0.1"], Validity::Expired)?;
     let expired = FakeVault::start_with(&expired).await?;
@@ -178,7 +179,7 @@ async fn a_configuration_error_is_reported_with_a_remedy() -> lab::Result {
             what: "a wrong token",
             config: config.clone().token("hvs.hunter2-hunter2"),
             code: Code::Unavailable,
-            words: &["does not accept the token", "put another into the configuration"],
+            words: &["does not accept the token", "set a new token in the configuration"],
         },
         Case {
             what: "a missing key",
@@ -225,7 +226,7 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 
     let daemon = without("/encrypt/").await?;
     let kms = daemon.kms();
-    let status = lab::eventually("Status reports the missing permission", PATIENCE, || async {
+    let status = lab::eventually("Status reports the missing permission", WAIT_TIMEOUT, || async {
         let status = kms.v2().status().await?;
         Ok(denied.iter().all(|words| status.healthz.contains(words)).then_some(status))
     });
@@ -240,10 +241,11 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 
     let daemon = without("/decrypt/").await?;
     let kms = daemon.kms();
-    let refused = lab::eventually("Decrypt reports the missing permission", PATIENCE, || async {
-        let refused = kms.v1().decrypt(old.as_bytes()).await.map(drop).err();
-        Ok(refused.filter(|refused| refused.message().contains(denied[0])))
-    });
+    let refused =
+        lab::eventually("Decrypt reports the missing permission", WAIT_TIMEOUT, || async {
+            let refused = kms.v1().decrypt(old.as_bytes()).await.map(drop).err();
+            Ok(refused.filter(|refused| refused.message().contains(denied[0])))
+        });
     assert_error("no decrypt, Decrypt", &refused.await?, Code::PermissionDenied, &denied);
     // kube-apiserver must not store a ciphertext that cannot be decrypted.
     for refused in [
@@ -262,12 +264,12 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
     // Policies for the Oracle plugin do not allow reading the key: v1 works, v2 reports the cause.
     let daemon = without("/keys/").await?;
     let kms = daemon.kms();
-    let cipher = lab::eventually("v1 encrypts", PATIENCE, || async {
+    let cipher = lab::eventually("v1 encrypts", WAIT_TIMEOUT, || async {
         Ok(Some(kms.v1().encrypt(&DEK).await?))
     })
     .await?;
     assert_eq!(kms.v1().decrypt(&cipher).await?, DEK);
-    daemon.wait_for_log("the token may not read the key", PATIENCE).await?;
+    daemon.wait_for_log("the token is not allowed to read the key", WAIT_TIMEOUT).await?;
     for refused in [
         kms.v2().status().await.map(drop).unwrap_err(),
         kms.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err(),
@@ -280,26 +282,26 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 
 /// The systemd unit allows 512 MiB. When the kernel ends the daemon, its local keys are lost.
 #[tokio::test]
-async fn a_huge_answer_needs_little_memory() -> lab::Result {
+async fn a_huge_response_uses_little_memory() -> lab::Result {
     // Each error proves that the daemon received the response. It parses the first one, which is just below its
     // limit, and stops reading the second one.
-    for (size, error) in [(1 << 19, "is not Vault's"), (8 << 20, "length limit exceeded")] {
+    for (size, error) in [(1 << 19, "is not from Vault"), (8 << 20, "length limit exceeded")] {
         let vault = FakeVault::start().await?;
-        vault.on("auth/", Answer::json(200, json!({ "data": { "ttl": 0 } })));
+        vault.on("auth/", FakeResponse::json(200, json!({ "data": { "ttl": 0 } })));
         let item = r#"{"":0},"#; // in memory, it is a hundred times larger
         let items = item.repeat(size / item.len() - 2);
-        vault.on("transit/", Answer::raw(200, format!(r#"{{"data":[{items}0]}}"#)));
+        vault.on("transit/", FakeResponse::raw(200, format!(r#"{{"data":[{items}0]}}"#)));
         let config = Config::new().keys(&["kube"]).token("t").addresses(&[vault.address()]);
         let daemon = Daemon::start(DAEMON, config).await?;
         let kms = daemon.kms().with_apiserver_deadline().v1();
-        lab::eventually(&format!("Encrypt fails with {error:?}"), PATIENCE, || async {
+        lab::eventually(&format!("Encrypt fails with {error:?}"), WAIT_TIMEOUT, || async {
             match kms.encrypt(&DEK).await.unwrap_err() {
                 refused if refused.message().contains(error) => Ok(Some(())),
                 refused => Err(refused.into()),
             }
         })
         .await?;
-        let peak = daemon.footprint()?.peak_kib >> 10;
+        let peak = daemon.resource_usage()?.peak_kib >> 10;
         println!("an answer of {} KiB: {peak} MiB", size >> 10);
         assert!(peak < 256, "{peak} MiB");
     }
@@ -340,7 +342,7 @@ impl Case<'_> {
             refused.code() == code && words.iter().all(|w| has(refused.message(), w))
         };
         let last = std::sync::Mutex::new(String::new());
-        let reported = lab::eventually(what, PATIENCE, || async {
+        let reported = lab::eventually(what, WAIT_TIMEOUT, || async {
             let refused = [
                 v2.status().await.map(drop).err().context("Status succeeded")?,
                 v1.encrypt(&DEK).await.map(drop).err().context("v1 Encrypt succeeded")?,

@@ -1,11 +1,11 @@
-//! Parallel calls share Transit batches on a real OpenBao, and each call gets its own answer. This
-//! includes servers and policies that reject batches.
+//! Parallel calls share Transit batches on a real OpenBao, and each call gets its own response.
+//! This includes servers and policies that reject batches.
 
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lab::{Cluster as Nodes, Daemon, DevNode, FaultProxy, Kms, PATIENCE, RELOADED};
+use lab::{Cluster as Nodes, Daemon, DevNode, FaultProxy, Kms, RELOAD_SUCCEEDED, WAIT_TIMEOUT};
 use secrecy::SecretString;
 use serde_json::json;
 use tonic::Code;
@@ -15,7 +15,7 @@ use vault_kms_proxy::secret::Plaintext;
 use vault_kms_proxy::transit::{HttpTransitKey, Node, Refusal, TransitKey as _, VaultCiphertext};
 
 use crate::DAEMON;
-use crate::vault_side::{cluster_at, key_in};
+use crate::vault_fixtures::{cluster_at, key_in};
 
 const KEY: &str = "kube";
 
@@ -95,7 +95,7 @@ async fn parallel_calls_share_batches_and_keep_their_versions() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_server_that_rejects_large_batches_fails_no_call() -> lab::Result {
+async fn calls_succeed_when_vault_rejects_large_batches() -> lab::Result {
     // OpenBao knows the first limit, and Vault the second one, for which it answers 500.
     let limits = "max_request_json_strings = 100\nmax_json_array_element_count = 5";
     let bao = DevNode::start_with(limits).await?;
@@ -103,12 +103,12 @@ async fn a_server_that_rejects_large_batches_fails_no_call() -> lab::Result {
     let auth = AuthSettings::Token(SecretSource::Inline(SecretString::from(bao.root_token())));
     let cluster = cluster_at(&[bao.address()], bao.ca_file(), auth);
     round_trips(&key_in(&cluster, "transit", KEY), 150, |_| 1).await;
-    assert!(cluster.endpoints.current().iter().all(|it| !it.health.state().is_open()));
+    assert!(cluster.endpoints.current().iter().all(|it| !it.health.state().is_circuit_open()));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_policy_that_forbids_batches_fails_no_call() -> lab::Result {
+async fn calls_succeed_when_the_policy_denies_batches() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
     let policy = r#"
@@ -196,9 +196,9 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
     let proxy = FaultProxy::start(bao.address()).await?;
     let config = bao.config(&[KEY]).await?.addresses(&[proxy.https()]);
     let daemon = Daemon::start(DAEMON, config.clone()).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
-    let patient = daemon.kms().timeout(PATIENCE);
+    let patient = daemon.kms().timeout(WAIT_TIMEOUT);
     v1_round_trips(&patient, 300).await;
     let labels = r#"cluster="default",verb="decrypt""#;
     let requests = daemon.metric("vault_kms_proxy_batch_size_count", labels).await?;
@@ -208,7 +208,8 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
 
     // A reload during the calls fails none of them.
     let other = config.clone().with("tlsServerName", "localhost");
-    let (_, reloaded) = tokio::join!(v1_round_trips(&patient, 300), daemon.reload(other, RELOADED));
+    let (_, reloaded) =
+        tokio::join!(v1_round_trips(&patient, 300), daemon.reload(other, RELOAD_SUCCEEDED));
     reloaded?;
 
     // In an outage, each error names the address that did not answer.
@@ -222,7 +223,7 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
         assert!(message.contains(&proxy.https()), "{message}");
     }
     proxy.heal().await?;
-    lab::eventually("Decrypt succeeds again", PATIENCE, || async {
+    lab::eventually("Decrypt succeeds again", WAIT_TIMEOUT, || async {
         Ok(kms.v1().decrypt(&made).await.ok())
     })
     .await?;
@@ -236,7 +237,7 @@ async fn a_shutdown_waits_for_batches() -> lab::Result {
     let proxy = FaultProxy::start(bao.address()).await?;
     let config = bao.config(&[KEY]).await?.addresses(&[proxy.https()]);
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     v1_round_trips(&kms, 10).await;
     proxy.delay(Duration::from_millis(500));
@@ -246,7 +247,7 @@ async fn a_shutdown_waits_for_batches() -> lab::Result {
         async move { kms.v1().encrypt(seed(n).expose()).await }
     });
     let stop = async {
-        lab::eventually("the calls are in flight", PATIENCE, || async {
+        lab::eventually("the calls are in flight", WAIT_TIMEOUT, || async {
             let calls = daemon.metric("vault_kms_proxy_calls_in_flight", "").await?;
             Ok((calls >= 60.0).then_some(()))
         })
@@ -258,6 +259,6 @@ async fn a_shutdown_waits_for_batches() -> lab::Result {
     for made in made {
         assert!(!made.unwrap().is_empty());
     }
-    assert_eq!(daemon.wait(PATIENCE).await?, 0);
+    assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 0);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Certificates and keys as operators bring them along: self-signed, damaged, binary, encrypted.
+//! Certificates and keys in the forms that operators supply: self-signed, damaged, binary,
+//! encrypted.
 
 use std::fs;
 use std::path::Path;
@@ -54,7 +55,7 @@ async fn a_self_signed_server_certificate_can_be_the_ca_file() -> lab::Result {
 async fn dates_and_names_of_a_self_signed_server_are_checked() -> lab::Result {
     let folder = tempfile::tempdir()?;
     for (names, validity, expected) in [
-        (HERE, Validity::Expired, "its certificate, or that of an intermediate CA, has expired"),
+        (HERE, Validity::Expired, "its certificate or an intermediate CA certificate has expired"),
         (HERE, Validity::NotYet, "its certificate is not valid yet"),
         (&["vault.example"], Validity::Now, "only valid for DnsName(\"vault.example\")"),
         (&[], Validity::Now, "is not valid for any names"),
@@ -93,7 +94,7 @@ async fn an_unusable_ca_file_is_explained() -> lab::Result {
     for content in [&binary[..], &good.pem().as_bytes()[..200], damaged(&good).as_bytes()] {
         let config = config(folder.path(), "https://127.0.0.1:1", content)?;
         let printed = check(folder.path(), &config).await?;
-        assert!(printed.contains("ca.pem holds no certificate in PEM format"), "{printed}");
+        assert!(printed.contains("ca.pem contains no certificate in PEM format"), "{printed}");
     }
     Ok(())
 }

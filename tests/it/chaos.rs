@@ -1,6 +1,6 @@
 //! Faults while callers use the daemon with kube-apiserver's deadline.
 
-use lab::chaos::{Group, play_short};
+use lab::chaos::{Group, run_short};
 
 use crate::DAEMON;
 
@@ -9,8 +9,10 @@ use crate::DAEMON;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_call_fails_while_a_vault_node_can_serve() -> lab::Result {
     let mut failures = Vec::new();
-    for group in [Group::Network, Group::Nodes, Group::Trust, Group::Balanced, Group::Crowd] {
-        failures.extend(play_short(DAEMON, group).await.err());
+    for group in
+        [Group::Network, Group::Nodes, Group::Trust, Group::LoadBalancer, Group::HighConcurrency]
+    {
+        failures.extend(run_short(DAEMON, group).await.err());
     }
     assert!(failures.is_empty(), "{failures:#?}");
     Ok(())
@@ -18,5 +20,5 @@ async fn no_call_fails_while_a_vault_node_can_serve() -> lab::Result {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_is_reported_in_time_and_calls_recover() -> lab::Result {
-    play_short(DAEMON, Group::Outage).await
+    run_short(DAEMON, Group::Outage).await
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, PATIENCE, policy_for};
+use lab::{Config, Daemon, DevNode, WAIT_TIMEOUT, policy_for};
 use serde_json::json;
 
 use crate::support::{Output, Run as _, cli};
@@ -64,7 +64,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     bao.create_keys(&["kube", "old"]).await?;
     bao.admin().create_key_with("derived", json!({ "derived": true })).await?;
     let config = bao.config(&["kube", "old"]).await?;
-    let folder = bao.folder();
+    let folder = bao.directory();
     let with_policy = async |policy: &str, ttl: &str| -> lab::Result<Config> {
         let name = format!("p{}", policy.len());
         bao.admin().write_policy(&name, policy).await?;
@@ -81,15 +81,15 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     assert_contains(
         &ran.stdout,
         &[
-            "no error, no warning. Encrypts with kube; decrypts with kube, old.",
+            "no errors, no warnings. Encrypts with kube; decrypts with kube, old.",
             "\ncluster default\n",
             &format!("  ok   {}: active, ", bao.address()),
-            "  ok   AppRole: a token with a ttl of 1h, renewable\n  ok   role kms-",
-            ", policies kms-",
+            "  ok   AppRole: token TTL is 1h, renewable\n  ok   role: kms-",
+            "; policies: kms-",
             "\nKEK kube (transit/kube)\n",
-            "  ok   the policy grants encrypt, decrypt and reading the key\n",
+            "  ok   the policy allows encrypt, decrypt and read on the key\n",
             "  ok   aes256-gcm96, latest version v1",
-            "  ok   a test value was encrypted with v1 and decrypted\n",
+            "  ok   encrypted and decrypted a test value with v1\n",
             "\nKEK old (transit/old)\n",
             "\nAll checks passed.\n",
         ],
@@ -114,17 +114,22 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     assert_eq!(ran.code, 1);
     assert_contains(
         &ran.stdout,
-        &["add to the policy: path \"transit/decrypt/kube\" { capabilities = [\"update\"] }\n"],
+        &[
+            "add these rules to the policy: path \"transit/decrypt/kube\" { capabilities = [\"update\"] }\n",
+        ],
     );
 
     let ran = check_online(folder, with_policy(&policy, "5m").await?).await?;
     assert_eq!(ran.code, 0);
-    assert_contains(&ran.stdout, &["  warn token file: the token has a ttl of ", "raise the ttl"]);
+    assert_contains(&ran.stdout, &["  warn token file: the token's TTL is only ", "Raise the TTL"]);
 
     let root = config.clone().token(bao.root_token());
     let ran = check_online(folder, &root).await?;
     assert_eq!(ran.code, 0);
-    assert_contains(&ran.stdout, &["  warn token: the token never expires; is it a root token?"]);
+    assert_contains(
+        &ran.stdout,
+        &["  warn token: the token never expires, so it may be a root token"],
+    );
     assert_contains(
         &ran.stdout,
         &[
@@ -169,22 +174,22 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
 /// With the new key, encrypting and decrypting a test value works. Only the daemon knows the old one.
 #[tokio::test]
-async fn check_online_reports_what_the_daemon_knows() -> lab::Result {
+async fn check_online_includes_the_findings_of_the_daemon() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let listen = format!("127.0.0.1:{}", lab::free_port()?);
     let config = bao.config(&["kube"]).await?.with("admin", json!({ "listen": listen }));
     let config = config.with("rotation", json!({ "refresh": "1s" }));
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let file = daemon.config_file().display().to_string();
     let ran = cli(["check", "--online", "--config", &file]).run().await?;
-    assert_contains(&ran.stdout, &["  ok   it reports no problem\n"]);
+    assert_contains(&ran.stdout, &["  ok   no problems reported\n"]);
     bao.admin().delete_key("kube").await?;
     // Creation times are in whole seconds, and the new key must have another one.
     tokio::time::sleep(Duration::from_secs(1)).await;
     bao.admin().create_key("kube").await?;
-    daemon.wait_readyz("replaced", PATIENCE).await?;
+    daemon.wait_readyz("replaced", WAIT_TIMEOUT).await?;
     let ran = cli(["check", "--online", "--config", &file]).run().await?;
     assert_eq!(ran.code, 1, "{}", ran.stdout);
     assert_contains(
@@ -206,10 +211,9 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
         let variable = ("VAULT_CACERT", authority.clone());
         cli(["check", "--online", "--config", file]).envs([variable]).run().await
     };
-    let warning =
-        "environment variable VAULT_CACERT: warning: vaultCACert: the daemon does not get";
+    let warning = "environment variable VAULT_CACERT: warning: vaultCACert: systemd does not pass";
 
-    let ran = check(&write(bao.folder(), &config)?).await?;
+    let ran = check(&write(bao.directory(), &config)?).await?;
     assert_eq!(ran.code, 0, "no daemon runs");
     assert_contains(&ran.stdout, &[warning, "\nNo check failed. Warnings: 1.\n"]);
 
@@ -220,7 +224,7 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
         &ran.stdout,
         &[
             warning,
-            "  FAIL vaultCACert: the running daemon does not have this value of VAULT_CACERT\n",
+            "  FAIL vaultCACert: the running daemon's value differs from VAULT_CACERT in this shell\n",
             " would change nothing.\n",
         ],
     );
@@ -228,18 +232,18 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
 
     let daemon = Daemon::builder(DAEMON).config(&config).env("VAULT_CACERT", &authority);
     let daemon = daemon.start().await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let ran = check(&daemon.config_file().display().to_string()).await?;
     assert_eq!(ran.code, 0, "the daemon has it");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_refused_login_has_its_own_exit_code() -> lab::Result {
+async fn a_rejected_login_has_its_own_exit_code() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let config = bao.config(&["kube"]).await?;
-    let secret_id = bao.folder().join("expired");
+    let secret_id = bao.directory().join("expired");
     let expired = config.clone().with("secretIDFile", secret_id.display().to_string());
     for (text, why) in
         [(None, "No such file or directory"), (Some("destroyed"), "AppRole login refused")]
@@ -247,12 +251,12 @@ async fn a_refused_login_has_its_own_exit_code() -> lab::Result {
         if let Some(text) = text {
             write_private(&secret_id, text)?;
         }
-        let ran = check_online(bao.folder(), &expired).await?;
+        let ran = check_online(bao.directory(), &expired).await?;
         assert_eq!(ran.code, 2);
         assert_contains(&ran.stdout, &["  FAIL no token: ", why]);
     }
     bao.kill();
-    assert_eq!(check_online(bao.folder(), &config).await?.code, 1, "Vault is down");
+    assert_eq!(check_online(bao.directory(), &config).await?.code, 1, "Vault is down");
     Ok(())
 }
 
@@ -265,10 +269,10 @@ async fn check_accepts_an_rsa_key_that_only_decrypts() -> lab::Result {
     let config = bao.config(&["kube", "rsa", "signs"]).await?;
     for (keys, code, expected) in [
         (["kube", "rsa"], 0, "  ok   rsa-2048, latest version v1, decrypts v1 and later"),
-        (["rsa", "kube"], 1, "An RSA key can only decrypt: put the new key before it in keyNames"),
+        (["rsa", "kube"], 1, "An RSA key can only decrypt: list the new key before it in keyNames"),
         (["kube", "signs"], 1, "  FAIL the key's type is `ed25519`; create one of type aes256"),
     ] {
-        let ran = check_online(bao.folder(), config.clone().keys(&keys)).await?;
+        let ran = check_online(bao.directory(), config.clone().keys(&keys)).await?;
         assert_eq!(ran.code, code, "{keys:?}");
         assert_contains(&ran.stdout, &[expected]);
     }

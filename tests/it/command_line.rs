@@ -19,7 +19,7 @@ async fn the_environment_can_replace_the_file() -> lab::Result {
     assert_eq!(output.code, 0, "{output}");
     assert_eq!(
         output.to_string(),
-        "the environment: no error, no warning. Encrypts with kube; decrypts with kube.\n"
+        "the environment: no errors, no warnings. Encrypts with kube; decrypts with kube.\n"
     );
     Ok(())
 }
@@ -32,7 +32,7 @@ async fn the_help_fits_on_one_screen() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_password_in_an_etcd_url_is_not_repeated() -> lab::Result {
+async fn a_password_in_an_etcd_url_is_not_printed() -> lab::Result {
     let output = cli(["scan", "--endpoints=https://admin:hunter2@etcd:2379"]).run().await?;
     assert!(output.code == 64 && !output.to_string().contains("hunter2"), "{output}");
     Ok(())
@@ -64,7 +64,8 @@ async fn invalid_utf8_in_the_environment_is_ignored() -> lab::Result {
 #[tokio::test]
 async fn status_needs_no_valid_configuration() -> lab::Result {
     let output = cli(["status", "--config", "/nowhere.yaml"]).run().await?;
-    let warning = "warning: asking http://127.0.0.1:9480, because the configuration is invalid:\n";
+    let warning =
+        "warning: falling back to http://127.0.0.1:9480, because the configuration is invalid:\n";
     assert!(output.stderr.starts_with(warning), "{output}");
     assert!(output.stderr.contains("this file does not exist"), "{output}");
     Ok(())
@@ -87,7 +88,7 @@ async fn a_closed_pipe_is_not_an_error() -> lab::Result {
 }
 
 #[tokio::test]
-async fn errors_cannot_change_the_terminal() -> lab::Result {
+async fn errors_cannot_inject_terminal_escape_sequences() -> lab::Result {
     let output = cli(["check", "--config", "/none/\x1b[2Jred\x07"]).run().await?;
     let text = output.to_string();
     assert!(text.contains("[2Jred") && !text.contains(['\x1b', '\x07']), "{text:?}");

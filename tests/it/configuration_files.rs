@@ -1,4 +1,4 @@
-//! What `check`, `serve` and `policy` say about configuration files of other programs, a missing
+//! How `check`, `serve` and `policy` handle configuration files of other programs, a missing
 //! `--config`, values from the environment, and files that only root can read.
 
 use std::fs::Permissions;
@@ -46,7 +46,7 @@ async fn the_sample_role_id_causes_a_warning() -> lab::Result {
     let sample = example.find(|line| line.starts_with("roleID: ")).expect("a role ID");
     let (code, text) = run(&["check", "--file-only"], &format!("{FLAT}{sample}\n"), &[]).await?;
     assert_eq!(code, 0, "{text}");
-    let expected = "vkp.yaml:3:9: warning: roleID: this is the role ID of the example files\n";
+    let expected = "vkp.yaml:3:9: warning: roleID: this is the role ID from the example files\n";
     assert!(text.contains(expected), "{text}");
     Ok(())
 }
@@ -66,16 +66,16 @@ async fn file_only_checks_nothing_outside_the_file() -> lab::Result {
     assert_eq!(check(&good, &[]).await?.0, 64);
     let (code, text) = check(&good, &["--file-only"]).await?;
     assert_eq!(code, 0);
-    assert!(text.contains("vkp.yaml: no error, 1 warning. Encrypts with kube;"), "{text}");
+    assert!(text.contains("vkp.yaml: no errors, 1 warning. Encrypts with kube;"), "{text}");
     let (code, text) = check(FLAT, &["--file-only"]).await?;
     assert_eq!(code, 64);
-    assert!(text.contains("error: auth: there is no login method"), "{text}");
+    assert!(text.contains("error: auth: no auth method is configured"), "{text}");
     assert_eq!(check(&good, &["--file-only", "--online"]).await?.0, 64);
     Ok(())
 }
 
 #[tokio::test]
-async fn check_warns_about_variables_of_the_shell() -> lab::Result {
+async fn check_warns_about_shell_variables() -> lab::Result {
     let authority = tempfile::NamedTempFile::new()?;
     let environment = [
         ("BAO_CACERT", authority.path().to_str().expect("a path in UTF-8")),
@@ -86,7 +86,7 @@ async fn check_warns_about_variables_of_the_shell() -> lab::Result {
     ];
     let (code, text) = run(&["check"], FLAT, &environment).await?;
     assert_eq!(code, 0, "{text}");
-    let what = ": the daemon does not get this variable from your shell when systemd starts it";
+    let what = ": systemd does not pass this variable from your shell to the daemon";
     let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_suffix(what)).collect();
     let expected = [
         "environment variable VAULT_KMS_PROXY_RETIRED: warning: retired",
@@ -100,7 +100,7 @@ async fn check_warns_about_variables_of_the_shell() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs user namespaces"]
-async fn the_file_of_the_package_is_the_default() -> lab::Result {
+async fn the_packaged_configuration_file_is_the_default() -> lab::Result {
     let script = format!(
         "exec 2>&1; printf '{}tokenFile: /nowhere/token\\n' > vault-plugin.yaml
         \"$1\" check; echo 'keyNames: []' > vault-plugin.yaml; \"$1\" serve",
@@ -108,8 +108,8 @@ async fn the_file_of_the_package_is_the_default() -> lab::Result {
     );
     let text = run_with_own_etc(&script).await?;
     for expected in [
-        "/etc/vault-kms-proxy/vault-plugin.yaml: no error, 1 warning. Encrypts with kube;",
-        "/etc/vault-kms-proxy/vault-plugin.yaml:1:1: error: keyNames: there is no key",
+        "/etc/vault-kms-proxy/vault-plugin.yaml: no errors, 1 warning. Encrypts with kube;",
+        "/etc/vault-kms-proxy/vault-plugin.yaml:1:1: error: keyNames: no keys are configured",
     ] {
         assert!(text.contains(expected), "no {expected:?}");
     }
@@ -130,18 +130,18 @@ async fn check_as_root_finds_what_the_daemon_cannot_read() -> lab::Result {
     let (file, folder) = text.split_once("---\n").expect("two outputs");
     let expected = "\
 /etc/vault-kms-proxy/vault-plugin.yaml:3:12: error: tokenFile: the user vault-kms-proxy cannot read \
-/etc/vault-kms-proxy/token, because of the mode of /etc/vault-kms-proxy/token
-    help: put the file into /etc/vault-kms-proxy, and run: chgrp -R vault-kms-proxy /etc/vault-kms-proxy; \
+/etc/vault-kms-proxy/token because of the permissions on /etc/vault-kms-proxy/token
+    help: copy the file to /etc/vault-kms-proxy, then run: chgrp -R vault-kms-proxy /etc/vault-kms-proxy; \
 chmod -R g+rX /etc/vault-kms-proxy
 1 error";
     assert!(file.starts_with(expected), "{file}");
-    let cause = "/vault-plugin.yaml, because of the mode of /etc/vault-kms-proxy\n";
+    let cause = "/vault-plugin.yaml because of the permissions on /etc/vault-kms-proxy\n";
     assert!(folder.contains(cause), "{folder}");
     Ok(())
 }
 
 #[tokio::test]
-async fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Result {
+async fn files_in_a_world_writable_directory_are_rejected() -> lab::Result {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("vkp.yaml");
     write_private(&file, &format!("{FLAT}tokenFile: {}/token\n", folder.path().display()))?;
@@ -150,9 +150,9 @@ async fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Resu
         std::fs::set_permissions(folder.path(), Permissions::from_mode(mode))?;
         let (exit_code, text) = cli(["check", "--config"]).arg(&file).run().await?.code_and_text();
         assert_eq!(exit_code, code, "{mode:o}\n{text}");
-        assert_eq!(text.contains("vkp.yaml: error: every user can replace "), code != 0, "{text}");
+        assert_eq!(text.contains("vkp.yaml: error: any user can replace "), code != 0, "{text}");
         // Vault Agent can write a token into such a folder.
-        assert_eq!(text.contains("warning: tokenFile: every user can repl"), code != 0, "{text}");
+        assert_eq!(text.contains("warning: tokenFile: any user can repl"), code != 0, "{text}");
     }
     Ok(())
 }
@@ -160,7 +160,7 @@ async fn files_in_a_folder_that_every_user_can_write_are_rejected() -> lab::Resu
 /// As with a `ConfigMap` of Kubernetes.
 #[tokio::test]
 #[ignore = "needs user namespaces"]
-async fn a_read_only_folder_may_have_any_mode() -> lab::Result {
+async fn a_read_only_directory_may_have_any_mode() -> lab::Result {
     let script = format!(
         "exec 2>&1; printf '{}token: t\\n' > vault-plugin.yaml; chmod 0600 vault-plugin.yaml
         chmod 0777 .; \"$1\" check; echo ---; mount -o remount,ro /etc; \"$1\" check",
@@ -168,7 +168,7 @@ async fn a_read_only_folder_may_have_any_mode() -> lab::Result {
     );
     let text = run_with_own_etc(&script).await?;
     let (writable, read_only) = text.split_once("---\n").expect("two outputs");
-    assert!(writable.contains("error: every user can replace /etc/vault-kms-proxy"), "{writable}");
-    assert!(read_only.contains("vault-plugin.yaml: no error, 1 warning."), "{read_only}");
+    assert!(writable.contains("error: any user can replace /etc/vault-kms-proxy"), "{writable}");
+    assert!(read_only.contains("vault-plugin.yaml: no errors, 1 warning."), "{read_only}");
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lab::{Config, Daemon, DevNode, PATIENCE, eventually, fail, free_port};
+use lab::{Config, Daemon, DevNode, WAIT_TIMEOUT, eventually, fail, free_port};
 use serde_json::json;
 
 use crate::support::{Run as _, cli};
@@ -72,7 +72,7 @@ fn with_admin_port(config: Config) -> lab::Result<Config> {
 /// Starts a daemon, and waits until its first key works.
 async fn ready_daemon(config: Config) -> lab::Result<Daemon> {
     let daemon = Daemon::start(DAEMON, with_admin_port(config)?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     Ok(daemon)
 }
 
@@ -91,7 +91,7 @@ async fn check_beside(daemon: &Daemon) -> lab::Result<Printed> {
 /// Waits until the daemon reports `words`, and returns the output of `status` that contains them.
 async fn status_with(daemon: &Daemon, words: &str) -> lab::Result<Printed> {
     let url = daemon.admin_url().await?;
-    eventually(&format!("status contains {words:?}"), PATIENCE, || async {
+    eventually(&format!("status contains {words:?}"), WAIT_TIMEOUT, || async {
         // Asking /readyz first keeps the test's output short.
         let (_, report) = daemon.admin_get("/readyz").await?;
         if !report.contains(words) {
@@ -113,6 +113,8 @@ async fn round_trip(daemon: &Daemon) -> lab::Result {
 
 /// Waits until a round trip succeeds.
 async fn wait_for_round_trip(daemon: &Daemon) -> lab::Result {
-    eventually("a round trip succeeds", PATIENCE, || async { round_trip(daemon).await.map(Some) })
-        .await
+    eventually("a round trip succeeds", WAIT_TIMEOUT, || async {
+        round_trip(daemon).await.map(Some)
+    })
+    .await
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use lab::moves::Transcript;
-use lab::{ControlPlane, DevNode, PATIENCE};
+use lab::migration::Transcript;
+use lab::{ControlPlane, DevNode, WAIT_TIMEOUT};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -25,7 +25,7 @@ async fn start() -> lab::Result<(DevNode, ControlPlane)> {
 /// Waits until `/readyz` contains `words`, and adds its output to the transcript.
 async fn show(transcript: &mut Transcript, plane: &ControlPlane, words: &str) -> lab::Result {
     let daemon = plane.daemon(0);
-    daemon.wait_readyz(words, PATIENCE).await?;
+    daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
     let (_, report) = daemon.admin_get("/readyz").await?;
     transcript.command("curl -s http://127.0.0.1:9480/readyz", &report);
     Ok(())
@@ -41,7 +41,7 @@ async fn vault_restored(transcript: &mut Transcript) -> lab::Result {
     transcript.step("Vault is restored from a snapshot that is older than version 2");
     show(transcript, &plane, "version v2 is lost").await?;
     plane.wait_version("v1").await?;
-    plane.rewrite(0).await?;
+    plane.reencrypt(0).await?;
     assert_eq!(plane.readable_after_restart().await, 20);
     Ok(())
 }
@@ -68,7 +68,7 @@ async fn trimmed_too_early(transcript: &mut Transcript) -> lab::Result {
     let backup = bao.admin().backup(KEY).await?;
     let minimum = json!({ "min_decryption_version": 2, "min_encryption_version": 2 });
     bao.admin().configure_key(KEY, minimum).await?;
-    transcript.place(bao.address(), "https://vault.example:8200");
+    transcript.substitute(bao.address(), "https://vault.example:8200");
     transcript.step("version 1 no longer decrypts, and a kube-apiserver restarts");
     assert_eq!(plane.readable_after_restart().await, 0);
     show(transcript, &plane, "kube-apiserver needs v1").await?;
@@ -86,6 +86,10 @@ async fn the_page_shows_real_output() -> lab::Result {
     key_deleted(&mut transcript).await?;
     trimmed_too_early(&mut transcript).await?;
     println!("{transcript}");
-    assert_eq!(transcript.differs_from(PAGE), None, "docs/disaster-recovery.md shows another line");
+    assert_eq!(
+        transcript.first_mismatch(PAGE),
+        None,
+        "docs/disaster-recovery.md shows another line"
+    );
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::support::{Run as _, cli};
 
 /// Where kube-apiserver does not show its file, a person applies one after the other.
 #[tokio::test]
-async fn each_next_file_can_be_printed() -> lab::Result {
+async fn the_configuration_of_each_step_can_be_printed() -> lab::Result {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("config.yaml");
     std::fs::write(&path, lab::encryption_config("secrets: AES, PLAIN", Path::new("/old.sock")))?;

@@ -11,7 +11,7 @@ use vault_kms_proxy::etcd::{Etcd, EtcdError, EtcdSettings, Range, Revision};
 const SECRETS: &[u8] = b"/registry/secrets/";
 
 fn settings(server: &Server, endpoints: &[&str]) -> EtcdSettings {
-    let file = |name: &str| server.folder().join(name);
+    let file = |name: &str| server.directory().join(name);
     let client = ClientIdentity { cert_file: file("client.pem"), key_file: file("client-key.pem") };
     EtcdSettings {
         endpoints: endpoints.iter().map(|url| url.parse().unwrap()).collect(),
@@ -25,7 +25,7 @@ fn page(from: Option<&[u8]>, limit: u32, revision: Option<Revision>) -> Range<'_
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn etcd_is_read_in_pages_of_one_revision() -> lab::Result {
+async fn etcd_is_read_in_pages_at_a_single_revision() -> lab::Result {
     let server = Server::start_with_tls().await?;
     let values: Vec<_> = (0..25_u8)
         .map(|n| (format!("/registry/secrets/default/s{n:02}"), vec![n; 40]))
@@ -38,7 +38,7 @@ async fn etcd_is_read_in_pages_of_one_revision() -> lab::Result {
     let mut etcd = Etcd::try_new(&settings(&server, &[&closed, server.endpoint()]))?;
     let first = etcd.range(page(None, 10, None)).await?;
     assert_eq!((first.entries.len(), first.more, first.count), (10, true, 25));
-    assert_eq!(first.entries[0].name(), "/registry/secrets/default/s00");
+    assert_eq!(first.entries[0].key_lossy(), "/registry/secrets/default/s00");
     assert_eq!(first.entries[9].value, vec![9; 40]);
 
     // The next pages do not show changes that were made after the first page.
@@ -50,7 +50,7 @@ async fn etcd_is_read_in_pages_of_one_revision() -> lab::Result {
     assert_eq!(second.entries[5].value, vec![15; 40]);
     let now = etcd.get(values[15].0.as_bytes()).await?.unwrap();
     assert_eq!(now.value, b"changed".as_slice());
-    assert!(now.changed > first.revision);
+    assert!(now.mod_revision > first.revision);
     assert_eq!(etcd.get(b"/registry/secrets/none").await?, None);
 
     server.client().compact(server.client().revision().await?).await?;
@@ -87,11 +87,11 @@ async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
         tls: TlsSettings::default(),
     };
     let mut etcd = Etcd::try_new(&plain(&[both[0], &down]))?;
-    etcd.check_members().await?;
+    etcd.check_single_cluster().await?;
     let mut etcd = Etcd::try_new(&plain(&both))?;
-    let error = etcd.check_members().await.unwrap_err().to_string();
+    let error = etcd.check_single_cluster().await.unwrap_err().to_string();
     let expected =
-        format!("{} belongs to another etcd cluster than {}", name(both[1]), name(both[0]));
+        format!("{} belongs to a different etcd cluster than {}", name(both[1]), name(both[0]));
     assert!(error.starts_with(&expected), "{error}");
 
     // The other cluster is also noticed if the first member fails while etcd is read.
@@ -127,10 +127,10 @@ async fn etcd_connection_errors_name_the_cause() -> lab::Result {
     let mut anonymous = good.clone();
     anonymous.tls.client = None;
     let error = range_error(anonymous).await?;
-    assert!(error.contains("give --cert and --key"), "{error}");
+    assert!(error.contains("pass --cert and --key"), "{error}");
 
     let mut wrong_ca = good.clone();
-    let other = server.folder().join("other.pem");
+    let other = server.directory().join("other.pem");
     std::fs::write(&other, lab::Authority::new("another")?.pem())?;
     wrong_ca.tls.ca_file = Some(other);
     let error = range_error(wrong_ca).await?;
@@ -171,8 +171,8 @@ async fn run(server: &Server, what: &str, arguments: &[&str]) -> lab::Result<(i3
 
 /// Runs `scan` with a configuration of four keys.
 async fn scan(server: &Server, arguments: &[&str]) -> lab::Result<(i32, String, u64)> {
-    let file = server.folder().join("vault-plugin.yaml");
-    let token = server.folder().join("token");
+    let file = server.directory().join("vault-plugin.yaml");
+    let token = server.directory().join("token");
     let text = format!(
         "addr: https://127.0.0.1:1\nauth: {{ tokenFile: {} }}\n\
          keyNames: [kube-2026, kube-2025, kube-2030, {{ name: again, transitKey: kube-2025 }}]\n",
@@ -216,14 +216,14 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     assert_eq!(scan(&server, &[gate]).await?.0, 0);
     let spelt_wrong = "--require-none-on=kube-2052";
     let (code, text, _) = scan(&server, &[spelt_wrong]).await?;
-    assert!(code == 2 && text.contains("is it spelt right?"), "{code}: {text}");
+    assert!(code == 2 && text.contains("check the spelling"), "{code}: {text}");
     let (code, text, _) = run(&server, "scan", &[spelt_wrong]).await?;
     assert!(code == 2 && text.contains("(--config FILE)"), "{code}: {text}");
     // Another name of the same Transit key.
     let (code, text, _) = scan(&server, &["--require-none-on=again"]).await?;
     assert!(code == 2 && text.contains("objects that may need it: 2,500"), "{code}: {text}");
     let (code, text, _) = scan(&server, &["--require-none-on=kube-2026"]).await?;
-    assert!(code == 2 && text.contains("which encrypts new objects"), "{code}: {text}");
+    assert!(code == 2 && text.contains("so it encrypts new objects"), "{code}: {text}");
     assert_eq!(scan(&server, &["--require-none-on=k8s:enc:kms:v3"]).await?.0, 64);
 
     // The second apiserver of OpenShift has its own prefix, and a provider name can contain any
@@ -268,7 +268,7 @@ async fn scan_shows_names_with_colons() -> lab::Result {
     let objects: Vec<_> =
         values.enumerate().map(|(n, it)| (format!("/registry/secrets/a/{n}"), it)).collect();
     server.client().put_all(&objects).await?;
-    let file = server.folder().join("encryption.yaml");
+    let file = server.directory().join("encryption.yaml");
     let entry = "secrets: {aescbc: {keys: [{name: 'corp:key1'}]}}";
     std::fs::write(&file, lab::encryption_config(entry, "".as_ref()))?;
     let (_, text, _) = scan(&server, &[&format!("--file={}", file.display())]).await?;
@@ -280,10 +280,10 @@ async fn scan_shows_names_with_colons() -> lab::Result {
 /// kube-apiserver accepts `secret` without the `s`, and encrypts nothing.
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn scan_notices_a_file_that_does_not_name_secrets() -> lab::Result {
+async fn scan_detects_a_configuration_that_omits_secrets() -> lab::Result {
     let server = Server::start().await?;
     server.client().put_all(&[("/registry/secrets/a/b".to_owned(), b"k8s\0".to_vec())]).await?;
-    let file = server.folder().join("encryption.yaml");
+    let file = server.directory().join("encryption.yaml");
     std::fs::write(&file, lab::encryption_config("secret: V2, PLAIN", "/kms.sock".as_ref()))?;
     let (code, text, _) = scan(&server, &[&format!("--file={}", file.display())]).await?;
     assert!(code == 2 && text.contains("Secrets are stored unencrypted"), "{code}: {text}");
@@ -292,7 +292,7 @@ async fn scan_notices_a_file_that_does_not_name_secrets() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn scan_finds_a_secret_in_plain_text() -> lab::Result {
+async fn scan_finds_an_unencrypted_secret() -> lab::Result {
     let server = Server::start().await?;
     // Among them are unencrypted pods, which are no problem.
     let objects: Vec<_> = (0..8).map(lab::apiserver::sample::object).collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -17,7 +17,7 @@ const DOCUMENTED: &str = include_str!("../../docs/metrics.md");
 
 /// Waits until `/readyz` answers with this status and contains `words`. Returns the body.
 async fn wait_readyz(daemon: &Daemon, status: u16, words: &str) -> lab::Result<String> {
-    eventually(&format!("/readyz answers {status} {words:?}"), PATIENCE, || async {
+    eventually(&format!("/readyz answers {status} {words:?}"), WAIT_TIMEOUT, || async {
         let (got, body) = daemon.admin_get("/readyz").await?;
         if got != status || !body.contains(words) {
             lab::fail!("{got}: {body}");
@@ -103,7 +103,7 @@ fn without_vault(admin: &str) -> Config {
 }
 
 #[tokio::test]
-async fn livez_answers_beside_200_silent_clients() -> lab::Result {
+async fn livez_responds_despite_200_idle_connections() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault("127.0.0.1:0")).await?;
     let url = daemon.admin_url().await?;
     let connect = |_| std::net::TcpStream::connect(url.trim_start_matches("http://"));
@@ -161,7 +161,7 @@ async fn metrics_count_calls_and_attempts_and_are_documented() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, bao.config(&["kube"]).await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     let cipher = kms.v1().encrypt(&DEK).await?;
     let key_id = kms.v2().status().await?.key_id;
@@ -216,7 +216,7 @@ async fn metrics_count_calls_and_attempts_and_are_documented() -> lab::Result {
 
     // A reload sets more metrics, which must be documented too.
     daemon.sighup()?;
-    daemon.wait_for_log("Reloaded; ", PATIENCE).await?;
+    daemon.wait_for_log("Reloaded; ", WAIT_TIMEOUT).await?;
     check_documented(&daemon.metrics().await?);
     Ok(())
 }
@@ -259,8 +259,8 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     let config = bao.config(&["kube"]).await?.addresses(&[proxy.https()]);
     let config = config.with("log", json!({ "format": "json", "level": "info" }));
     let daemon = Daemon::start(DAEMON, config.clone()).await?;
-    daemon.wait_ready(PATIENCE).await?;
-    daemon.wait_for_log("A key version is active", PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    daemon.wait_for_log("Activated a key version", WAIT_TIMEOUT).await?;
 
     let mark = daemon.log_mark();
     let kms = daemon.kms();
@@ -273,7 +273,7 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     // Healthy calls log nothing, so the next log line must be that of the failed reload.
     daemon.write_config("keyNames: 3\n\"odd\\n\\u001b[31m\": true\n")?;
     daemon.sighup()?;
-    daemon.wait_for_log_after(mark, "Reload failed", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "Reload failed", WAIT_TIMEOUT).await?;
     let log = daemon.log();
     let next = log[mark..].lines().next().unwrap_or_default();
     assert!(next.contains("Reload failed"), "a line for a healthy call: {next}");
@@ -281,7 +281,7 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     // Log more errors. Every log line must still be a JSON object.
     proxy.reset().await?;
     kms.with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log("cluster default: no endpoint can serve requests", PATIENCE).await?;
+    daemon.wait_for_log("cluster default: no endpoint can serve requests", WAIT_TIMEOUT).await?;
     daemon.write_config(config.with("log", json!({ "format": "json", "level": "debug" })))?;
     daemon.stop().await?;
 

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures_util::Stream;
-use lab::PATIENCE;
+use lab::WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
@@ -209,13 +209,13 @@ impl Client {
                 self.read_frame().await.expect("the connection stays open until the answer");
             }
         };
-        tokio::time::timeout(PATIENCE, wait).await.expect("the answer comes in time")
+        tokio::time::timeout(WAIT_TIMEOUT, wait).await.expect("the answer comes in time")
     }
 
     /// Reads until the server closes the connection.
     async fn wait_for_end(&mut self) {
         let wait = async { while self.read_frame().await.is_ok() {} };
-        tokio::time::timeout(PATIENCE, wait).await.expect("the connection ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, wait).await.expect("the connection ends in time");
     }
 
     async fn read_frame(&mut self) -> io::Result<()> {
@@ -353,7 +353,7 @@ async fn stopping_the_server_removes_the_socket_file() {
     let path = server.path();
     assert!(path.exists());
     server.stop.cancel();
-    tokio::time::timeout(PATIENCE, &mut server.task)
+    tokio::time::timeout(WAIT_TIMEOUT, &mut server.task)
         .await
         .expect("the server stops in time")
         .unwrap();

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use lab::{
-    Authority, Callers, Cluster, Config, Daemon, PATIENCE, Prometheus, RELOADED, Validity,
-    eventually, policy_for,
+    Authority, Callers, Cluster, Config, Daemon, Prometheus, RELOAD_SUCCEEDED, Validity,
+    WAIT_TIMEOUT, eventually, policy_for,
 };
 use serde_json::json;
 
@@ -42,7 +42,7 @@ async fn each_fault_has_an_alert_and_a_log_line() -> lab::Result {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Prometheus"]
-async fn what_the_next_start_lacks_is_shown_before_it() -> lab::Result {
+async fn problems_that_affect_the_next_start_are_reported_in_advance() -> lab::Result {
     let lab = Lab::start().await?;
     certificate_expires(&lab).await?;
     secret_id_destroyed(&lab).await?;
@@ -64,7 +64,7 @@ async fn reload_rejected(lab: &Lab) -> lab::Result {
     scene.fires(&["VaultKmsProxyReloadRejected"]).await?;
     scene.daemon.write_config(&lab.config)?;
     scene.daemon.sighup()?;
-    scene.logs(RELOADED).await
+    scene.logs(RELOAD_SUCCEEDED).await
 }
 
 /// The daemon cannot know why nobody calls it, so its log has no line.
@@ -82,7 +82,7 @@ async fn key_deleted(lab: &Lab) -> lab::Result {
     let alerts = ["VaultKmsProxyKeyLost", "VaultKmsProxyNotReady", "VaultKmsProxyCallsFail"];
     scene.fires(&alerts).await?;
     admin.restore(KEY, &backup).await?;
-    scene.logs(" kek kube: ok again.").await
+    scene.logs(" kek kube: recovered.").await
 }
 
 async fn node_dead(lab: &Lab) -> lab::Result {
@@ -91,7 +91,7 @@ async fn node_dead(lab: &Lab) -> lab::Result {
     node.kill();
     scene.fires(&["VaultKmsProxyEndpointDown"]).await?;
     lab.cluster.heal().await?;
-    scene.logs(&format!("endpoint {}: ok again.", node.address())).await
+    scene.logs(&format!("endpoint {}: recovered.", node.address())).await
 }
 
 /// All nodes get a certificate that expires in an hour.
@@ -102,7 +102,7 @@ async fn certificate_expires(lab: &Lab) -> lab::Result {
     for node in lab.cluster.nodes() {
         node.wait_trusted_by(&authority).await?;
     }
-    let file = lab.cluster.folder().join("expires-soon.pem");
+    let file = lab.cluster.directory().join("expires-soon.pem");
     replace(&file, authority.pem())?;
     let config = lab.config.clone().with("vaultCACert", file.display().to_string());
     lab.scene(&config).await?.fires_early().await?;
@@ -114,7 +114,7 @@ async fn certificate_expires(lab: &Lab) -> lab::Result {
 async fn secret_id_destroyed(lab: &Lab) -> lab::Result {
     let (admin, name) = (lab.cluster.admin(), "incident");
     let role = admin.create_approle(name, json!({ "token_policies": [POLICY] })).await?;
-    let file = lab.cluster.folder().join("secret-id");
+    let file = lab.cluster.directory().join("secret-id");
     replace(&file, &role.secret_id)?;
     let config = lab.config.clone().without("tokenFile").with("roleID", role.role_id);
     let scene = lab.scene(&config.with("secretIDFile", file.display().to_string())).await?;
@@ -123,20 +123,20 @@ async fn secret_id_destroyed(lab: &Lab) -> lab::Result {
     replace(&file, &destroyed)?;
     scene.fires_early().await?;
     replace(&file, &admin.new_secret_id(name).await?)?;
-    scene.logs("cluster default: ok again.").await
+    scene.logs("cluster default: recovered.").await
 }
 
 /// A link to `/sys` takes the place of the folder. Nobody can create files there, not even root.
 async fn state_dir_read_only(lab: &Lab) -> lab::Result {
     let scene = lab.scene(&lab.config).await?;
-    let folder = scene.daemon.folder().join("state");
+    let folder = scene.daemon.directory().join("state");
     let moved = folder.with_extension("moved");
     std::fs::rename(&folder, &moved)?;
     std::os::unix::fs::symlink("/sys", &folder)?;
     scene.fires_early().await?;
     std::fs::remove_file(&folder)?;
     std::fs::rename(&moved, &folder)?;
-    scene.logs("stateDir: ok again.").await
+    scene.logs("stateDir: recovered.").await
 }
 
 async fn token_expired(lab: &Lab) -> lab::Result {
@@ -145,18 +145,18 @@ async fn token_expired(lab: &Lab) -> lab::Result {
     let alerts = ["VaultKmsProxyTokenExpires", "VaultKmsProxyNotReady", "VaultKmsProxyCallsFail"];
     scene.fires(&alerts).await?;
     lab.write_token("1h").await?;
-    scene.logs("cluster default: ok again.").await
+    scene.logs("cluster default: recovered.").await
 }
 
 async fn ca_file_damaged(lab: &Lab) -> lab::Result {
-    let file = lab.cluster.folder().join("damaged-ca.pem");
+    let file = lab.cluster.directory().join("damaged-ca.pem");
     replace(&file, lab.cluster.ca().pem())?;
     let config = lab.config.clone().with("vaultCACert", file.display().to_string());
     let scene = lab.scene(&config).await?;
     replace(&file, "no certificate")?;
     scene.fires(&["VaultKmsProxyCertificateRejected"]).await?;
     replace(&file, lab.cluster.ca().pem())?;
-    scene.logs("certificates of cluster default: ok again.").await
+    scene.logs("certificates of cluster default: recovered.").await
 }
 
 impl Lab {
@@ -167,7 +167,7 @@ impl Lab {
         admin.create_key_with_backup(KEY).await?;
         cluster.wait_version(KEY, 1).await?;
         admin.write_policy(POLICY, &policy_for(&[KEY])).await?;
-        let token_file = cluster.folder().join("token");
+        let token_file = cluster.directory().join("token");
         let config = cluster.config(&[KEY]).await?.token("").without("token");
         let config = config.with("tokenFile", token_file.display().to_string());
         let config = config.with("status", json!({ "grace": "5s" }));
@@ -184,8 +184,8 @@ impl Lab {
 
     async fn scene(&self, config: &Config) -> lab::Result<Scene> {
         let daemon = Daemon::start(DAEMON, config).await?;
-        daemon.wait_readyz("[+] status: ok", PATIENCE).await?;
-        let alerts = daemon.folder().join("alerts.yaml");
+        daemon.wait_readyz("[+] status: ok", WAIT_TIMEOUT).await?;
+        let alerts = daemon.directory().join("alerts.yaml");
         std::fs::write(&alerts, quick_alerts())?;
         let address = daemon.admin_url().await?.replace("http://", "");
         let prometheus = format!(
@@ -219,7 +219,7 @@ impl Scene {
     /// Waits until these alerts fire.
     async fn fires(&self, expected: &[&str]) -> lab::Result {
         let what = format!("{expected:?} fire");
-        let fire = eventually(&what, PATIENCE, || async {
+        let fire = eventually(&what, WAIT_TIMEOUT, || async {
             let mut alerts = self.prometheus.alerts().await?;
             alerts.retain(|alert| alert["state"] == "firing");
             let is_firing = |name: &&str| alerts.iter().any(|alert| alert["name"] == *name);
@@ -237,7 +237,7 @@ impl Scene {
     }
 
     async fn logs(&self, words: &str) -> lab::Result {
-        println!("{}", self.daemon.wait_for_log(words, PATIENCE).await?);
+        println!("{}", self.daemon.wait_for_log(words, WAIT_TIMEOUT).await?);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ At `restart now`, `slow now` and `heal now` it waits for a line on standard inpu
 restarts the daemon, or slows down or heals the connection from the daemon to Vault.
 With `--load-with-deadline`, it runs concurrent callers instead of the checks, and reports on them for
 each line on standard input.
-Needs only grpcio: the few protobuf messages are encoded by hand.
+Environment only grpcio: the few protobuf messages are encoded by hand.
 """
 
 import argparse
@@ -174,7 +174,7 @@ def deadlines(target):
             expect(error.code() == grpc.StatusCode.DEADLINE_EXCEEDED, what, error.code())
             if timeout > 0.1:
                 # Only the daemon sends this message, not the client's own timeout.
-                expect("no answer in time" in error.details(), what, error.details())
+                expect("no response in time" in error.details(), what, error.details())
                 expect(timeout / 2 < took < timeout, what, f"it took {took:.3f} s")
             ok(what, f"{error.code().name}, {error.details()}")
     ask("heal now")

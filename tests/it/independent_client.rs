@@ -1,10 +1,10 @@
-//! The daemon answers a client that shares no code with it: gRPC's C core, used from Python.
+//! The daemon serves a client that shares no code with it: gRPC's C core, used from Python.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use lab::{Config, Context, Daemon, DevNode, FaultProxy, PATIENCE};
+use lab::{Config, Context, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::DAEMON;
@@ -63,7 +63,7 @@ impl Lab {
     async fn run_client(&self, socket: &Path, config: Config) -> lab::Result<String> {
         let builder = Daemon::builder(DAEMON).config(config).socket(socket);
         let mut daemon = builder.clone().start().await?;
-        daemon.wait_ready(PATIENCE).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
 
         let mut client = python_client(socket)
             .await?
@@ -75,7 +75,7 @@ impl Lab {
         let mut printed = String::new();
         let next = |e| lab::Error::new(format!("the client printed nothing for too long: {e}"));
         while let Some(line) =
-            tokio::time::timeout(PATIENCE, lines.next_line()).await.map_err(next)??
+            tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await.map_err(next)??
         {
             println!("{line}");
             match line.as_str() {
@@ -112,7 +112,7 @@ async fn restart(old: Daemon, builder: &lab::DaemonBuilder, socket: &Path) -> la
         std::fs::hard_link(socket, &old_file)?;
     }
     let new = builder.clone().start().await?;
-    new.wait_ready(PATIENCE).await?;
+    new.wait_ready(WAIT_TIMEOUT).await?;
     if old_file.exists() {
         let inodes = (old_file.metadata()?.ino(), socket.metadata()?.ino());
         assert_ne!(inodes.0, inodes.1, "the stale socket file is still there");

@@ -68,7 +68,7 @@ async fn the_version_is_followed_by_the_commit() -> lab::Result {
 }
 
 #[test]
-fn the_static_pod_has_this_version_and_needs_no_vault_to_live() -> lab::Result {
+fn the_static_pod_has_this_version_and_its_liveness_probe_ignores_vault() -> lab::Result {
     let manifest = config_folder().join("examples/static-pod/static-pod.yaml");
     let pod: Value = serde_saphyr::from_str(&std::fs::read_to_string(manifest)?)?;
     let container = &pod["spec"]["containers"][0];
@@ -118,7 +118,7 @@ async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
 }
 
 #[test]
-fn the_tests_use_the_policy_of_the_script() -> lab::Result {
+fn the_tests_use_the_same_policy_as_the_script() -> lab::Result {
     let mut script = Command::new(config_folder().join("vault.sh"));
     let printed = String::from_utf8(script.args(["policy", "kube"]).output()?.stdout)?;
     let printed = rules(&printed);

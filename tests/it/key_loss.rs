@@ -1,5 +1,5 @@
-//! Keys that are lost or replaced: every daemon notices it, and no object is lost. [`sequences`] plays
-//! more of them, with several faults at once.
+//! When a key is lost or replaced, every daemon detects it and no object is lost. [`sequences`]
+//! tests more such cases, with several faults at once.
 //!
 //! [`sequences`]: crate::sequences
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::{
-    Cluster, ControlPlane, Daemon, DevNode, Filter, Gateway, PATIENCE, eventually, policy_for,
+    Cluster, ControlPlane, Daemon, DevNode, Filter, Gateway, WAIT_TIMEOUT, eventually, policy_for,
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -40,7 +40,7 @@ async fn a_key_recreated_by_an_encrypt_is_reported() -> lab::Result {
     let early = kms.clone().with_apiserver_deadline();
     let refused = early.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err();
     assert!(refused.message().contains("Vault has replaced version v1"), "{refused}");
-    plane.wait_reported("deleted or replaced").await?;
+    plane.wait_readyz("deleted or replaced").await?;
     for refused in [
         kms.v1().encrypt(&DEK).await.map(drop).unwrap_err(),
         kms.v2().encrypt(&DEK, "uid").await.map(drop).unwrap_err(),
@@ -71,20 +71,20 @@ async fn a_vault_restored_from_an_old_snapshot_loses_no_object() -> lab::Result 
 
     cluster.admin().restore_snapshot(snapshot).await?;
     plane.write(5).await;
-    plane.wait_reported("version v2 is lost").await?;
+    plane.wait_readyz("version v2 is lost").await?;
     for _ in 0..5 {
         plane.wait_version("v1").await?; // no daemon may use version 2 again
         plane.write(2).await;
         sleep(Duration::from_secs(1)).await;
     }
-    plane.rewrite(0).await?;
+    plane.reencrypt(0).await?;
     for node in cluster.nodes() {
         if !node.is_leader().await {
             node.kill();
             node.start().await?;
         }
     }
-    assert_eq!(plane.readable_after_restart().await, plane.written());
+    assert_eq!(plane.readable_after_restart().await, plane.object_count());
     Ok(())
 }
 
@@ -96,14 +96,14 @@ async fn no_wrong_ciphertext_is_returned() -> lab::Result {
     let gateway = Gateway::start(&[bao.address().to_owned()], bao.ca()).await?;
     let config = bao.config(&[KEY]).await?.addresses(&[gateway.address()]);
     let daemon = Daemon::start(DAEMON, config.with("status", json!({ "grace": "2s" }))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     gateway.set(Filter::Corrupt);
     for _ in 0..20 {
         assert!(daemon.kms().v1().encrypt(&DEK).await.is_err());
     }
-    daemon.wait_readyz("decrypts to something else", PATIENCE).await?;
+    daemon.wait_readyz("decrypts to a different value", WAIT_TIMEOUT).await?;
     gateway.set(Filter::None);
-    daemon.wait_ready(PATIENCE).await
+    daemon.wait_ready(WAIT_TIMEOUT).await
 }
 
 /// How a daemon reaches the nodes. Standbys of HashiCorp Vault forward every request, so the daemon cannot
@@ -121,7 +121,7 @@ enum Route {
 }
 
 #[tokio::test]
-async fn changes_are_noticed_on_every_route() -> lab::Result {
+async fn key_changes_are_detected_on_every_route() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.admin().mount_transit().await?;
     let notice = |route| Box::pin(notice_changes(&cluster, route));
@@ -153,7 +153,7 @@ async fn notice_changes(cluster: &Cluster, route: Route) -> lab::Result {
     cluster.wait_version(&key, 1).await?;
     let daemon =
         Daemon::start(DAEMON, cluster.config(&[&key]).await?.addresses(&addresses)).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let v2 = daemon.kms().v2();
     let encrypts = async |key_id: &str| {
         eventually(&format!("{route:?}: {key_id} encrypts"), LIMIT, || async {

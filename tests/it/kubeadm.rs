@@ -5,7 +5,7 @@
 
 use lab::{Context, Machine};
 
-mod documents;
+mod documentation;
 mod failed_restart;
 mod key_access;
 mod long;

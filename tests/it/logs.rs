@@ -1,7 +1,7 @@
 //! What an operator reads in the log: one line when something fails, with the cause and the remedy,
 //! a summary of the failed calls, and one line when it works again.
 
-use lab::{Answer, Cluster, Config, Daemon, DevNode, FakeVault, PATIENCE, eventually};
+use lab::{Cluster, Config, Daemon, DevNode, FakeResponse, FakeVault, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use crate::{DAEMON, replace, write_private};
@@ -25,11 +25,11 @@ fn warnings(daemon: &Daemon, mark: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
+async fn a_total_outage_logs_one_error_and_one_recovery() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, cluster.config(&["kube"]).await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let mark = daemon.log_mark();
 
     // One node is dead, and two are sealed.
@@ -39,15 +39,15 @@ async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
     leader.seal().await?;
     standbys[1].seal().await?;
     let begin = "cluster default: no endpoint can serve requests: ";
-    eventually("the log has the outage and a summary of the calls", PATIENCE, || async {
+    eventually("the log has the outage and a summary of the calls", WAIT_TIMEOUT, || async {
         let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
         let log = daemon.log();
         Ok((log.contains(begin) && log.contains(" calls failed in the last ")).then_some(()))
     })
     .await?;
     cluster.heal().await?;
-    let end = "cluster default: ok again. duration=";
-    daemon.wait_for_log_after(mark, end, PATIENCE).await?;
+    let end = "cluster default: recovered. duration=";
+    daemon.wait_for_log_after(mark, end, WAIT_TIMEOUT).await?;
 
     let log = daemon.log();
     println!("{}", &log[mark..]);
@@ -59,7 +59,7 @@ async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
     let warnings = warnings(&daemon, mark);
     assert_eq!(warnings.len(), 3, "{warnings:?}");
     for node in cluster.nodes() {
-        let begin = format!("endpoint {}: has failed for ", node.address());
+        let begin = format!("endpoint {}: has been failing for ", node.address());
         assert!(warnings.iter().any(|line| line.starts_with(&begin)), "{begin}: {warnings:?}");
     }
     assert_eq!(log.matches(end).count(), 1, "{log}");
@@ -67,26 +67,26 @@ async fn an_outage_of_all_nodes_has_one_error_and_one_end() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_revoked_token_is_one_error_until_it_is_replaced() -> lab::Result {
+async fn a_revoked_token_logs_one_error_until_it_is_replaced() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     bao.admin().write_policy("kms", &lab::policy_for(&["kube"])).await?;
     let token = || bao.admin().create_token(json!({ "policies": ["kms"], "ttl": "1h" }));
     let (first, second) = (token().await?, token().await?);
-    let file = bao.folder().join("token");
+    let file = bao.directory().join("token");
     write_private(&file, &first)?;
     let config = bao.config(&["kube"]).await?.token("").without("token");
     let config = config.with("tokenFile", file.display().to_string());
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     assert!(!daemon.log().contains("Some("), "{}", daemon.log());
 
     let mark = daemon.log_mark();
     bao.admin().revoke_token(&first).await?;
     daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log_after(mark, "cluster default: no token", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "cluster default: no token", WAIT_TIMEOUT).await?;
     replace(&file, &second)?;
-    daemon.wait_for_log_after(mark, "cluster default: ok again. duration=", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, "cluster default: recovered. duration=", WAIT_TIMEOUT).await?;
 
     println!("{}", &daemon.log()[mark..]);
     let errors = messages(&daemon, mark, "ERROR");
@@ -98,20 +98,20 @@ async fn a_revoked_token_is_one_error_until_it_is_replaced() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_deleted_key_is_one_error_until_it_is_restored() -> lab::Result {
+async fn a_deleted_key_logs_one_error_until_it_is_restored() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.admin().mount_transit().await?;
     bao.admin().create_key_with_backup("kube").await?;
     let daemon = Daemon::start(DAEMON, bao.config(&["kube"]).await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let backup = bao.admin().backup("kube").await?;
 
     let mark = daemon.log_mark();
     bao.admin().delete_key("kube").await?;
-    daemon.wait_for_log_after(mark, " kek kube: ", PATIENCE).await?;
+    daemon.wait_for_log_after(mark, " kek kube: ", WAIT_TIMEOUT).await?;
     bao.admin().restore("kube", &backup).await?;
-    let end = " kek kube: ok again. duration=";
-    daemon.wait_for_log_after(mark, end, PATIENCE).await?;
+    let end = " kek kube: recovered. duration=";
+    daemon.wait_for_log_after(mark, end, WAIT_TIMEOUT).await?;
 
     println!("{}", &daemon.log()[mark..]);
     let errors = messages(&daemon, mark, "ERROR");
@@ -129,13 +129,13 @@ async fn a_rejected_reload_logs_no_outage() -> lab::Result {
     bao.create_keys(&["kube"]).await?;
     let config = bao.config(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
 
     let mark = daemon.log_mark();
     daemon.write_config(config.addresses(&["https://127.0.0.1:1"]))?;
     daemon.sighup()?;
-    let rejected = "Reload failed; the running configuration stays in use: ";
-    daemon.wait_for_log_after(mark, rejected, PATIENCE).await?;
+    let rejected = "Reload failed; keeping the current configuration: ";
+    daemon.wait_for_log_after(mark, rejected, WAIT_TIMEOUT).await?;
     let errors = messages(&daemon, mark, "ERROR");
     assert_eq!(errors.len(), 1, "{errors:?}");
     assert_eq!(warnings(&daemon, mark), [""; 0]);
@@ -143,16 +143,16 @@ async fn a_rejected_reload_logs_no_outage() -> lab::Result {
 }
 
 #[tokio::test]
-async fn readyz_marks_nothing_as_bad_before_the_first_answer() -> lab::Result {
+async fn readyz_marks_nothing_as_failed_before_the_first_response() -> lab::Result {
     let vault = FakeVault::start().await?;
-    vault.on("auth/token/lookup-self", Answer::hang());
+    vault.on("auth/token/lookup-self", FakeResponse::hang());
     let config = Config::new().keys(&["kube"]).addresses(&[vault.address()]).token("hvs.none");
     let config = config.with("admin", json!({ "listen": "127.0.0.1:0" }));
     let daemon = Daemon::start(DAEMON, config).await?;
     let (status, checks) = daemon.admin_get("/readyz").await?;
     assert_eq!(status, 503, "{checks}");
-    let expected = "[ ] status: KEK `kube` is not ready: its metadata was not read yet\n\
-                    [ ] kek kube: its metadata was not read yet\n[ ] cluster default: no token yet\n";
+    let expected = "[ ] status: KEK `kube` is not ready: its metadata has not been read yet\n\
+                    [ ] kek kube: its metadata has not been read yet\n[ ] cluster default: no token yet\n";
     assert!(checks.starts_with(expected), "{checks}");
     Ok(())
 }

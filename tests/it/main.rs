@@ -1,14 +1,13 @@
-//! Integration tests of the daemon, one module for each behaviour. They share one binary, so that
+//! Integration tests of the daemon, one module for each behavior. They share one binary, so that
 //! the dependencies are linked only once. The tests run in parallel in one process, so no test may
 //! change the environment, the current directory or the resource limits of the process.
 //!
-//! A test that needs more than Rust, a C compiler and pip is marked `#[ignore]` with the reason. `.ci/run`
-//! runs those tests in separate phases, which docs/testing.md describes.
+//! A test that needs more than Rust, a C compiler and pip is marked `#[ignore]` with the reason.
+//! `.ci/run` runs those tests in separate phases, which docs/testing.md describes.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not recognise the helpers as test code")]
 
 mod activation;
-mod another_vault;
 mod apiserver;
 mod auth_cert;
 mod auth_methods;
@@ -22,10 +21,12 @@ mod chaos;
 mod check;
 mod command_line;
 mod configuration_files;
+mod connectivity;
 mod diagnosis;
 mod disaster_recovery;
 mod enable_print;
 mod etcd;
+mod failing_address;
 mod health_endpoints;
 mod hsm;
 mod http2_frames;
@@ -34,34 +35,33 @@ mod independent_client;
 mod install;
 mod key_loss;
 mod kubeadm;
+mod lab_self_tests;
 mod logs;
 mod monitoring;
 mod no_false_alarms;
 mod oracle_plugin;
+mod other_plugins;
 mod outage;
-mod reaching_vault;
-mod real_answers;
 mod reload;
 mod reload_live;
 mod reload_outage;
-mod reload_refused;
+mod reload_rejected;
+mod response_classification;
 mod restart;
 mod rotation;
-mod rotation_together;
 mod sequences;
 mod shutdown;
 mod socket;
 mod state_dir;
 mod status;
 mod support;
-mod taking_over;
-mod test_support;
+mod synchronized_rotation;
 mod traces;
-mod useless_address;
-mod vault_answers;
+mod transit_responses;
 mod vault_down;
+mod vault_fixtures;
 mod vault_setup;
-mod vault_side;
+mod wrong_vault;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

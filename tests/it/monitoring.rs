@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, Prometheus, RELOADED, eventually};
+use lab::{
+    Config, Daemon, DevNode, FaultProxy, Prometheus, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually,
+};
 use serde_json::{Value, json};
 
 use crate::DAEMON;
@@ -83,8 +85,8 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     let config = bao.config(&["kube"]).await?;
     let (config, _) = crate::outage::protect(bao.admin(), config, "1h").await?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
-    daemon.reload(&config, RELOADED).await?; // some metrics exist only after a reload
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?; // some metrics exist only after a reload
     let now = vault_kms_proxy::clock::node_time();
     let scan = json!({ "time": now, "staleObjects": 0, "allOnCurrentKey": true });
     let report = json!({ "expectedSince": now, "lastScan": scan });
@@ -98,14 +100,14 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     let metrics: BTreeSet<_> = words.filter(|word| word.starts_with("vault_kms_proxy_")).collect();
     queries.extend(metrics.into_iter().map(str::to_owned));
     for query in queries {
-        eventually(&format!("{query} has a result"), PATIENCE, || async {
+        eventually(&format!("{query} has a result"), WAIT_TIMEOUT, || async {
             daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
             Ok((!prometheus.query(&query).await?.is_empty()).then_some(()))
         })
         .await?;
     }
 
-    eventually("Prometheus has evaluated the alerts, and none is active", PATIENCE, || async {
+    eventually("Prometheus has evaluated the alerts, and none is active", WAIT_TIMEOUT, || async {
         let alerts = prometheus.alerts().await?;
         let is_quiet = |alert: &Value| alert["health"] == "ok" && alert["state"] == "inactive";
         match alerts.iter().find(|alert| !is_quiet(alert)) {
@@ -134,9 +136,9 @@ async fn series_of_a_removed_endpoint_disappear() -> lab::Result {
     let proxy = FaultProxy::start(bao.address()).await?;
     let config = bao.config(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, config.clone().addresses(&[proxy.https()])).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     assert!(daemon.metrics().await?.contains(&proxy.https()));
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     let text = daemon.metrics().await?;
     assert!(text.contains(bao.address()) && !text.contains(&proxy.https()), "{text}");
     Ok(())

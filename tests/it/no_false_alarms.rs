@@ -6,8 +6,8 @@ use std::path::Path;
 
 use lab::kms::APISERVER_TIMEOUT;
 use lab::{
-    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, PATIENCE, RELOADED,
-    policy_for,
+    Callers, Cluster, Config, ControlPlane, Daemon, DevNode, Filter, Gateway, RELOAD_SUCCEEDED,
+    WAIT_TIMEOUT, policy_for,
 };
 use serde_json::json;
 
@@ -37,17 +37,17 @@ impl Three {
         cluster.admin().rotate(KEY).await?;
         let version = format!("{KEY}:v2:");
         for node in self.plane.nodes() {
-            node.daemon.wait_readyz(&version, PATIENCE).await?;
+            node.daemon.wait_readyz(&version, WAIT_TIMEOUT).await?;
         }
         Ok(())
     }
 
     async fn finish(mut self) -> lab::Result {
         for callers in self.callers {
-            callers.more(20, PATIENCE).await?;
+            callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
             callers.expect_no_failure().await?;
         }
-        assert_eq!(self.plane.readable_after_restart().await, self.plane.written());
+        assert_eq!(self.plane.readable_after_restart().await, self.plane.object_count());
         for node in self.plane.nodes() {
             let (_, report) = node.daemon.admin_get("/readyz").await?;
             // Some tests kill a Vault node, or use no `stateDir`.
@@ -96,19 +96,19 @@ async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
     let config = cluster.config(&[KEY]).await?;
     let three = Three::start(&[config.clone(), config.clone(), config]).await?;
     let leader = cluster.leader().await?;
-    leader.stop()?;
+    leader.freeze()?;
     let next = cluster.nodes().iter().filter(|node| node.name() != leader.name());
     let next: Vec<_> = next.collect();
-    lab::eventually("another node leads", PATIENCE, || async {
+    lab::eventually("another node leads", WAIT_TIMEOUT, || async {
         let leads = next[0].is_leader().await || next[1].is_leader().await;
         Ok(leads.then_some(()))
     })
     .await?;
     cluster.admin().rotate(KEY).await?;
     // The old leader continues. It still believes that it leads, and knows only version 1.
-    leader.cont()?;
+    leader.resume()?;
     for node in three.plane.nodes() {
-        node.daemon.wait_readyz("kube:v2:", PATIENCE).await?;
+        node.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     }
     three.finish().await
 }
@@ -125,19 +125,19 @@ async fn old_versions_are_trimmed_while_a_daemon_is_stopped() -> lab::Result {
     for _ in 0..2 {
         let version = format!("{KEY}:v{}:", cluster.rotate(KEY).await?);
         for node in &three.plane.nodes()[..2] {
-            node.daemon.wait_readyz(&version, PATIENCE).await?;
+            node.daemon.wait_readyz(&version, WAIT_TIMEOUT).await?;
         }
     }
     // All calls with an older version have ended.
     for callers in &three.callers {
-        callers.more(20, PATIENCE).await?;
+        callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
     }
     let minimum = json!({ "min_decryption_version": 3, "min_encryption_version": 3 });
     cluster.admin().configure_key(KEY, minimum).await?;
     let trim = json!({ "min_available_version": 3 });
     cluster.admin().write("transit/keys/kube/trim", trim).await?;
     three.plane.replace_daemon(2, Daemon::start(DAEMON, with_state).await?);
-    three.plane.daemon(2).wait_ready(PATIENCE).await?;
+    three.plane.daemon(2).wait_ready(WAIT_TIMEOUT).await?;
     assert_eq!(three.plane.write(5).await, 15);
     three.finish().await
 }
@@ -160,7 +160,7 @@ async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
     let config = cluster.config(&[KEY]).await?.addresses(&[gateway.address()]);
     let (config, _) = protect(cluster.admin(), config, "1h").await?;
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_readyz("ready, with the local keys of v1", PATIENCE).await.map(drop)
+    daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn health_checks_are_blocked_on_openbao() -> lab::Result {
 
 /// With such a token, only KMS v1 works. Policies for the Oracle plugin have the same effect.
 #[tokio::test]
-async fn the_token_may_not_read_the_key() -> lab::Result {
+async fn the_policy_denies_reading_the_key() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
     let policy = policy_for(&[KEY]);
@@ -193,14 +193,14 @@ async fn the_token_may_not_read_the_key() -> lab::Result {
     let mut daemons = Vec::new();
     for _ in 0..3 {
         let daemon = Daemon::start(DAEMON, &config).await?;
-        daemon.wait_for_log("the token may not read the key", PATIENCE).await?;
+        daemon.wait_for_log("the token is not allowed to read the key", WAIT_TIMEOUT).await?;
         daemons.push(daemon);
     }
     // One caller per daemon: the first caller uses KMS v1, and a second one would use KMS v2.
     let callers: Vec<_> = daemons.iter().map(|daemon| start_callers(daemon, 1)).collect();
     bao.admin().rotate(KEY).await?;
     for callers in callers {
-        callers.more(50, PATIENCE).await?;
+        callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
         callers.expect_no_failure().await?;
     }
     Ok(())
@@ -215,7 +215,7 @@ async fn vault_is_upgraded_and_loses_a_node() -> lab::Result {
     let two = config.clone().addresses(&cluster.addresses()[..2]);
     let three = Three::start(&[two.clone(), two.clone(), two]).await?;
     for node in three.plane.nodes() {
-        node.daemon.reload(&config, RELOADED).await?;
+        node.daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     }
     let leader = cluster.leader_index().await.unwrap_or_default();
     for next in 1..=3 {
@@ -231,7 +231,7 @@ async fn vault_is_upgraded_and_loses_a_node() -> lab::Result {
     let mut addresses = cluster.addresses();
     addresses.retain(|address| address != removed.address());
     for node in three.plane.nodes() {
-        node.daemon.reload(config.clone().addresses(&addresses), RELOADED).await?;
+        node.daemon.reload(config.clone().addresses(&addresses), RELOAD_SUCCEEDED).await?;
         let (_, report) = node.daemon.admin_get("/readyz").await?;
         assert!(!report.contains("[-] endpoint"), "{report}");
     }
@@ -252,12 +252,12 @@ async fn vault_is_restored_from_a_new_snapshot() -> lab::Result {
     cluster.admin().restore_snapshot(snapshot).await?;
     cluster.heal().await?;
     for node in three.plane.nodes() {
-        node.daemon.wait_ready(PATIENCE).await?;
+        node.daemon.wait_ready(WAIT_TIMEOUT).await?;
         let log = node.daemon.log();
         assert!(!log.contains("is lost") && !log.contains("deleted or replaced"), "{log}");
     }
     assert_eq!(three.plane.write(5).await, 15);
     three.rotate(&cluster).await?;
-    assert_eq!(three.plane.readable_after_restart().await, three.plane.written());
+    assert_eq!(three.plane.readable_after_restart().await, three.plane.object_count());
     Ok(())
 }

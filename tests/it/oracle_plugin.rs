@@ -2,7 +2,7 @@
 //! ciphertexts and Vault policies keep working.
 
 use lab::apiserver::{Store, v1};
-use lab::{Daemon, DevNode, PATIENCE};
+use lab::{Daemon, DevNode, WAIT_TIMEOUT};
 use serde_json::json;
 use tonic::Code;
 
@@ -50,7 +50,7 @@ async fn an_oracle_configuration_works_across_rotations() -> lab::Result {
     // This tests plain HTTP over the network without a network.
     let address = bao.http().replace("127.0.0.1", "0.0.0.0");
     let daemon = start(&address, &token).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
 
     let mut etcd = Store::new();
     let mut apiserver = v1::Server::new(daemon.kms().v1(), "vault");
@@ -91,7 +91,7 @@ async fn an_oracle_configuration_works_across_rotations() -> lab::Result {
 
     // A new daemon, which has only the configuration file, can read the Secret, too.
     let daemon = start(&address, &token).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let mut apiserver = v1::Server::new(daemon.kms().v1(), "vault");
     assert_eq!(apiserver.read(&etcd, SECRET).await?.value, b"hunter2");
     Ok(())
@@ -103,12 +103,12 @@ async fn a_policy_without_read_allows_only_kms_v1() -> lab::Result {
     bao.create_keys(&[KEY]).await?;
     let token = token(&bao, OLD_POLICY).await?;
     let daemon = start(bao.http(), &token).await?;
-    daemon.wait_for_log("the token may not read the key", PATIENCE).await?;
+    daemon.wait_for_log("the token is not allowed to read the key", WAIT_TIMEOUT).await?;
 
     let mut etcd = Store::new();
     let mut apiserver = v1::Server::new(daemon.kms().v1(), "vault");
     let kms = daemon.kms();
-    lab::eventually("KMS v1 encrypts", PATIENCE, || async {
+    lab::eventually("KMS v1 encrypts", WAIT_TIMEOUT, || async {
         Ok(Some(kms.v1().encrypt(b"ping").await?))
     })
     .await?;
@@ -138,7 +138,7 @@ async fn a_policy_without_read_allows_only_kms_v1() -> lab::Result {
         .write_policy("kube-kms", &OLD_POLICY.replace("\"update\"", "\"create\", \"update\""))
         .await?;
     let daemon = start(bao.http(), &token).await?;
-    daemon.wait_for_log("metadata cannot be read", PATIENCE).await?;
+    daemon.wait_for_log("metadata cannot be read", WAIT_TIMEOUT).await?;
     let refused = daemon.kms().v1().encrypt(b"ping").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     Ok(())

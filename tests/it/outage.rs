@@ -1,13 +1,13 @@
-//! Outage protection: a local key encrypts and decrypts without Vault. What it may do depends on what
-//! Vault said last.
+//! Outage protection: a local key encrypts and decrypts without Vault. Vault's most recent response
+//! determines which operations the local key may perform.
 
 use std::path::Path;
 
 use lab::kms::APISERVER_TIMEOUT;
 use lab::proto::v2::EncryptResponse;
 use lab::{
-    Admin, AppRole, Cluster, Config, ControlPlane, Daemon, DevNode, FaultProxy, Node, PATIENCE,
-    RELOADED,
+    Admin, AppRole, Cluster, Config, ControlPlane, Daemon, DevNode, FaultProxy, Node,
+    RELOAD_SUCCEEDED, WAIT_TIMEOUT,
 };
 use serde_json::json;
 
@@ -40,9 +40,9 @@ async fn apiservers_restart_while_every_vault_node_is_down() -> lab::Result {
     let mut plane =
         ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
     assert_eq!(write(&mut plane).await?, 18);
-    plane.wait_reported(READY).await?;
+    plane.wait_readyz(READY).await?;
 
-    cluster.nodes().iter().try_for_each(Node::stop)?;
+    cluster.nodes().iter().try_for_each(Node::freeze)?;
     restart_apiservers(&mut plane).await?;
     cluster.nodes().iter().for_each(Node::kill);
     restart_apiservers(&mut plane).await?;
@@ -51,24 +51,24 @@ async fn apiservers_restart_while_every_vault_node_is_down() -> lab::Result {
     for node in 0..3 {
         // It has no state folder of an earlier process, so it must learn the local keys.
         plane.replace_daemon(node, Daemon::start(DAEMON, &config).await?);
-        plane.daemon(node).wait_ready(PATIENCE).await?;
+        plane.daemon(node).wait_ready(WAIT_TIMEOUT).await?;
     }
     let unreadable = plane.unreadable_after_restart().await;
     assert!(unreadable.is_empty(), "{unreadable:?}");
-    println!("{} objects were written, and all are readable", plane.written());
+    println!("{} objects were written, and all are readable", plane.object_count());
     Ok(())
 }
 
 /// Writes Secrets with KMS v2 and ConfigMaps with KMS v1 on each node. Returns the number of objects.
 async fn write(plane: &mut ControlPlane) -> lab::Result<usize> {
-    let before = plane.written();
+    let before = plane.object_count();
     for node in 0..plane.nodes().len() {
         for n in 0..3 {
             plane.put(node, &format!("/registry/configmaps/{node}-{}", before + n)).await?;
         }
     }
     plane.write(3).await;
-    Ok(plane.written() - before)
+    Ok(plane.object_count() - before)
 }
 
 /// Restarts one kube-apiserver after the other. After each restart, all of them write, and all read
@@ -84,7 +84,7 @@ async fn restart_apiservers(plane: &mut ControlPlane) -> lab::Result {
 
 /// The protection is turned on and off on one node after the other. No kube-apiserver restarts.
 #[tokio::test]
-async fn the_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
+async fn outage_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
     let proxy = FaultProxy::start(bao.authority()).await?;
@@ -97,14 +97,14 @@ async fn the_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
     write(&mut plane).await?;
     for (config, is_on) in [(on, true), (off, false)] {
         for node in 0..3 {
-            plane.daemon(node).reload(&config, RELOADED).await?;
+            plane.daemon(node).reload(&config, RELOAD_SUCCEEDED).await?;
             if is_on {
-                plane.daemon(node).wait_readyz(READY, PATIENCE).await?;
+                plane.daemon(node).wait_readyz(READY, WAIT_TIMEOUT).await?;
             }
             assert_eq!(write(&mut plane).await?, 18);
             plane.read_all().await?;
         }
-        plane.rewrite(0).await?;
+        plane.reencrypt(0).await?;
         let protected = |key: &String| plane.ciphertext(key).unwrap().contains(":local2:");
         assert!(plane.keys().iter().all(|key| protected(key) == is_on));
         if is_on {
@@ -119,11 +119,11 @@ async fn the_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_rejected_login_is_no_revocation() -> lab::Result {
+async fn a_rejected_login_is_not_a_revocation() -> lab::Result {
     let it = Protected::start("1h").await?;
     it.bao.admin().destroy_secret_id(ROLE, &it.login.secret_id).await?;
     it.bao.admin().revoke_prefix("auth/approle/login").await?;
-    it.daemon.wait_readyz("local keys encrypt and decrypt without Vault", PATIENCE).await?;
+    it.daemon.wait_readyz("local keys encrypt and decrypt without Vault", WAIT_TIMEOUT).await?;
     assert_eq!(it.decrypt().await?, SEED);
     it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     Ok(())
@@ -131,11 +131,11 @@ async fn a_rejected_login_is_no_revocation() -> lab::Result {
 
 /// The documented steps to revoke access: the daemon must see the denial before its login ends.
 #[tokio::test]
-async fn a_revocation_in_the_documented_order_lasts() -> lab::Result {
+async fn a_revocation_in_the_documented_order_persists() -> lab::Result {
     let it = Protected::start("1h").await?;
     let admin = it.bao.admin();
     admin.delete_policy(ROLE).await?;
-    it.reported("Vault denies the local key").await?;
+    it.reported("Vault denies access to the local key").await?;
     admin.destroy_secret_id(ROLE, &it.login.secret_id).await?;
     admin.revoke_prefix("auth/approle/login").await?;
     it.reported("no token").await?;
@@ -145,21 +145,21 @@ async fn a_revocation_in_the_documented_order_lasts() -> lab::Result {
 
 /// The documented steps after a theft: first end the login, then rotate the key.
 #[tokio::test]
-async fn a_stolen_node_cannot_read_what_is_written_later() -> lab::Result {
+async fn a_compromised_node_cannot_read_later_writes() -> lab::Result {
     let it = Protected::start("1h").await?;
     let admin = it.bao.admin();
     let options = json!({ "token_policies": [ROLE], "token_ttl": "1h" });
     let stolen = admin.create_approle("stolen", options).await?;
     let config = it.config.clone().with("roleID", stolen.role_id.as_str());
     let thief = Daemon::start(DAEMON, config.with("secretID", stolen.secret_id.as_str())).await?;
-    thief.wait_readyz(READY, PATIENCE).await?;
+    thief.wait_readyz(READY, WAIT_TIMEOUT).await?;
 
     admin.call("DELETE", "auth/approle/role/stolen", json!({})).await?;
     admin.revoke_prefix("auth/approle/login").await?;
-    thief.wait_readyz("no token", PATIENCE).await?;
+    thief.wait_readyz("no token", WAIT_TIMEOUT).await?;
     admin.rotate(KEY).await?;
 
-    it.daemon.wait_readyz("kube:v2:", PATIENCE).await?;
+    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     let later = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     assert_eq!(thief.kms().v2().decrypt(&it.made, "uid").await?, SEED, "it had this local key");
     assert!(thief.kms().v2().decrypt(&later, "uid").await.is_err());
@@ -185,7 +185,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
     let mut plane =
         ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
     assert_eq!(write(&mut plane).await?, 18);
-    plane.wait_reported("survives a reboot").await?;
+    plane.wait_readyz("survives a reboot").await?;
 
     for event in ["with the key", "without it", "with another one"] {
         for node in 0..3 {
@@ -207,7 +207,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
                 cluster.admin().create_key(KEY).await?;
             }
             println!("Vault returned {event}");
-            plane.wait_reported("was deleted or replaced").await?;
+            plane.wait_readyz("was deleted or replaced").await?;
             let unreadable = plane.unreadable_after_restart().await;
             assert!(unreadable.is_empty(), "{unreadable:?}");
             if event == "with another one" {
@@ -215,7 +215,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
             }
             cluster.admin().restore(KEY, &backup).await?;
         }
-        plane.wait_reported(READY).await?;
+        plane.wait_readyz(READY).await?;
         restart_apiservers(&mut plane).await?;
     }
     Ok(())
@@ -252,7 +252,7 @@ async fn a_new_seal_key_is_used_without_vault() -> lab::Result {
 }
 
 #[tokio::test]
-async fn without_a_lasting_state_folder_no_reboot_is_survived() -> lab::Result {
+async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Result {
     let in_memory = tempfile::tempdir_in("/dev/shm")?;
     for state in [Path::new("/proc/nowhere"), in_memory.path()] {
         let folder = tempfile::tempdir()?;
@@ -275,7 +275,7 @@ pub(crate) fn sealed(config: &Config, folder: &Path) -> Config {
 
 /// Waits until the state file contains a local key.
 pub(crate) async fn wait_stored(folder: &Path) -> lab::Result {
-    lab::eventually("the local key is stored", PATIENCE, || async {
+    lab::eventually("the local key is stored", WAIT_TIMEOUT, || async {
         let text = std::fs::read_to_string(folder.join("state.json")).unwrap_or_default();
         Ok(text.contains(r#""sealed": ""#).then_some(()))
     })
@@ -290,14 +290,14 @@ async fn a_restored_vault_reuses_a_version_number() -> lab::Result {
     admin.configure_key(KEY, json!({ "exportable": true, "allow_plaintext_backup": true })).await?;
     let backup = admin.backup(KEY).await?;
     admin.rotate(KEY).await?;
-    it.daemon.wait_readyz("kube:v2:", PATIENCE).await?;
+    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     // Until version 2 has a local key, Vault encrypts.
-    it.daemon.wait_readyz("with the local keys of v1, v2", PATIENCE).await?;
+    it.daemon.wait_readyz("with the local keys of v1, v2", WAIT_TIMEOUT).await?;
     let lost = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     admin.restore(KEY, &backup).await?;
-    it.daemon.wait_readyz("version v2 is lost", PATIENCE).await?;
+    it.daemon.wait_readyz("version v2 is lost", WAIT_TIMEOUT).await?;
     admin.rotate(KEY).await?;
-    it.daemon.wait_readyz("kube:v2:", PATIENCE).await?;
+    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     let new = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     assert_ne!(lost.key_id, new.key_id);
     for made in [&it.made, &lost, &new] {
@@ -321,7 +321,7 @@ impl Protected {
         let (config, login) = protect(bao.admin(), config, max_age).await?;
         let config = change(config);
         let daemon = Daemon::start(DAEMON, &config).await?;
-        daemon.wait_readyz(READY, PATIENCE).await?;
+        daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
         let made = daemon.kms().v2().encrypt(&SEED, "uid").await?;
         Ok(Self { bao, proxy, login, config, daemon, made })
     }
@@ -332,7 +332,7 @@ impl Protected {
 
     /// Waits until `/readyz` contains `words`, and returns it.
     async fn reported(&self, words: &str) -> lab::Result<String> {
-        self.daemon.wait_readyz(words, PATIENCE).await?;
+        self.daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
         let (_, report) = self.daemon.admin_get("/readyz").await?;
         println!("{report}");
         Ok(report)

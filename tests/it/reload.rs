@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use lab::{
-    Callers, Cluster, Config, Daemon, FaultProxy, Footprint, PATIENCE, RELOADED, eventually,
+    Callers, Cluster, Config, Daemon, FaultProxy, RELOAD_SUCCEEDED, ResourceUsage, WAIT_TIMEOUT,
+    eventually,
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -23,12 +24,12 @@ async fn vault() -> lab::Result<(Cluster, Config)> {
 
 async fn start(config: &Config) -> lab::Result<Daemon> {
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     Ok(daemon)
 }
 
 #[tokio::test]
-async fn swapping_the_keys_under_load_fails_no_call() -> lab::Result {
+async fn calls_succeed_while_keys_are_swapped_under_load() -> lab::Result {
     let (_bao, config) = vault().await?;
     let daemon = start(&config).await?;
     let mut old = Vec::new();
@@ -38,16 +39,16 @@ async fn swapping_the_keys_under_load_fails_no_call() -> lab::Result {
     }
 
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &old);
-    callers.more(100, PATIENCE).await?;
+    callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     for round in 0..6 {
         let order = if round % 2 == 0 { NEW_FIRST } else { OLD_FIRST };
-        daemon.reload(config.clone().keys(&order), RELOADED).await?;
+        daemon.reload(config.clone().keys(&order), RELOAD_SUCCEEDED).await?;
         let cipher = daemon.kms().v1().encrypt(&[7; 32]).await?;
         assert!(cipher.starts_with(format!("{}:v1:", order[0]).as_bytes()), "{round}");
-        callers.more(100, PATIENCE).await?;
+        callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     }
     let seen = callers.expect_no_failure().await?;
-    let makers: Vec<_> = seen.made_by.keys().map(String::as_str).collect();
+    let makers: Vec<_> = seen.ciphertexts_by_version.keys().map(String::as_str).collect();
     assert_eq!(makers, ["kube-2025:v1", "kube-2026:v1"]);
     assert_eq!(daemon.metric("vault_kms_proxy_reloads_total", "result=\"ok\"").await?, 6.0);
     assert_eq!(daemon.metric("vault_kms_proxy_reloads_total", "result=\"failed\"").await?, 0.0);
@@ -71,40 +72,42 @@ async fn a_reload_applies_addresses_tokens_cas_and_log_level() -> lab::Result {
     let cipher = v1.encrypt(&[7; 32]).await?;
 
     let config = config.addresses(&[there.https()]);
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     here.refuse().await?;
     assert_eq!(v1.decrypt(&cipher).await?, [7; 32], "through the new address");
     assert!(there.connections() > 0);
 
     let config = config.token(&second);
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     bao.admin().revoke_token(&first).await?;
     assert_eq!(v1.decrypt(&cipher).await?, [7; 32], "with the new token");
 
     // The CA file changes, but not its path. The server certificate changes after it.
-    let ca = daemon.folder().join("ca.pem");
+    let ca = daemon.directory().join("ca.pem");
     std::fs::copy(config.get("vaultCACert").and_then(|v| v.as_str()).unwrap_or_default(), &ca)?;
     let config = config.with("vaultCACert", ca.display().to_string());
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     let next = lab::Authority::new("next year's")?;
     let both = format!("{}{}", std::fs::read_to_string(&ca)?, next.pem());
     std::fs::write(&ca, both)?;
     daemon.sighup()?;
-    eventually("the reload is counted", PATIENCE, || async {
+    eventually("the reload is counted", WAIT_TIMEOUT, || async {
         let good = daemon.metric("vault_kms_proxy_reloads_total", "result=\"ok\"").await?;
         Ok((good == 4.0).then_some(()))
     })
     .await?;
     bao.replace_certificate(&next.server()?)?;
     let config = config.addresses(&[bao.node(0).address()]);
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     assert_eq!(v1.decrypt(&cipher).await?, [7; 32], "with the new CA");
 
     assert!(!daemon.log().contains(" DEBUG "), "{}", daemon.log());
     let mark = daemon.log_mark();
-    daemon.reload(config.clone().with("log", json!({ "level": "debug" })), RELOADED).await?;
-    daemon.kms().fresh().v1().version().await?;
-    let line = daemon.wait_for_log_after(mark, " DEBUG ", PATIENCE).await?;
+    daemon
+        .reload(config.clone().with("log", json!({ "level": "debug" })), RELOAD_SUCCEEDED)
+        .await?;
+    daemon.kms().with_new_connection().v1().version().await?;
+    let line = daemon.wait_for_log_after(mark, " DEBUG ", WAIT_TIMEOUT).await?;
     println!("{line}");
     for token in [&first, &second] {
         assert!(!daemon.log().contains(token.as_str()), "a token is in the log");
@@ -119,15 +122,15 @@ async fn a_call_in_flight_keeps_its_configuration() -> lab::Result {
     let daemon = start(&config.clone().addresses(&[proxy.https()])).await?;
 
     proxy.delay(Duration::from_millis(2_500));
-    let slow = daemon.kms().timeout(PATIENCE);
+    let slow = daemon.kms().timeout(WAIT_TIMEOUT);
     let slow = tokio::spawn(async move { slow.v1().encrypt(&[7; 32]).await });
-    eventually("the call is in flight", PATIENCE, || async {
+    eventually("the call is in flight", WAIT_TIMEOUT, || async {
         let calls = daemon.metric("vault_kms_proxy_calls_in_flight", "").await?;
         Ok((calls == 1.0).then_some(()))
     })
     .await?;
 
-    daemon.reload(config.keys(&NEW_FIRST), RELOADED).await?;
+    daemon.reload(config.keys(&NEW_FIRST), RELOAD_SUCCEEDED).await?;
     let quick = daemon.kms().v1().encrypt(&[7; 32]).await?;
     assert!(quick.starts_with(b"kube-2026:v1:"));
     assert!(!slow.is_finished(), "the reload waited for the call, or the call was too quick");
@@ -161,11 +164,11 @@ fn changed(config: &Config, proxies: &[String], number: u32) -> Config {
 
 /// The least resources that the daemon uses within two seconds. Old configurations keep connections until
 /// their calls have finished.
-async fn settled(daemon: &Daemon) -> lab::Result<Footprint> {
-    let mut least = daemon.footprint()?;
+async fn settled(daemon: &Daemon) -> lab::Result<ResourceUsage> {
+    let mut least = daemon.resource_usage()?;
     for _ in 0..20 {
         sleep(Duration::from_millis(100)).await;
-        let now = daemon.footprint()?;
+        let now = daemon.resource_usage()?;
         least.resident_kib = least.resident_kib.min(now.resident_kib);
         least.threads = least.threads.min(now.threads);
         least.files = least.files.zip(now.files).map(|(a, b)| a.min(b));
@@ -175,14 +178,14 @@ async fn settled(daemon: &Daemon) -> lab::Result<Footprint> {
 
 /// A leaked configuration would hold about 1 MiB of TLS settings and connections. Some connections are
 /// always being opened or closed, and threads of the blocking pool come and go.
-fn assert_no_growth(warm: Footprint, end: Footprint) {
+fn assert_no_growth(warm: ResourceUsage, end: ResourceUsage) {
     println!("{warm:?} -> {end:?}");
     assert!(end.resident_kib < warm.resident_kib + (16 << 10) && end.threads <= warm.threads + 4);
     assert!(warm.files.zip(end.files).is_none_or(|(before, after)| after <= before + 24));
 }
 
 #[tokio::test]
-async fn many_reloads_fail_no_call_and_leak_nothing() -> lab::Result {
+async fn repeated_reloads_cause_no_failures_or_leaks() -> lab::Result {
     let (bao, config) = vault().await?;
     let proxies = [
         FaultProxy::start(bao.node(0).authority()).await?,
@@ -192,15 +195,15 @@ async fn many_reloads_fail_no_call_and_leak_nothing() -> lab::Result {
     let config = config.addresses(&proxies);
     let daemon = start(&config).await?;
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
-    callers.more(100, PATIENCE).await?;
+    callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     let mut warm = None;
     for number in 1..=120 {
-        daemon.reload(changed(&config, &proxies, number), RELOADED).await?;
+        daemon.reload(changed(&config, &proxies, number), RELOAD_SUCCEEDED).await?;
         if number == 60 {
             warm = Some(settled(&daemon).await?);
         }
     }
-    callers.more(100, PATIENCE).await?;
+    callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     assert_no_growth(warm.expect("it was measured"), settled(&daemon).await?);
     callers.expect_no_failure().await?;
     assert_eq!(daemon.metric("vault_kms_proxy_reloads_total", "result=\"ok\"").await?, 120.0);
@@ -211,14 +214,14 @@ async fn many_reloads_fail_no_call_and_leak_nothing() -> lab::Result {
 /// Every 100 ms: from 1 s before the leader is killed until 3 s after another node leads, and until ten
 /// reloads have finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reloads_while_the_leader_is_killed_fail_no_call_on_openbao() -> lab::Result {
+async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() -> lab::Result {
     lab::require_openbao("standbys that encrypt")?;
     let cluster = Cluster::start().await?;
     cluster.create_keys(&OLD_FIRST).await?;
     let config = cluster.config(&OLD_FIRST).await?;
     let daemon = start(&config).await?;
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 8, &[]);
-    callers.more(100, PATIENCE).await?;
+    callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     let reloads = async |result: &str| {
         daemon.metric("vault_kms_proxy_reloads_total", &format!("result=\"{result}\"")).await
     };
@@ -232,7 +235,7 @@ async fn reloads_while_the_leader_is_killed_fail_no_call_on_openbao() -> lab::Re
         daemon.sighup()?;
         sleep(Duration::from_millis(100)).await;
         if warm.is_none() && began.elapsed() > Duration::from_secs(1) {
-            warm = Some(daemon.footprint()?);
+            warm = Some(daemon.resource_usage()?);
             cluster.leader().await?.kill();
         } else if warm.is_some() && led.is_none() && cluster.leader_index().await.is_some() {
             led = Some(Instant::now());
@@ -241,10 +244,10 @@ async fn reloads_while_the_leader_is_killed_fail_no_call_on_openbao() -> lab::Re
         if is_over && reloads("ok").await? >= 10.0 {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "too few reloads:\n{}", daemon.log());
+        assert!(began.elapsed() < WAIT_TIMEOUT, "too few reloads:\n{}", daemon.log());
     }
-    callers.more(100, PATIENCE).await?;
-    eventually("the last reload has finished", PATIENCE, || async {
+    callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
+    eventually("the last reload has finished", WAIT_TIMEOUT, || async {
         let before = reloads("ok").await?;
         sleep(Duration::from_millis(300)).await;
         Ok((before == reloads("ok").await?).then_some(()))
@@ -257,7 +260,7 @@ async fn reloads_while_the_leader_is_killed_fail_no_call_on_openbao() -> lab::Re
 }
 
 #[tokio::test]
-async fn sighup_while_the_first_configuration_is_read() -> lab::Result {
+async fn the_daemon_survives_a_sighup_during_startup() -> lab::Result {
     // Parsing this takes so long that the signal arrives meanwhile.
     let comment = "# A line without a setting.\n".repeat(30_000);
     let config = Config::new().keys(&["kube"]).addresses(&["https://127.0.0.1:1"]).token("t");
@@ -273,8 +276,8 @@ async fn sighup_while_the_first_configuration_is_read() -> lab::Result {
         if read.unwrap_or_default().parse().is_ok_and(|read: usize| read > comment.len()) {
             break;
         }
-        assert!(begin.elapsed() < PATIENCE, "it does not read the file");
+        assert!(begin.elapsed() < WAIT_TIMEOUT, "it does not read the file");
     }
     daemon.sighup()?;
-    daemon.wait_serving(PATIENCE).await
+    daemon.wait_serving(WAIT_TIMEOUT).await
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, PATIENCE, REFUSED, RELOADED, eventually};
+use lab::{Config, Daemon, DevNode, RELOAD_FAILED, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -32,10 +32,10 @@ async fn a_change_during_startup_causes_a_reload() -> lab::Result {
     // A warning shows that the file was read.
     let config = config.with("watchConfig", "true").with("tokenCache", "/t");
     let second = Daemon::builder(DAEMON).config(&config).socket(first.socket()).spawn()?;
-    second.wait_for_log("this setting was removed", PATIENCE).await?;
+    second.wait_for_log("this setting was removed", WAIT_TIMEOUT).await?;
     second.write_config(config.clone().keys(&SWAPPED))?;
     assert_eq!(first.stop().await?, 0);
-    second.wait_for_log(RELOADED, PATIENCE).await?;
+    second.wait_for_log(RELOAD_SUCCEEDED, WAIT_TIMEOUT).await?;
     assert!(second.kms().v1().encrypt(&[7; 32]).await?.starts_with(b"kube-2026:v1:"));
     assert_eq!(second.stop().await?, 0);
     Ok(())
@@ -46,9 +46,9 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
     let (_bao, config) = vault().await?;
     let config = config.with("watchConfig", "true");
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let wait_for = async |count: f64| {
-        eventually("the reload is counted", PATIENCE, || async {
+        eventually("the reload is counted", WAIT_TIMEOUT, || async {
             Ok((reloads(&daemon).await? == count).then_some(()))
         })
         .await
@@ -75,7 +75,7 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
 
     // As in a mounted ConfigMap: the file is behind two symbolic links, and one of them is
     // replaced.
-    let folder = daemon.folder();
+    let folder = daemon.directory();
     let publish = |version: &str, text: &Config| -> lab::Result {
         std::fs::create_dir(folder.join(version))?;
         std::fs::write(folder.join(version).join("config.yaml"), text.to_string())?;
@@ -100,7 +100,7 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
     // Now a change causes no reload. The test waits for twice the usual time.
     publish("..4", &config)?;
     let until = tokio::time::Instant::now() + Duration::from_secs(3);
-    eventually("the time is over", PATIENCE, || async {
+    eventually("the time is over", WAIT_TIMEOUT, || async {
         assert_eq!(reloads(&daemon).await?, 6.0, "the file is still watched");
         Ok((tokio::time::Instant::now() > until).then_some(()))
     })
@@ -120,7 +120,7 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     let at = format!("127.0.0.1:{}", lab::free_port()?);
     let config = config.with("admin", json!({ "listen": at }));
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let file = daemon.config_file().display().to_string();
     let same = || check(vec!["--config".into(), file.clone()]);
 
@@ -136,7 +136,7 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     let generation = format!("A reload of the running daemon (pid {}, generation 1)", daemon.pid());
     for part in [
         &*generation,
-        "  kube-2026 encrypts. Every other node must already list it.\n",
+        "  kube-2026 becomes the encryption key. Every other node must already list it.\n",
         "  log.level: info -> debug\n",
     ] {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
@@ -144,7 +144,7 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     assert_eq!(code, 0, "{text}");
 
     // With `--running`, any file can be compared. The output must not contain the secret.
-    let other = daemon.folder().join("other.yaml");
+    let other = daemon.directory().join("other.yaml");
     let secret = bao.root_token();
     let wanted = config.clone().token(secret).keys(&["kube-2027", "kube-2025"]);
     std::fs::write(&other, wanted.with("stateDir", "/tmp/other").to_string())?;
@@ -158,13 +158,13 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     println!("{text}");
     for part in [
         "  keyNames: kube-2025, kube-2026 -> kube-2027, kube-2025\n",
-        "  token: nothing -> (not shown)\n",
-        "  (role IDs and secrets that are written in the configuration are not compared)\n",
+        "  token: (unset) -> (not shown)\n",
+        "  (role IDs and secrets that are set inline in the configuration are not compared)\n",
         "The daemon would reject the reload:\n",
         &format!("  FAIL {other}:"),
         "the key `kube-2026` was removed",
-        "the key `kube-2027` would encrypt at once",
-        "stateDir: it cannot change from ",
+        "the key `kube-2027` would be used for encryption immediately",
+        "stateDir: cannot change from ",
     ] {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
@@ -186,28 +186,33 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
 #[tokio::test]
 async fn no_key_can_be_removed_right_after_a_start() -> lab::Result {
     let (bao, config) = vault().await?;
-    let config = config.with("stateDir", bao.folder().join("state").display().to_string());
+    let config = config.with("stateDir", bao.directory().join("state").display().to_string());
     // A daemon can be ready before it has read the keys that only decrypt.
     let earlier = Daemon::start(DAEMON, &config.clone().keys(&SWAPPED)).await?;
-    earlier.wait_ready(PATIENCE).await?;
+    earlier.wait_ready(WAIT_TIMEOUT).await?;
     earlier.stop().await?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let without = config.keys(&["kube-2025"]).with("retired", json!(["kube-2026"]));
-    let line = daemon.reload(without, REFUSED).await?;
+    let line = daemon.reload(without, RELOAD_FAILED).await?;
     assert!(line.contains("an object may have needed the key `kube-2026`"), "{line}");
     Ok(())
 }
 
 #[tokio::test]
-async fn check_says_when_a_used_key_can_be_removed() -> lab::Result {
+async fn check_reports_when_a_used_key_can_be_removed() -> lab::Result {
     let (_bao, config) = vault().await?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let v1 = daemon.kms().v1();
     let old = v1.encrypt(&[7; 32]).await?;
-    let line = daemon.reload(config.clone().keys(&SWAPPED), RELOADED).await?;
-    assert!(line.contains("kube-2026 encrypts. Every other node must already list it."), "{line}");
+    let line = daemon.reload(config.clone().keys(&SWAPPED), RELOAD_SUCCEEDED).await?;
+    assert!(
+        line.contains(
+            "kube-2026 becomes the encryption key. Every other node must already list it."
+        ),
+        "{line}"
+    );
 
     let without = config.keys(&["kube-2026"]).with("retired", json!(["kube-2025"]));
     daemon.write_config(&without)?;
@@ -220,11 +225,11 @@ async fn check_says_when_a_used_key_can_be_removed() -> lab::Result {
     let (code, text) = check(arguments.to_vec()).await?;
     println!("{text}");
     assert_eq!(code, 1, "{text}");
-    let line = daemon.reload(&without, REFUSED).await?;
+    let line = daemon.reload(&without, RELOAD_FAILED).await?;
     for text in [text, line] {
         for part in [
             "retired: an object may have needed the key `kube-2025` in the last ten minutes; ",
-            "If there are none, a reload is accepted from 20",
+            "If there are none, reload again after 20",
         ] {
             assert!(text.contains(part), "{part:?} is not in\n{text}");
         }

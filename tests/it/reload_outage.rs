@@ -1,9 +1,10 @@
-//! Reloads while something is broken: unchanged parts need not answer, a rejected reload does not
-//! affect the running configuration, and a change that repairs an outage is never rejected.
+//! Reloads while something is broken: unchanged components do not have to be reachable, a rejected
+//! reload does not affect the running configuration, and a change that repairs an outage is never
+//! rejected.
 
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, REFUSED, RELOADED};
+use lab::{Config, Daemon, DevNode, FaultProxy, RELOAD_FAILED, RELOAD_SUCCEEDED, WAIT_TIMEOUT};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -14,7 +15,7 @@ async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
     bao.create_keys(&["kube"]).await?;
     let config = bao.config(&["kube"]).await?.with("reloadTimeout", "2s");
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let before = daemon.kms().v2().wait_ok(PATIENCE).await?;
+    let before = daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
 
     bao.admin()
         .write_policy("blind", "path \"transit/decrypt/kube\" { capabilities = [] }")
@@ -31,10 +32,10 @@ async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
         ("a Vault whose key has the same name", another_key),
         ("a token that may not use the key", config.clone().token(&blind)),
     ] {
-        let line = daemon.reload(candidate, REFUSED).await?;
-        println!("{what}: {}", line.split_once(REFUSED).map_or("", |(_, why)| why));
+        let line = daemon.reload(candidate, RELOAD_FAILED).await?;
+        println!("{what}: {}", line.split_once(RELOAD_FAILED).map_or("", |(_, why)| why));
         assert!(line.contains(&daemon.config_file().display().to_string()), "{line}");
-        let is_another = line.contains("a new key needs a name of its own");
+        let is_another = line.contains("a new key needs its own name");
         assert_eq!(is_another, what.starts_with("a Vault"), "{line}");
         // Checked at once, because a later self-test would repair the state.
         let after = daemon.kms().v2().status().await?;
@@ -47,7 +48,7 @@ async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_dead_cluster_that_only_decrypts_blocks_no_reload() -> lab::Result {
+async fn an_unreachable_decrypt_only_cluster_does_not_block_a_reload() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube", "next"]).await?;
     let flat = bao.config(&["kube"]).await?;
@@ -66,16 +67,16 @@ async fn a_dead_cluster_that_only_decrypts_blocks_no_reload() -> lab::Result {
     let next = json!({ "name": "next", "cluster": "bao" });
     let first = config(json!({ "bao": alive }), json!([kube, next]));
     let daemon = Daemon::start(DAEMON, first).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
 
     // The dead cluster comes first in the file, but another cluster encrypts.
     let both = json!({ "a-dead": cluster(json!(closed)), "bao": alive });
     let lost = json!({ "name": "lost", "cluster": "a-dead" });
     let mark = daemon.log_mark();
-    daemon.reload(config(both.clone(), json!([next, kube, lost])), RELOADED).await?;
+    daemon.reload(config(both.clone(), json!([next, kube, lost])), RELOAD_SUCCEEDED).await?;
     let log = daemon.log();
     assert!(
-        log[mark..].contains("A new cluster does not answer; its keys cannot decrypt yet"),
+        log[mark..].contains("A new cluster is unavailable, so its keys cannot decrypt yet"),
         "{log}"
     );
     assert!(daemon.kms().v1().encrypt(&[7; 32]).await?.starts_with(b"next:v1:"));
@@ -83,15 +84,15 @@ async fn a_dead_cluster_that_only_decrypts_blocks_no_reload() -> lab::Result {
     // A reload does not wait for an unchanged cluster that is known to be dead.
     let mark = daemon.log_mark();
     let swapped = config(both, json!([kube, next, lost]));
-    daemon.reload(&swapped, RELOADED).await?;
+    daemon.reload(&swapped, RELOAD_SUCCEEDED).await?;
     let log = daemon.log();
-    assert!(!log[mark..].contains("does not answer"), "{log}");
+    assert!(!log[mark..].contains("A new cluster is unavailable"), "{log}");
     assert!(daemon.kms().v1().encrypt(&[7; 32]).await?.starts_with(b"kube:v1:"));
 
     // If the first key is in a cluster that does not answer, the error names the line.
     let other_closed = "https://127.0.0.1:2";
     let both = json!({ "a-dead": cluster(json!(other_closed)), "bao": alive });
-    let line = daemon.reload(config(both, json!([lost, kube, next])), REFUSED).await?;
+    let line = daemon.reload(config(both, json!([lost, kube, next])), RELOAD_FAILED).await?;
     println!("{line}");
     let file = daemon.config_file().display();
     assert!(line.contains(&format!("{file}:1:")) && line.contains(other_closed), "{line}");
@@ -99,7 +100,7 @@ async fn a_dead_cluster_that_only_decrypts_blocks_no_reload() -> lab::Result {
     // The dead cluster can always be removed together with its key.
     let mut gone = config(json!({ "bao": alive }), json!([kube, next]));
     gone["retired"] = json!(["lost"]);
-    daemon.reload(gone, RELOADED).await?;
+    daemon.reload(gone, RELOAD_SUCCEEDED).await?;
     Ok(())
 }
 
@@ -112,22 +113,22 @@ async fn a_reload_in_an_outage_needs_an_address_that_works() -> lab::Result {
     let config: Config = bao.config(&["kube"]).await?.with("reloadTimeout", "1s");
     let config = config.addresses(&[here.https()]);
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let before = daemon.kms().v2().wait_ok(PATIENCE).await?;
+    let before = daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
 
     here.refuse().await?;
     there.refuse().await?;
     // The log level can be changed in an outage.
     let config = config.with("log", json!({ "level": "debug" }));
-    daemon.reload(&config, RELOADED).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     // The new address does not answer yet either.
     let config = config.addresses(&[there.https()]);
-    daemon.reload(&config, REFUSED).await?;
+    daemon.reload(&config, RELOAD_FAILED).await?;
     // kube-apiserver continues with its seed as long as Status has a key_id.
     assert_eq!(daemon.kms().v2().status().await?.key_id, before.key_id);
 
     there.heal().await?;
-    daemon.reload(&config, RELOADED).await?;
-    daemon.kms().v2().wait_ok(PATIENCE).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
+    daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
     let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
     assert_eq!(made.key_id, before.key_id);
     Ok(())

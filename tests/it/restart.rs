@@ -1,6 +1,7 @@
-//! A restart of the daemon fails no call, within kube-apiserver's deadline.
+//! Calls succeed during a restart of the daemon, within kube-apiserver's deadline.
 //!
-//! The tests take the role of systemd: they hold the listening socket, and pass it to each new process.
+//! The tests take the role of systemd: they hold the listening socket, and pass it to each new
+//! process.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::kms::APISERVER_TIMEOUT;
-use lab::{Config, Daemon, DaemonBuilder, DevNode, FaultProxy, PATIENCE};
+use lab::{Config, Daemon, DaemonBuilder, DevNode, FaultProxy, WAIT_TIMEOUT};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -46,26 +47,26 @@ async fn restart_under_load(mut daemon: Daemon, service: &DaemonBuilder) -> lab:
 }
 
 #[tokio::test]
-async fn a_restart_fails_no_call() -> lab::Result {
+async fn calls_succeed_during_a_restart() -> lab::Result {
     let (_bao, proxy, config) = vault().await?;
     let directory = tempfile::tempdir_in("/tmp")?;
     let config = config.with("stateDir", json!(directory.path().join("state")));
     let service = socket_activated(config, directory.path())?;
     let daemon = service.clone().start().await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     // With this latency, some calls are in flight whenever SIGTERM arrives.
     proxy.delay(Duration::from_millis(20));
     restart_under_load(daemon, &service).await
 }
 
 #[tokio::test]
-async fn a_restart_during_a_vault_outage_fails_no_call() -> lab::Result {
+async fn calls_succeed_during_a_restart_while_vault_is_down() -> lab::Result {
     let (bao, proxy, config) = vault().await?;
     let directory = tempfile::tempdir_in("/tmp")?;
     let (config, _) = protect(bao.admin(), config, "1h").await?;
     let service = socket_activated(sealed(&config, directory.path()), directory.path())?;
     let daemon = service.clone().start().await?;
-    daemon.wait_readyz("survives a reboot", PATIENCE).await?;
+    daemon.wait_readyz("survives a reboot", WAIT_TIMEOUT).await?;
     wait_stored(&directory.path().join("state")).await?;
     proxy.refuse().await?;
     restart_under_load(daemon, &service).await

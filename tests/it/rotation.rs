@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, PATIENCE, eventually};
+use lab::{Config, Daemon, DevNode, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use vault_kms_proxy::clock::node_time;
@@ -35,16 +35,16 @@ fn with_options(config: Config, options: Value) -> Config {
 }
 
 #[tokio::test]
-async fn a_daemon_can_use_versions_before_it_reads_them() -> lab::Result {
+async fn a_daemon_can_use_key_versions_before_the_next_refresh() -> lab::Result {
     let bao = bao().await?;
     let admin = bao.admin();
     let daemon = Daemon::start(DAEMON, without_refresh(bao.config(&["kube"]).await?)).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     let before = kms.v2().status().await?;
     let reads = async || daemon.metric("vault_kms_proxy_kek_metadata_reads_total", "").await;
     // The first read may be repeated to get the answer of the active node.
-    let before_reads = eventually("the daemon has read the key", PATIENCE, || async {
+    let before_reads = eventually("the daemon has read the key", WAIT_TIMEOUT, || async {
         let before = reads().await?;
         sleep(Duration::from_secs(1)).await;
         Ok((reads().await? == before).then_some(before))
@@ -82,10 +82,10 @@ async fn a_reload_applies_active_version_and_epoch() -> lab::Result {
     let config = bao.config(&["kube"]).await?;
     let pinned = with_options(config.clone(), json!({ "activeVersion": 1 }));
     let daemon = Daemon::start(DAEMON, pinned).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms().v2();
     let created = bao.admin().key("kube").await?.created[&2];
-    eventually("version 2 would be active without the pin", PATIENCE, || async {
+    eventually("version 2 would be active without the pin", WAIT_TIMEOUT, || async {
         Ok((node_time().0 > created + DELAY + 1).then_some(()))
     })
     .await?;
@@ -97,14 +97,14 @@ async fn a_reload_applies_active_version_and_epoch() -> lab::Result {
         let mark = daemon.log_mark();
         daemon.write_config(config)?;
         daemon.sighup()?;
-        daemon.wait_for_log_after(mark, ": Reload", PATIENCE).await
+        daemon.wait_for_log_after(mark, ": Reload", WAIT_TIMEOUT).await
     };
     reload(config.clone()).await?;
-    let second = kms.wait_other_key_id(&first, PATIENCE).await?.key_id;
+    let second = kms.wait_key_id_change(&first, WAIT_TIMEOUT).await?.key_id;
     assert!(second.starts_with("kube:v2:"), "{second}");
 
     reload(with_options(config.clone(), json!({ "epoch": "2" }))).await?;
-    let third = kms.wait_other_key_id(&second, PATIENCE).await?.key_id;
+    let third = kms.wait_key_id_change(&second, WAIT_TIMEOUT).await?.key_id;
     assert!(third.starts_with("kube:v2:"), "{third}");
     assert_eq!(kms.encrypt(&DEK, "uid").await?.key_id, third);
 

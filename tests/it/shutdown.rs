@@ -4,7 +4,7 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ async fn vault() -> lab::Result<(DevNode, FaultProxy, Config)> {
 async fn call_in_flight(daemon: &Daemon, deadline: Duration) -> lab::Result<CallInFlight> {
     let kms = daemon.kms().timeout(deadline);
     let call = tokio::spawn(async move { kms.v1().encrypt(&[7; 32]).await });
-    eventually("the call is in flight", PATIENCE, || async {
+    eventually("the call is in flight", WAIT_TIMEOUT, || async {
         let calls = daemon.metric("vault_kms_proxy_calls_in_flight", "").await?;
         Ok((calls == 1.0).then_some(()))
     })
@@ -43,13 +43,13 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
     for signal in ["SIGTERM", "SIGINT"] {
         proxy.heal().await?;
         let daemon = Daemon::start(DAEMON, &config).await?;
-        daemon.wait_ready(PATIENCE).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
         // An idle connection, as kube-apiserver usually has.
         let idle = daemon.kms();
         idle.v1().version().await?;
 
         proxy.delay(SLOW);
-        let call = call_in_flight(&daemon, PATIENCE).await?;
+        let call = call_in_flight(&daemon, WAIT_TIMEOUT).await?;
         let signalled = Instant::now();
         if signal == "SIGTERM" {
             daemon.terminate()?
@@ -58,7 +58,7 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
         }
 
         let socket = daemon.socket().to_owned();
-        eventually("the socket file is gone", PATIENCE, || async {
+        eventually("the socket file is gone", WAIT_TIMEOUT, || async {
             Ok((!socket.exists()).then_some(()))
         })
         .await?;
@@ -67,7 +67,7 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
         assert!(daemon.kms().v1().version().await.is_err());
 
         assert!(call.await??.starts_with(b"kube:v1:"), "{signal}: the call was cut");
-        let code = daemon.wait(PATIENCE).await?;
+        let code = daemon.wait(WAIT_TIMEOUT).await?;
         println!("{signal}: the call finished, exit code {code} after {:.1?}", signalled.elapsed());
         assert_eq!(code, 0, "{}", daemon.log());
         assert!(
@@ -82,16 +82,16 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_call_that_does_not_end_is_cancelled_after_the_grace() -> lab::Result {
+async fn a_hanging_call_is_canceled_after_the_grace_period() -> lab::Result {
     let (_bao, proxy, config) = vault().await?;
     let daemon = Daemon::start(DAEMON, config.with("shutdownGrace", "1s")).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     proxy.blackhole();
     let call = call_in_flight(&daemon, Duration::from_secs(60)).await?;
 
     let signalled = Instant::now();
     daemon.terminate()?;
-    let code = daemon.wait(PATIENCE).await?;
+    let code = daemon.wait(WAIT_TIMEOUT).await?;
     let took = signalled.elapsed();
     println!("a call that does not end: exit code {code} after {took:.1?}");
     assert_eq!(code, 0, "{}", daemon.log());
@@ -99,7 +99,7 @@ async fn a_call_that_does_not_end_is_cancelled_after_the_grace() -> lab::Result 
     // The deadline of the call is one minute.
     assert!(took < Duration::from_secs(20), "it waited for more than the grace");
     assert!(
-        daemon.log().contains("Cancelled the calls that were still in flight after shutdownGrace")
+        daemon.log().contains("Canceled the calls that were still in flight after shutdownGrace")
     );
     let cut = call.await?.unwrap_err();
     assert_ne!(cut.code(), Code::Ok);
@@ -131,7 +131,7 @@ fn without_vault() -> lab::Result<Config> {
 async fn a_daemon_that_waits_for_the_socket_stops_at_once() -> lab::Result {
     let first = Daemon::start(DAEMON, without_vault()?).await?;
     let second = Daemon::builder(DAEMON).config(without_vault()?).socket(first.socket()).spawn()?;
-    second.wait_for_log("Waiting for the end of another process", PATIENCE).await?;
+    second.wait_for_log("Waiting for another process", WAIT_TIMEOUT).await?;
     let signalled = Instant::now();
     assert_eq!(second.stop().await?, 0);
     assert!(signalled.elapsed() < Duration::from_secs(5), "it took {:?}", signalled.elapsed());
@@ -143,20 +143,20 @@ async fn a_daemon_that_waits_for_the_socket_stops_at_once() -> lab::Result {
 async fn a_second_signal_cancels_the_calls_in_flight() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault()?).await?;
     // Until this log line, calls fail at once.
-    daemon.wait_for_log("The configuration is in force", PATIENCE).await?;
+    daemon.wait_for_log("The configuration is in effect", WAIT_TIMEOUT).await?;
     let kms = daemon.kms().timeout(Duration::from_secs(60));
     let call =
         tokio::spawn(async move { kms.v1().decrypt(b"kube:v1:AAECAwQFBgcICQoLDA0ODw==").await });
-    eventually("the call is in flight", PATIENCE, || async {
+    eventually("the call is in flight", WAIT_TIMEOUT, || async {
         let calls = daemon.metric("vault_kms_proxy_calls_in_flight", "").await?;
         Ok((calls == 1.0).then_some(()))
     })
     .await?;
     daemon.terminate()?;
-    daemon.wait_for_log("calls in flight may finish", PATIENCE).await?;
+    daemon.wait_for_log("waiting for in-flight calls to finish", WAIT_TIMEOUT).await?;
     let signalled = Instant::now();
     daemon.interrupt()?;
-    assert_eq!(daemon.wait(PATIENCE).await?, 0);
+    assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 0);
     assert!(signalled.elapsed() < Duration::from_secs(5), "it took {:?}", signalled.elapsed());
     assert!(call.await?.is_err());
     Ok(())

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use lab::{Config, Context, Daemon, PATIENCE};
+use lab::{Config, Context, Daemon, WAIT_TIMEOUT};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
 
@@ -25,7 +25,7 @@ async fn start_failure(
     socket: impl Into<PathBuf>,
 ) -> lab::Result<(i32, String)> {
     let daemon = Daemon::builder(DAEMON).config(config).socket(socket).spawn()?;
-    let code = daemon.wait(PATIENCE).await?;
+    let code = daemon.wait(WAIT_TIMEOUT).await?;
     Ok((code, daemon.log()))
 }
 
@@ -39,8 +39,8 @@ async fn a_second_daemon_fails_and_the_first_continues() -> lab::Result {
     let kms = first.kms();
     let (code, log) = start_failure(config(), first.socket()).await?;
     assert_eq!(code, 1, "{log}");
-    assert!(log.contains("Waiting for the end of another process"), "{log}");
-    let words = format!("another process answers at {}; stop it", first.socket().display());
+    assert!(log.contains("Waiting for another process"), "{log}");
+    let words = format!("another process is listening on {}; stop it", first.socket().display());
     assert!(log.contains(&words), "{log}");
     assert_eq!(kms.v1().version().await?.version, "v1beta1", "the old connection");
     assert_eq!(first.kms().v1().version().await?.version, "v1beta1", "a new connection");
@@ -141,9 +141,9 @@ async fn a_new_connection_waits_for_a_free_file_descriptor() -> lab::Result {
     let set_limit = |limit| prlimit(Some(pid), Resource::Nofile, limit);
     // Open descriptors stay open; the daemon cannot open another one.
     let before = set_limit(Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) })?;
-    let new = daemon.kms().timeout(PATIENCE);
+    let new = daemon.kms().timeout(WAIT_TIMEOUT);
     let call = tokio::spawn(async move { new.v1().version().await });
-    daemon.wait_for_log("LimitNOFILE=", PATIENCE).await?;
+    daemon.wait_for_log("LimitNOFILE=", WAIT_TIMEOUT).await?;
     connected.v1().version().await?;
     assert!(!call.is_finished(), "the new connection waits");
 

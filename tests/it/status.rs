@@ -1,7 +1,7 @@
-//! `status`: what it shows of a daemon that works, that misses a node of Vault, or that is gone.
+//! The output of `status` when the daemon is healthy, cannot reach a Vault node, or is not running.
 
 use lab::{
-    Cluster, Config, Context as _, Daemon, DevNode, FaultProxy, PATIENCE, eventually, free_port,
+    Cluster, Config, Context as _, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually, free_port,
 };
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ async fn healthy_daemon() -> lab::Result<(DevNode, Daemon)> {
     bao.create_keys(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, bao.config(&["kube"]).await?).await?;
     let url = daemon.admin_url().await?;
-    eventually("status finds no problem", PATIENCE, || async {
+    eventually("status finds no problem", WAIT_TIMEOUT, || async {
         let (code, text) = status(&["--running", &url]).await?;
         if code != 0 || !text.contains(" active ") {
             lab::fail!("exit code {code}: {text}");
@@ -65,7 +65,7 @@ https://127.0.0.1:8200  active  closed    1.2 ms         9  -
 ";
 
 #[tokio::test]
-async fn status_of_a_healthy_daemon() -> lab::Result {
+async fn status_reports_a_healthy_daemon() -> lab::Result {
     let (_bao, daemon) = healthy_daemon().await?;
     let (code, text) = status(&["--running", &daemon.admin_url().await?]).await?;
     println!("{text}");
@@ -79,13 +79,13 @@ async fn status_of_a_healthy_daemon() -> lab::Result {
 }
 
 #[tokio::test]
-async fn status_says_right_after_a_rotation_when_the_new_version_encrypts() -> lab::Result {
+async fn status_shows_the_activation_time_right_after_a_rotation() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let rotation = json!({ "refresh": "20s", "activationDelay": "60s" });
     let config = bao.config(&["kube"]).await?.with("rotation", rotation);
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     bao.admin().rotate("kube").await?;
     let url = daemon.admin_url().await?;
     let (_, text) = status(&["--running", &url]).await?;
@@ -98,12 +98,12 @@ async fn status_names_the_vault_node_that_is_down() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, cluster.config(&["kube"]).await?).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let url = daemon.admin_url().await?;
     let node = cluster.standby().await?;
     node.kill();
-    let problem = format!("- endpoint {}: has failed for ", node.address());
-    let text = eventually("status names the node", PATIENCE, || async {
+    let problem = format!("- endpoint {}: has been failing for ", node.address());
+    let text = eventually("status names the node", WAIT_TIMEOUT, || async {
         let (code, text) = status(&["--running", &url]).await?;
         if code != 1 || !text.contains(&problem) || !text.contains("connection refused") {
             lab::fail!("exit code {code}: {text}");
@@ -125,7 +125,7 @@ async fn status_names_the_vault_node_that_is_down() -> lab::Result {
     cluster.heal().await?;
     let labels = format!("cluster=\"default\",endpoint=\"{}\"", node.address());
     let works = format!("vault_kms_proxy_endpoint_circuit_open{{{labels}}} 0\n");
-    eventually("the metric shows that the node works", PATIENCE, || async {
+    eventually("the metric shows that the node works", WAIT_TIMEOUT, || async {
         Ok(daemon.metrics().await?.contains(&works).then_some(()))
     })
     .await
@@ -142,7 +142,7 @@ async fn status_reports_a_running_reload_and_waits_for_it() -> lab::Result {
         let mark = daemon.log_mark();
         daemon.write_config(config.clone().with("reloadTimeout", timeout))?;
         daemon.sighup()?;
-        daemon.wait_for_log_after(mark, "Testing the new configuration", PATIENCE).await
+        daemon.wait_for_log_after(mark, "Testing the new configuration", WAIT_TIMEOUT).await
     };
 
     begin("2s").await?;
@@ -165,7 +165,7 @@ async fn status_reports_a_running_reload_and_waits_for_it() -> lab::Result {
 }
 
 #[tokio::test]
-async fn statusz_has_the_state_as_json() -> lab::Result {
+async fn statusz_returns_the_state_as_json() -> lab::Result {
     let (_bao, daemon) = healthy_daemon().await?;
     daemon.admin_url().await?;
     let text = daemon.admin_get("/statusz").await?.1;
@@ -197,7 +197,7 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
     daemon.admin_url().await?;
     let (code, text) = status(&["--config", &daemon.config_file().display().to_string()]).await?;
     println!("{text}");
-    assert!(text.starts_with("KMS v2 Status is not ok. What is wrong:\n- status: "), "{text}");
+    assert!(text.starts_with("KMS v2 Status is not ok. Problems:\n- status: "), "{text}");
     assert!(text.contains(&format!(": pid {}, ", daemon.pid())), "{text}");
     assert_eq!(code, 1);
 
@@ -213,11 +213,11 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
 }
 
 #[tokio::test]
-async fn status_without_a_daemon_says_where_to_look() -> lab::Result {
+async fn status_without_a_daemon_suggests_where_to_look() -> lab::Result {
     let url = format!("http://127.0.0.1:{}", free_port()?);
     let (code, text) = status(&["--running", &url]).await?;
     println!("{text}");
-    let begin = format!("error: no daemon answers at {url}: Connection refused");
+    let begin = format!("error: cannot reach the daemon at {url}: Connection refused");
     assert!(text.starts_with(&begin), "{text}");
     assert!(text.contains("`systemctl status vault-kms-proxy`"), "{text}");
     assert!(text.contains("`journalctl -u vault-kms-proxy`"), "{text}");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use lab::{Context as _, PATIENCE, fail};
+use lab::{Context as _, WAIT_TIMEOUT, fail};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -114,7 +114,7 @@ impl GrpcCallers {
     /// When any call has failed since the start.
     pub(crate) async fn expect_no_failure(&mut self) -> lab::Result {
         self.process.stdin.as_mut().context("no input")?.write_all(b"report\n").await?;
-        let line = timeout(2 * PATIENCE, self.output.next_line()).await;
+        let line = timeout(2 * WAIT_TIMEOUT, self.output.next_line()).await;
         let line = line.context("the callers did not report")??.context("the callers exited")?;
         println!("{line}");
         if !line.starts_with("ok load: ") {

@@ -6,7 +6,7 @@ use base64::prelude::*;
 use lab::otlp::{Receiver, Span};
 use lab::proto::v2::EncryptRequest;
 use lab::proto::v2::key_management_service_client::KeyManagementServiceClient;
-use lab::{Config, Daemon, DevNode, FaultProxy, PATIENCE, eventually};
+use lab::{Config, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -61,14 +61,14 @@ async fn a_call_and_its_attempts_are_one_trace() -> lab::Result {
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[broken.https(), healthy.https()]);
     let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let mut earlier = Vec::new();
     let (cipher, call, attempts) = loop {
         prefer(&broken, &healthy, &daemon).await?;
         broken.refuse().await?;
         let cipher = traced_encrypt(&daemon).await?;
         let is_new = |span: &Span| span.kind == SERVER && !earlier.contains(&span.span_id);
-        let call = receiver.wait_for(PATIENCE, |s| s.trace_id == TRACE && is_new(s)).await?;
+        let call = receiver.wait_for(WAIT_TIMEOUT, |s| s.trace_id == TRACE && is_new(s)).await?;
         let attempts: Vec<_> =
             receiver.trace(TRACE).into_iter().filter(|s| s.parent_id == call.span_id).collect();
         let is_failed = |span: &Span| span.name.contains("/encrypt/") && span.status == 2;
@@ -131,7 +131,7 @@ async fn batched_calls_link_to_the_span_with_the_request() -> lab::Result {
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     // Every call has its own ciphertext, because equal ones would share a batch item.
     let mut asked = Vec::new();
@@ -148,7 +148,7 @@ async fn batched_calls_link_to_the_span_with_the_request() -> lab::Result {
         assert_eq!(plaintext, PLAINTEXT);
     }
 
-    let spans = eventually("all calls have a span", PATIENCE, || async {
+    let spans = eventually("all calls have a span", WAIT_TIMEOUT, || async {
         let spans = receiver.spans();
         let calls = spans.iter().filter(|span| span.name == DECRYPT).count();
         Ok((calls == CALLS).then_some(spans))
@@ -186,14 +186,14 @@ async fn a_sampled_call_contains_the_request_of_its_batch() -> lab::Result {
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     proxy.delay(Duration::from_millis(100));
     let calls = (0..20).map(|n| encrypt_with_flags(&daemon, if n == 10 { "01" } else { "00" }));
     for result in futures_util::future::join_all(calls).await {
         result?;
     }
 
-    receiver.wait_for(PATIENCE, |span| span.trace_id == TRACE && span.kind == SERVER).await?;
+    receiver.wait_for(WAIT_TIMEOUT, |span| span.trace_id == TRACE && span.kind == SERVER).await?;
     let trace = receiver.trace(TRACE);
     for name in ["POST /v1/transit/encrypt/kube", "POST /v1/transit/decrypt/kube"] {
         assert!(trace.iter().any(|span| span.name == name), "no {name}: {trace:#?}");
@@ -202,16 +202,16 @@ async fn a_sampled_call_contains_the_request_of_its_batch() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_failed_call_and_its_attempt_say_what_went_wrong() -> lab::Result {
+async fn a_failed_call_and_its_attempt_record_the_error() -> lab::Result {
     let (bao, config) = vault().await?;
     bao.create_keys(&["other"]).await?;
     let receiver = Receiver::start().await?;
     let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let foreign = bao.admin().encrypt("other", PLAINTEXT).await?.replacen("vault:", "kube:", 1);
     let error = daemon.kms().v1().decrypt(foreign.as_bytes()).await.unwrap_err();
 
-    let call = receiver.wait_for(PATIENCE, |span| span.name == DECRYPT).await?;
+    let call = receiver.wait_for(WAIT_TIMEOUT, |span| span.name == DECRYPT).await?;
     assert_eq!(call.status, 2, "an error");
     assert_eq!(call.status_message, error.message());
     assert_eq!(call.attribute("rpc.grpc.status_code"), (error.code() as i32).to_string());
@@ -220,20 +220,20 @@ async fn a_failed_call_and_its_attempt_say_what_went_wrong() -> lab::Result {
     assert_eq!(attempt.attribute("http.response.status_code"), "400");
     assert_eq!(
         attempt.status_message,
-        "the ciphertext was not made by this key, or it was damaged"
+        "the ciphertext was not encrypted with this key, or it is corrupted"
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_silent_endpoint_is_marked_when_a_hedge_answers() -> lab::Result {
+async fn an_unresponsive_endpoint_is_marked_when_a_hedged_request_wins() -> lab::Result {
     let (bao, config) = vault().await?;
     let silent = FaultProxy::start(bao.authority()).await?;
     let healthy = FaultProxy::start(bao.authority()).await?;
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[silent.https(), healthy.https()]);
     let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let cipher = daemon.kms().v1().encrypt(PLAINTEXT).await?;
     let mut earlier = Vec::new();
     let call = loop {
@@ -241,7 +241,7 @@ async fn a_silent_endpoint_is_marked_when_a_hedge_answers() -> lab::Result {
         silent.blackhole();
         assert_eq!(daemon.kms().v1().decrypt(&cipher).await?, PLAINTEXT);
         let is_new = |span: &Span| span.name == DECRYPT && !earlier.contains(&span.span_id);
-        let call = receiver.wait_for(PATIENCE, is_new).await?;
+        let call = receiver.wait_for(WAIT_TIMEOUT, is_new).await?;
         let is_hedge = |span: &Span| {
             span.parent_id == call.span_id && span.attribute("vault.reason") == "hedge"
         };
@@ -255,7 +255,7 @@ async fn a_silent_endpoint_is_marked_when_a_hedge_answers() -> lab::Result {
     };
     let attempt = async |reason: &str| {
         let is_it = |s: &Span| s.parent_id == call.span_id && s.attribute("vault.reason") == reason;
-        receiver.wait_for(PATIENCE, is_it).await
+        receiver.wait_for(WAIT_TIMEOUT, is_it).await
     };
     let (first, hedge) = (attempt("first").await?, attempt("hedge").await?);
     assert_eq!(first.attribute("server.port"), port(&silent.https()));
@@ -273,7 +273,7 @@ async fn waiting_for_a_token_is_a_span() -> lab::Result {
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
     let daemon = Daemon::start(DAEMON, config).await?;
-    eventually("a call has a span for the wait", PATIENCE, || async {
+    eventually("a call has a span for the wait", WAIT_TIMEOUT, || async {
         daemon.kms().with_apiserver_deadline().v1().decrypt(cipher.as_bytes()).await.unwrap_err();
         let spans = receiver.spans();
         let calls = spans.iter().filter(|span| span.name == DECRYPT);
@@ -285,13 +285,13 @@ async fn waiting_for_a_token_is_a_span() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_hanging_receiver_fails_no_call() -> lab::Result {
+async fn calls_succeed_while_the_receiver_hangs() -> lab::Result {
     let (_bao, config) = vault().await?;
     // The kernel accepts connections, but nothing reads from them.
     let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
     let traces = json!({ "endpoint": format!("http://{}", silent.local_addr()?) });
     let daemon = Daemon::start(DAEMON, config.with("traces", traces)).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms().v1();
     // More spans than the queue can hold.
     for _ in 0..5_000 {
@@ -312,10 +312,10 @@ async fn the_environment_sets_the_otlp_endpoint() -> lab::Result {
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", receiver.endpoint())
         .start()
         .await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     traced_encrypt(&daemon).await?;
     let is_it = |span: &Span| span.trace_id == TRACE && span.parent_id == CALLER;
-    let call = receiver.wait_for(PATIENCE, is_it).await?;
+    let call = receiver.wait_for(WAIT_TIMEOUT, is_it).await?;
     assert_eq!(call.name, "v2.KeyManagementService/Encrypt");
     assert!(receiver.trace(TRACE).iter().any(|span| span.parent_id == call.span_id));
 
@@ -324,7 +324,7 @@ async fn the_environment_sets_the_otlp_endpoint() -> lab::Result {
     kms.v1().version().await?;
     assert_eq!(daemon.stop().await?, 0);
     let last = |span: &Span| span.name == "v1beta1.KeyManagementService/Version";
-    receiver.wait_for(PATIENCE, last).await?;
+    receiver.wait_for(WAIT_TIMEOUT, last).await?;
     Ok(())
 }
 
@@ -332,9 +332,9 @@ async fn the_environment_sets_the_otlp_endpoint() -> lab::Result {
 async fn without_an_endpoint_nothing_is_traced() -> lab::Result {
     let (bao, config) = vault().await?;
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     traced_encrypt(&daemon).await?;
-    let entries = bao.audited();
+    let entries = bao.audit_log();
     let traced =
         entries.iter().find(|entry| !entry.entry["request"]["headers"]["traceparent"].is_null());
     assert!(traced.is_none(), "{traced:?}");
@@ -348,7 +348,7 @@ async fn prefer(proxy: &FaultProxy, other: &FaultProxy, daemon: &Daemon) -> lab:
         let proxy = daemon.metric(ATTEMPTS, &label(proxy)).await?;
         Ok((proxy, daemon.metric(ATTEMPTS, &label(other)).await?))
     };
-    eventually("a call uses only the preferred address", PATIENCE, || async {
+    eventually("a call uses only the preferred address", WAIT_TIMEOUT, || async {
         let before = attempts().await?;
         daemon.kms().v1().encrypt(PLAINTEXT).await?;
         let after = attempts().await?;
@@ -371,8 +371,8 @@ fn port(address: &str) -> &str {
 /// Checks that the audit log of Vault contains the request of this span, with its `traceparent`.
 async fn reached_vault(bao: &DevNode, span: &Span) -> lab::Result {
     let wanted = format!("00-{TRACE}-{}-01", span.span_id);
-    eventually("Vault's audit log has the traceparent", PATIENCE, || async {
-        let entries = bao.audited();
+    eventually("Vault's audit log has the traceparent", WAIT_TIMEOUT, || async {
+        let entries = bao.audit_log();
         let entry = entries.iter().find(|request| {
             request.entry["request"]["headers"]["traceparent"][0] == wanted.as_str()
         });

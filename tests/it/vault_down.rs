@@ -1,10 +1,10 @@
-//! Vault is down at the start, or fails later: the socket answers, the errors name the cause and
-//! the address, and the daemon recovers without a restart.
+//! Vault is down at the start, or fails later: the daemon serves its socket, the errors name the
+//! cause and the address, and the daemon recovers without a restart.
 
 use std::net::TcpListener;
 use std::time::Duration;
 
-use lab::{Cluster, Config, Daemon, Node, PATIENCE, eventually};
+use lab::{Cluster, Config, Daemon, Node, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -40,15 +40,15 @@ async fn the_daemon_starts_without_vault_and_survives_outages() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_taken_admin_port_does_not_block_the_socket() -> lab::Result {
+async fn an_admin_port_in_use_does_not_block_the_socket() -> lab::Result {
     let taken = TcpListener::bind("127.0.0.1:0")?;
     let address = taken.local_addr()?.to_string();
     let config = Config::new().keys(&["kube"]).addresses(&["https://127.0.0.1:1"]).token("none");
     let config = config.with("admin", json!({ "listen": address }));
     let daemon = Daemon::start(DAEMON, config).await?;
-    println!("{}", daemon.wait_for_log("The admin port cannot be bound", PATIENCE).await?);
+    println!("{}", daemon.wait_for_log("Failed to bind the admin port", WAIT_TIMEOUT).await?);
     drop(taken);
-    daemon.wait_for_log("Serving /livez, /readyz and /metrics.", PATIENCE).await?;
+    daemon.wait_for_log("Serving /livez, /readyz and /metrics.", WAIT_TIMEOUT).await?;
     assert_eq!(daemon.admin_get("/livez").await?.0, 200);
     Ok(())
 }
@@ -65,10 +65,10 @@ async fn check_outages(cluster: &Cluster, daemon: &Daemon) -> lab::Result {
     check_recovery(daemon, &cipher).await?;
 
     println!("\nVault freezes (SIGSTOP)");
-    vault.stop()?;
+    vault.freeze()?;
     check_ok_within_grace(daemon).await?;
-    check_outage(vault, daemon, &cipher, "no answer").await?;
-    vault.cont()?;
+    check_outage(vault, daemon, &cipher, "no response").await?;
+    vault.resume()?;
     check_recovery(daemon, &cipher).await?;
 
     println!("\nVault is sealed");
@@ -81,7 +81,7 @@ async fn check_outages(cluster: &Cluster, daemon: &Daemon) -> lab::Result {
 async fn check_start_without_vault(vault: &Node, daemon: &Daemon) -> lab::Result<Vec<u8>> {
     let kms = daemon.kms();
     assert_eq!(kms.v1().version().await?.version, "v1beta1");
-    let status = eventually("Status names the cause", PATIENCE, || async {
+    let status = eventually("Status names the cause", WAIT_TIMEOUT, || async {
         let status = kms.v2().status().await.expect_err("a key that was never read cannot be ok");
         Ok(status.message().contains("connection refused").then_some(status))
     });
@@ -95,7 +95,7 @@ async fn check_start_without_vault(vault: &Node, daemon: &Daemon) -> lab::Result
 
     vault.start().await?;
     let back = Instant::now();
-    let status = kms.v2().wait_ok(PATIENCE).await?;
+    let status = kms.v2().wait_ok(WAIT_TIMEOUT).await?;
     println!("v2 Status: ok, {:.1?} after Vault's return: {}", back.elapsed(), status.key_id);
     assert!(status.key_id.starts_with("kube:v1:"));
     assert_eq!(daemon.admin_get("/readyz").await?.0, 200);
@@ -123,7 +123,7 @@ async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str)
     // After its own deadline, the client would have another error.
     assert_names(&refused, vault, words);
 
-    let reason = eventually("the grace is over", PATIENCE, || async {
+    let reason = eventually("the grace is over", WAIT_TIMEOUT, || async {
         let status = v2.status().await?;
         Ok(status.healthz.contains(vault.authority()).then_some(status))
     });
@@ -138,7 +138,7 @@ async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str)
 
 async fn check_recovery(daemon: &Daemon, cipher: &[u8]) -> lab::Result {
     let back = Instant::now();
-    daemon.kms().v2().wait_ok(PATIENCE).await?;
+    daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
     println!("v2 Status: ok again, {:.1?} after Vault's return", back.elapsed());
     assert_eq!(daemon.kms().v1().decrypt(cipher).await?, [7; 32]);
     assert_eq!(daemon.admin_get("/readyz").await?.0, 200);

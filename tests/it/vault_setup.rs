@@ -1,10 +1,11 @@
 //! The setup in Vault, as `config/vault.sh` and the Terraform module create it.
 //!
-//! [`both`] has the guarantees that both tools must give. [`script`] and [`module`] have those of only one.
+//! [`shared`] tests the guarantees that both tools must provide. [`script`] and [`module`] test
+//! those that are specific to one tool.
 
-mod both;
 mod module;
 mod script;
+mod shared;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-# One group for each cluster. A group lists every control plane node that has joined the cluster.
+# Define one group per Kubernetes cluster, and list every control plane node that has joined that
+# cluster.
 control_plane:
   vars:
     # Every Vault node, or the load balancer.
@@ -6,7 +7,8 @@ control_plane:
   children:
     prod_1:
       vars:
-        # The name that was given to vault.sh. It selects the Transit key and the auth mount.
+        # The cluster name that you passed to vault.sh. It selects the Transit key and the auth
+        # mount.
         vault_kms_proxy_cluster: prod-1
       hosts:
         cp1.prod-1.example:

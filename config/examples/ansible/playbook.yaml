@@ -1,7 +1,8 @@
 # Enables encryption in existing kubeadm clusters. See docs/get-started/ansible.md.
 #
-# Add files/vault-kms-proxy.deb and files/ca.pem. Set variables only in the inventory, because a variable of a play
-# would override the value of every cluster.
+# Before you run it, put the package in files/vault-kms-proxy.deb and Vault's CA certificate in
+# files/ca.pem. Set variables only in the inventory, because a play variable would override the
+# per-cluster values.
 - name: Install vault-kms-proxy
   hosts: control_plane
   become: true
@@ -46,7 +47,7 @@
   gather_facts: false
   tags: enable
   tasks:
-    - name: Check that every node of the cluster takes part
+    - name: Check that the play includes every control plane node of the cluster
       vars:
         missing_nodes: >-
           {{ groups['control_plane'] | difference(ansible_play_hosts) | map('extract', hostvars)
@@ -59,7 +60,9 @@
           --limit: {{ missing_nodes | join(', ') }}. Run the playbook on every control plane node of the cluster.
         quiet: true
 
-    # The nodes of a cluster wait for each other. In the background, they all run at once, however low `forks` is.
+    # `enable` waits for the cluster's other control plane nodes, so it must run on all of them at
+    # once. Run it in the background, so that it starts on every node even if `forks` is lower than
+    # the number of nodes.
     - name: Start `enable`
       ansible.builtin.command: vault-kms-proxy enable --apply {{ vault_kms_proxy_enable_options | default('') }}
       async: 7200

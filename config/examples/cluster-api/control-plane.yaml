@@ -1,5 +1,6 @@
-# A control plane that encrypts Secrets from its first write, on every machine. This file contains no secret.
-# Before you apply it, create the etcd CA and prepare Vault. See docs/get-started/cluster-api.md.
+# A control plane in which every machine encrypts Secrets from the start. This file contains no
+# secret. Before you apply it, create the etcd CA and prepare Vault. See
+# docs/get-started/cluster-api.md.
 apiVersion: controlplane.cluster.x-k8s.io/v1beta2
 kind: KubeadmControlPlane
 metadata:
@@ -61,12 +62,15 @@ spec:
           clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
           clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
           auth: { cert: { mount: kms-prod-1 } }
+          # Outage protection keeps Secrets usable while Vault is down. See
+          # docs/outage-protection.md.
           outage: { enabled: true }
       - path: /etc/vault-kms-proxy/ca.pem
         permissions: "0644"
         content: |
           REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
     preKubeadmCommands:
-      # The package is in the machine image. cloud-init continues after a failed command, so stop before kubeadm runs.
+      # The machine image must contain the package file. cloud-init continues after a failed
+      # command, so `|| exit 1` is needed to keep kubeadm from running without the daemon.
       - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
       - systemctl enable --now vault-kms-proxy || exit 1

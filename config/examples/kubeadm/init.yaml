@@ -1,6 +1,7 @@
 #cloud-config
-# The user data for the first control plane node of a new cluster. See docs/get-started/kubeadm-cloud-init.md.
-# This template contains no secret. The result of filling in its two variables does.
+# The user data for the first control plane node of a new cluster. See
+# docs/get-started/kubeadm-cloud-init.md. This template contains no secret, but the rendered user
+# data contains the etcd CA's private key.
 write_files:
   - path: /etc/kubernetes/encryption/config.yaml
     permissions: "0600"
@@ -30,6 +31,7 @@ write_files:
       clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
       clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
       auth: { cert: { mount: kms-prod-1 } }
+      # Outage protection keeps Secrets usable while Vault is down. See docs/outage-protection.md.
       outage: { enabled: true }
   - path: /etc/vault-kms-proxy/ca.pem
     permissions: "0644"
@@ -50,7 +52,7 @@ write_files:
       apiVersion: kubeadm.k8s.io/v1beta4
       kind: ClusterConfiguration
       kubernetesVersion: v1.34.3
-      controlPlaneEndpoint: kubernetes.example:6443 # of the load balancer
+      controlPlaneEndpoint: kubernetes.example:6443 # the load balancer
       apiServer:
         extraArgs:
           - name: encryption-provider-config
@@ -69,7 +71,8 @@ write_files:
             readOnly: true
             pathType: DirectoryOrCreate
 runcmd:
-  # The package is in the machine image. cloud-init continues after a failed command, so stop before kubeadm runs.
+  # The machine image must contain the package file. cloud-init continues after a failed command, so
+  # `|| exit 1` is needed to keep kubeadm from running without the daemon.
   - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
   - systemctl enable --now vault-kms-proxy || exit 1
   - kubeadm init --config /etc/kubernetes/kubeadm.yaml

@@ -1,6 +1,7 @@
 #cloud-config
-# The user data for every other control plane node. See docs/get-started/kubeadm-cloud-init.md.
-# This template contains no secret. The result of filling in its variable does.
+# The user data for each additional control plane node. See docs/get-started/kubeadm-cloud-init.md.
+# This template contains no secret, but the rendered user data contains the credentials for joining
+# the cluster.
 write_files:
   - path: /etc/kubernetes/encryption/config.yaml
     permissions: "0600"
@@ -30,14 +31,17 @@ write_files:
       clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
       clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
       auth: { cert: { mount: kms-prod-1 } }
+      # Outage protection keeps Secrets usable while Vault is down. See docs/outage-protection.md.
       outage: { enabled: true }
   - path: /etc/vault-kms-proxy/ca.pem
     permissions: "0644"
     content: |
       REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
 runcmd:
-  # The package is in the machine image. cloud-init continues after a failed command, so stop before kubeadm runs.
+  # The machine image must contain the package file. cloud-init continues after a failed command, so
+  # `|| exit 1` is needed to keep kubeadm from running without the daemon.
   - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
   - systemctl enable --now vault-kms-proxy || exit 1
-  # kubeadm takes the flags and volumes of kube-apiserver from the ConfigMap kube-system/kubeadm-config.
+  # No kubeadm configuration is needed here, because kubeadm reads kube-apiserver's flags and
+  # volumes from the ConfigMap kube-system/kubeadm-config.
   - "${JOIN_COMMAND}"

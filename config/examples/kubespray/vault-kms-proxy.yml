@@ -1,7 +1,9 @@
-# Prepares the control plane nodes of a Kubespray cluster. Run it before cluster.yml, with the same inventory.
-# See docs/get-started/kubespray.md.
+# Prepares the control plane nodes of a Kubespray cluster. Run it before cluster.yml, with the same
+# inventory. See docs/get-started/kubespray.md.
 #
-# Add files/vault-kms-proxy.deb, files/ca.pem, and the AppRole credentials of each node.
+# Before you run it, put the package in files/vault-kms-proxy.deb and Vault's CA certificate in
+# files/ca.pem. Put each node's AppRole credentials in the inventory directory, as
+# credentials/NODE.role-id and credentials/NODE.secret-id.
 - name: Install vault-kms-proxy and the EncryptionConfiguration
   hosts: kube_control_plane
   become: true
@@ -9,12 +11,13 @@
   any_errors_fatal: true
   vars:
     has_apiserver: "{{ existing.results[0].stat.exists }}"
-    has_our_file: "{{ existing.results[1].stat.exists }}"
+    has_kms_encryption_config: "{{ existing.results[1].stat.exists }}"
     has_static_key: "{{ existing.results[2].stat.exists }}"
     encryption_config: "{{ lookup('file', vault_kms_proxy_encryption_config) | from_yaml }}"
     providers: "{{ encryption_config.resources[0].providers | map('first') | list }}"
   tasks:
-    # Kubespray creates this group at run time, so an inventory does not have to define it.
+    # The inventory may not define the group k8s_cluster, because Kubespray creates it at run time.
+    # Create it here too, or Ansible would not load the variables in group_vars/k8s_cluster.
     - name: Load the variables of the group k8s_cluster
       ansible.builtin.group_by:
         key: k8s_cluster
@@ -30,11 +33,13 @@
         - /etc/kubernetes/ssl/secrets_encryption.yaml
       register: existing
 
-    # The first provider encrypts. If it changed now, the other kube-apiservers could not read what this one writes.
+    # kube-apiserver encrypts with the first provider. If the first provider changed before every
+    # kube-apiserver had the KMS provider, a Secret written by one kube-apiserver could be
+    # unreadable to the others.
     - name: Check that an existing cluster keeps its first provider
       vars:
         allowed: "{{ ['aescbc', 'aesgcm', 'secretbox'] if has_static_key else ['identity'] }}"
-      when: has_apiserver and not has_our_file
+      when: has_apiserver and not has_kms_encryption_config
       ansible.builtin.assert:
         that: providers[0] in allowed
         fail_msg: >-
@@ -42,7 +47,7 @@
           so nothing was installed. Follow "Encrypt an existing cluster" in docs/get-started/kubespray.md.
         quiet: true
 
-    - name: Check that Kubespray has given kube-apiserver the flags before any node encrypts
+    - name: Check that kube-apiserver has --encryption-provider-config before any node encrypts
       when: has_apiserver and providers[0] == 'kms'
       ansible.builtin.command: >-
         grep encryption-provider-config=/etc/kubernetes/encryption/config.yaml /etc/kubernetes/manifests/kube-apiserver.yaml
@@ -81,7 +86,7 @@
         validate: vault-kms-proxy check --file-only --config %s
       notify: Reload the daemon
 
-    - name: Install the AppRole credentials of the node
+    - name: Install the node's AppRole credentials
       ansible.builtin.copy:
         src: "{{ inventory_dir }}/credentials/{{ inventory_hostname }}.{{ item }}"
         dest: /etc/vault-kms-proxy/{{ item }}
@@ -94,30 +99,34 @@
     - name: Apply the configuration
       ansible.builtin.meta: flush_handlers
 
-    - name: Start the daemon and its timer
+    # This also starts and enables vault-kms-proxy-reencrypt.timer.
+    - name: Start the daemon
       ansible.builtin.systemd_service:
         name: vault-kms-proxy
         enabled: true
         state: started
 
-    # Without a working daemon, `kubeadm init` fails and a join hangs.
+    # Fail early if the daemon does not work. Otherwise, `kubeadm init` or `kubeadm join` would time
+    # out later.
     - name: Check that the node can use the Transit key
       ansible.builtin.command: vault-kms-proxy check --online
       register: check
       changed_when: false
-      # Between two rollouts, the daemon reports drift. If that is the only failure, it must not block the next rollout.
+      # An existing cluster is encrypted in two steps: first encryption-1-read.yaml, then
+      # encryption-2-write.yaml. In between, the `encryption` check fails because encryption is only
+      # half enabled. If that is the only failure, ignore it, so that the second step can run.
       failed_when:
         - check.rc != 0
         - "not ('FAIL encryption:' in check.stdout and 'Failed checks: 1.' in check.stdout)"
 
-    # Kubespray sets the owner of this directory.
+    # Do not set `owner` here, because Kubespray manages it.
     - name: Create /etc/kubernetes
       ansible.builtin.file:
         path: /etc/kubernetes
         state: directory
         mode: "0755"
 
-    - name: Create the directory of the EncryptionConfiguration
+    - name: Create the directory for the EncryptionConfiguration
       ansible.builtin.file:
         path: /etc/kubernetes/encryption
         state: directory
@@ -130,7 +139,7 @@
         dest: /etc/kubernetes/encryption/config.yaml
         owner: root
         mode: "0600"
-      # The file may contain a static key.
+      # Hide the diff, because the file may contain a static encryption key.
       diff: false
 
   handlers:

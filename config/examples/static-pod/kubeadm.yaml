@@ -1,4 +1,4 @@
-# For `kubeadm init --config`. Add your own settings to both documents.
+# Pass this file to `kubeadm init --config`. Add your own settings to both YAML documents.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 patches:

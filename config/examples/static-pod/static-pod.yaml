@@ -1,5 +1,6 @@
-# Runs the daemon as a static pod, which kubelet starts without kube-apiserver. Install this file on every control plane
-# node as /etc/kubernetes/manifests/vault-kms-proxy.yaml. See docs/get-started/static-pod.md.
+# Runs the daemon as a static pod, which kubelet starts without kube-apiserver. Install this file on
+# every control plane node as /etc/kubernetes/manifests/vault-kms-proxy.yaml. See
+# docs/get-started/static-pod.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -9,7 +10,8 @@ metadata:
     component: vault-kms-proxy
     tier: control-plane
 spec:
-  # The pod network and the cluster's DNS depend on kube-apiserver.
+  # Use the host's network and DNS, because the pod network and the cluster's DNS depend on
+  # kube-apiserver.
   hostNetwork: true
   dnsPolicy: Default
   priorityClassName: system-node-critical
@@ -27,7 +29,8 @@ spec:
         - /usr/bin/vault-kms-proxy
         - serve
         - --config=/etc/vault-kms-proxy/vault-plugin.yaml
-      # Do not probe /readyz. It depends on Vault, so an outage would restart every daemon.
+      # Do not probe /readyz. It depends on Vault, so kubelet would restart every daemon during a
+      # Vault outage.
       livenessProbe:
         exec:
           command:
@@ -39,13 +42,15 @@ spec:
         timeoutSeconds: 10 # the command gives up after 6 seconds
         failureThreshold: 6
       resources:
-        requests: { cpu: 50m, memory: 64Mi } # no CPU limit, because throttling would slow down the control plane
+        # There is no CPU limit, because throttling would slow down the control plane.
+        requests: { cpu: 50m, memory: 64Mi }
       securityContext:
         runAsUser: 0 # the directories for the socket and the state belong to root
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
-        # The client key belongs to kube-apiserver's user. Do not use DAC_READ_SEARCH instead: it also allows
-        # open_by_handle_at(2), which reaches files outside the mounts.
+        # DAC_OVERRIDE is needed to read the client certificate's private key, which
+        # kube-apiserver's user owns. Do not use DAC_READ_SEARCH instead, because it also allows
+        # open_by_handle_at(2) to open files outside the mounts.
         capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
         seccompProfile: { type: RuntimeDefault }
       volumeMounts:
@@ -55,15 +60,17 @@ spec:
         - { name: pki-cert, mountPath: /etc/kubernetes/pki/apiserver-etcd-client.crt, readOnly: true }
         - { name: pki-key, mountPath: /etc/kubernetes/pki/apiserver-etcd-client.key, readOnly: true }
   volumes:
-    # Mount the directory, here and in kube-apiserver's pod. The daemon creates a new socket at every start.
+    # Mount the directory rather than the socket, both here and in kube-apiserver's pod, because the
+    # daemon creates a new socket each time it starts.
     - name: socket
       hostPath: { path: /run/vault-kms-proxy, type: DirectoryOrCreate }
     - name: config
       hostPath: { path: /etc/vault-kms-proxy, type: Directory }
     - name: state
       hostPath: { path: /var/lib/vault-kms-proxy, type: DirectoryOrCreate }
-    # Only these two files, because their directory also contains the keys of the CAs. kubeadm renews them in place, so
-    # the pod sees a renewed certificate. Keep `type: File`, which makes kubelet wait until the files exist.
+    # Mount only these two files, because their directory also contains the CAs' private keys.
+    # kubeadm renews the files in place, so the pod sees a renewed certificate. Keep `type: File`,
+    # which makes kubelet wait until the files exist.
     - name: pki-cert
       hostPath: { path: /etc/kubernetes/pki/apiserver-etcd-client.crt, type: File }
     - name: pki-key

@@ -1,14 +1,17 @@
-# A machine configuration patch for the control plane nodes of Talos 1.14. It runs the daemon, and mounts the daemon's
-# socket in kube-apiserver. It has not been tested on Talos. See docs/get-started/static-pod.md.
+# A machine configuration patch for the control plane nodes of Talos 1.14. It runs the daemon, and
+# mounts the daemon's socket in kube-apiserver. It has not been tested on Talos. See
+# docs/get-started/static-pod.md.
 #
-# Only the deprecated cluster.apiServer can mount a volume, and Talos rejects it together with KubeAPIServerConfig.
+# Only the deprecated cluster.apiServer section can mount a volume. Talos rejects a configuration
+# that has both that section and KubeAPIServerConfig, so this patch deletes KubeAPIServerConfig.
 apiVersion: v1alpha1
 kind: KubeAPIServerConfig
 $patch: delete
 ---
 cluster:
   apiServer:
-    image: registry.k8s.io/kube-apiserver:v1.36.0 # set this to the Kubernetes version of your cluster
+    # Set this to the Kubernetes version of your cluster.
+    image: registry.k8s.io/kube-apiserver:v1.36.0
     extraArgs:
       encryption-provider-config-automatic-reload: "true"
     extraVolumes:
@@ -24,13 +27,16 @@ contents: |
   keyNames: [prod-1]
   transitPath: kms
   addr: [https://vault.example:8200] # every Vault node, or the load balancer
-  vaultCACert: /etc/vault-kms-proxy/ca.pem # remove this line if a public CA signed Vault's certificate
+  # Remove vaultCACert if a public CA signed Vault's certificate.
+  vaultCACert: /etc/vault-kms-proxy/ca.pem
   clientCert: /system/secrets/kubernetes/kube-apiserver/etcd-client.crt
   clientKey: /system/secrets/kubernetes/kube-apiserver/etcd-client.key
   auth: { cert: { mount: kms-prod-1 } }
-  socket: { mode: "0660", group: "65534" } # kube-apiserver's group; every member can decrypt every Secret
+  # 65534 is kube-apiserver's group. Every member of that group can decrypt every Secret.
+  socket: { mode: "0660", group: "65534" }
   watchConfig: true # reload when this file changes
-  # Keeps Secrets usable while Vault is down. docs/outage-protection.md describes the security trade-off.
+  # Outage protection keeps Secrets usable while Vault is down. See docs/outage-protection.md for
+  # the trade-offs.
   outage: { enabled: true }
 ---
 apiVersion: v1alpha1
@@ -53,7 +59,8 @@ pod:
       component: vault-kms-proxy
       tier: control-plane
   spec:
-    # The pod network and the cluster's DNS depend on kube-apiserver.
+    # Use the host's network and DNS, because the pod network and the cluster's DNS depend on
+    # kube-apiserver.
     hostNetwork: true
     dnsPolicy: Default
     priorityClassName: system-node-critical
@@ -71,7 +78,8 @@ pod:
           - /usr/bin/vault-kms-proxy
           - serve
           - --config=/etc/vault-kms-proxy/vault-plugin.yaml
-        # Do not probe /readyz. It depends on Vault, so an outage would restart every daemon.
+        # Do not probe /readyz. It depends on Vault, so kubelet would restart every daemon during a
+        # Vault outage.
         livenessProbe:
           exec:
             command:
@@ -83,13 +91,15 @@ pod:
           timeoutSeconds: 10 # the command gives up after 6 seconds
           failureThreshold: 6
         resources:
-          requests: { cpu: 50m, memory: 64Mi } # no CPU limit, because throttling would slow down the control plane
+          # There is no CPU limit, because throttling would slow down the control plane.
+          requests: { cpu: 50m, memory: 64Mi }
         securityContext:
           runAsUser: 0 # the directories for the socket and the state belong to root
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
-          # The client key belongs to kube-apiserver's user. Do not use DAC_READ_SEARCH instead: it also allows
-          # open_by_handle_at(2), which reaches files outside the mounts.
+          # DAC_OVERRIDE is needed to read the client certificate's private key, which
+          # kube-apiserver's user owns. Do not use DAC_READ_SEARCH instead, because it also allows
+          # open_by_handle_at(2) to open files outside the mounts.
           capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
           seccompProfile: { type: RuntimeDefault }
         volumeMounts:
@@ -97,7 +107,8 @@ pod:
           - { name: config, mountPath: /etc/vault-kms-proxy, readOnly: true }
           - { name: state, mountPath: /var/lib/vault-kms-proxy }
           - { name: pki, mountPath: /system/secrets/kubernetes/kube-apiserver, readOnly: true }
-    # Do not add `type` to these volumes. kubelet would check it in its own container, which does not see these paths.
+    # Do not add `type` to these volumes. kubelet would check the type in its own container, where
+    # these paths do not exist.
     volumes:
       - name: socket
         hostPath: { path: /run/vault-kms-proxy }
@@ -105,6 +116,7 @@ pod:
         hostPath: { path: /etc/vault-kms-proxy }
       - name: state
         hostPath: { path: /var/lib/vault-kms-proxy }
-      # Do not mount single files here. If Talos has not written a file yet, containerd creates a directory in its place.
+      # Do not mount single files here. If Talos has not written a file yet, containerd creates a
+      # directory in its place.
       - name: pki
         hostPath: { path: /system/secrets/kubernetes/kube-apiserver }

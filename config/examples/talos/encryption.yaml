@@ -1,4 +1,5 @@
-# The EncryptionConfiguration of a new cluster, as a machine configuration patch. Apply it after remove-static-key.yaml.
+# The EncryptionConfiguration of a new cluster, as a machine configuration patch. Apply it after
+# remove-static-key.yaml.
 apiVersion: v1alpha1
 kind: KubeEtcdEncryptionConfig
 config:
@@ -8,5 +9,7 @@ config:
       providers:
         - kms:
             apiVersion: v2
-            name: vault-v2 # stored with every object: do not change it
+            # Do not change this name. It is stored in every encrypted object, and is needed to
+            # decrypt the object.
+            name: vault-v2
             endpoint: unix:///run/vault-kms-proxy/kms.sock

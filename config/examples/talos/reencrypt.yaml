@@ -1,5 +1,10 @@
-# Re-encrypts objects after a key rotation, and checks for drift. Apply it with kubectl. It replaces the systemd timer of
-# the packages, and has the same access: cluster-admin, and all of etcd. See docs/get-started/static-pod.md.
+# Re-encrypts objects after a key rotation, and checks for drift.
+# Drift means that the control plane no longer matches the encryption that you enabled. See
+# docs/operate/drift.md.
+#
+# Apply this file with kubectl. The CronJob replaces the systemd timer in the .deb and .rpm
+# packages. Like the timer, it has cluster-admin privileges and full access to etcd. See
+# docs/get-started/static-pod.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -19,7 +24,7 @@ spec:
             - { key: node-role.kubernetes.io/control-plane, effect: NoSchedule }
           hostNetwork: true # etcd and the daemon's admin port are reached at 127.0.0.1
           dnsPolicy: Default
-          automountServiceAccountToken: false # `reencrypt` accepts only a client certificate
+          automountServiceAccountToken: false # `reencrypt` supports only client certificates
           enableServiceLinks: false
           restartPolicy: Never
           containers:
@@ -39,7 +44,8 @@ spec:
                 runAsUser: 0
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
-                capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } # the keys belong to kube-apiserver's user
+                # DAC_OVERRIDE is needed to read kube-apiserver's private keys.
+                capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
                 seccompProfile: { type: RuntimeDefault }
               volumeMounts:
                 - { name: socket, mountPath: /run/vault-kms-proxy, readOnly: true }
@@ -52,8 +58,9 @@ spec:
               hostPath: { path: /run/vault-kms-proxy }
             - name: config
               hostPath: { path: /etc/vault-kms-proxy }
-            # Not the daemon's state directory. A daemon that has seen one result expects a new one every hour, but the
-            # next Job may run on another node.
+            # Do not use the daemon's state directory here. Once a daemon finds a Job's result
+            # there, it expects a new result every hour, but the next Job may run on another node.
+            # The first node would then appear to have missed its scans.
             - name: state
               emptyDir: {}
             - name: kubeconfig
@@ -61,8 +68,9 @@ spec:
             - name: pki
               hostPath: { path: /system/secrets/kubernetes/kube-apiserver }
 ---
-# A Talos node has no admin.conf. kube-apiserver's client certificate for kubelets is in the group system:masters, so this
-# kubeconfig refers to it, and contains no secret.
+# A Talos node has no admin.conf. This kubeconfig uses kube-apiserver's kubelet client certificate
+# instead, because that certificate is in the group system:masters. The kubeconfig contains only
+# paths, and no secret.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,203 +1,215 @@
-//! The keys of the configuration file, the shape of their values, and their defaults.
+//! The schema of the configuration file: its YAML keys, the types of their values, and their
+//! defaults.
 
 use figment::value::{Dict, Value};
 
-/// A key of the configuration file.
+/// A key in the configuration file.
 #[derive(Debug)]
 pub(in crate::config) struct Key {
     pub(in crate::config) name: &'static str,
-    pub(in crate::config) shape: Shape,
+    pub(in crate::config) value_type: ValueType,
     pub(in crate::config) default: Option<&'static str>,
 }
 
+/// The kind of value that a key accepts.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::config) enum Shape {
+pub(in crate::config) enum ValueType {
     /// A single value.
-    Text,
+    Scalar,
     /// A single value that must not appear in messages.
     Secret,
-    /// A list of values, or a single one.
-    Texts,
-    Block(&'static [Key]),
-    /// Names that the operator chooses, each with a block that has these keys.
-    Named(&'static [Key]),
-    /// Like [`Shape::Texts`], but the items can also be blocks with these keys.
-    TextsOrBlocks(&'static [Key]),
+    /// A list of values. A single value is accepted as a list with one item.
+    List,
+    /// A mapping with these keys.
+    Mapping(&'static [Key]),
+    /// A mapping whose keys are names that the operator chooses, as in `clusters`. Each value is a
+    /// mapping with these keys.
+    NamedMappings(&'static [Key]),
+    /// Like [`ValueType::List`], but the items can also be mappings with these keys.
+    MixedList(&'static [Key]),
 }
 
-use Shape::{Block, Named, Secret, Text, Texts, TextsOrBlocks};
+use ValueType::{List, Mapping, MixedList, NamedMappings, Scalar, Secret};
 
-const fn key(name: &'static str, shape: Shape) -> Key {
-    Key { name, shape, default: None }
+const fn key(name: &'static str, value_type: ValueType) -> Key {
+    Key { name, value_type, default: None }
 }
 
-/// A single value with a default.
-const fn preset(name: &'static str, default: &'static str) -> Key {
-    Key { name, shape: Text, default: Some(default) }
+/// Declares a single-valued key that has a default.
+const fn with_default(name: &'static str, default: &'static str) -> Key {
+    Key { name, value_type: Scalar, default: Some(default) }
 }
 
-/// The settings and blocks that only a restart can change.
-pub(in crate::config) const NEED_RESTART: &[&str] =
+/// The settings and mappings that cannot be changed by a reload.
+pub(in crate::config) const REQUIRES_RESTART: &[&str] =
     &["socket", "admin", "traces", "log.format", "stateDir"];
 
-pub(in crate::config) const FILE: &[Key] = &[
-    key("keyNames", TextsOrBlocks(KEK)),
-    // In a file without `clusters`, the keys from `addr` to `auth` describe the only cluster.
-    key("addr", Texts),
-    key("namespace", Text),
-    key("transitPath", Text),
-    key("vaultCACert", Text),
-    key("clientCert", Text),
-    key("clientKey", Text),
-    key("tlsServerName", Text),
-    key("allowPlaintext", Text),
+/// The top-level keys.
+pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
+    key("keyNames", MixedList(KEK_KEYS)),
+    // In a file without `clusters`, the keys from `addr` to `auth` describe the only Vault cluster.
+    key("addr", List),
+    key("namespace", Scalar),
+    key("transitPath", Scalar),
+    key("vaultCACert", Scalar),
+    key("clientCert", Scalar),
+    key("clientKey", Scalar),
+    key("tlsServerName", Scalar),
+    key("allowPlaintext", Scalar),
     key("token", Secret),
-    key("tokenFile", Text),
+    key("tokenFile", Scalar),
     key("roleID", Secret),
-    key("roleIDFile", Text),
+    key("roleIDFile", Scalar),
     key("secretID", Secret),
-    key("secretIDFile", Text),
-    key("authPath", Text),
-    key("auth", Block(AUTH)),
-    key("clusters", Named(CLUSTER)),
-    key("socket", Block(SOCKET)),
-    key("rotation", Block(&[preset("refresh", "20s"), preset("activationDelay", "60s")])),
-    key("write", Block(&[preset("format", "named")])),
-    key("status", Block(&[preset("grace", "120s")])),
-    key("outage", Block(OUTAGE)),
-    key("legacy", Block(&[key("key", Text)])),
-    key("admin", Block(ADMIN)),
-    key("log", Block(&[preset("level", "info"), preset("format", "text")])),
-    key("traces", Block(&[key("endpoint", Text), preset("sampleRatio", "1.0")])),
-    preset("shutdownGrace", "10s"),
-    preset("reloadTimeout", "15s"),
-    preset("watchConfig", "false"),
-    key("retired", Texts),
-    key("stateDir", Text),
+    key("secretIDFile", Scalar),
+    key("authPath", Scalar),
+    key("auth", Mapping(AUTH)),
+    key("clusters", NamedMappings(CLUSTER_KEYS)),
+    key("socket", Mapping(SOCKET)),
+    key(
+        "rotation",
+        Mapping(&[with_default("refresh", "20s"), with_default("activationDelay", "60s")]),
+    ),
+    key("write", Mapping(&[with_default("format", "named")])),
+    key("status", Mapping(&[with_default("grace", "120s")])),
+    key("outage", Mapping(OUTAGE)),
+    key("legacy", Mapping(&[key("key", Scalar)])),
+    key("admin", Mapping(ADMIN)),
+    key("log", Mapping(&[with_default("level", "info"), with_default("format", "text")])),
+    key("traces", Mapping(&[key("endpoint", Scalar), with_default("sampleRatio", "1.0")])),
+    with_default("shutdownGrace", "10s"),
+    with_default("reloadTimeout", "15s"),
+    with_default("watchConfig", "false"),
+    key("retired", List),
+    key("stateDir", Scalar),
 ];
 
-const KEK: &[Key] = &[
-    key("name", Text),
-    key("transitKey", Text),
-    key("mount", Text),
-    key("transitPath", Text),
-    key("namespace", Text),
-    key("cluster", Text),
-    key("epoch", Text),
-    key("activeVersion", Text),
+/// The YAML keys of an item in `keyNames`, which describes one KEK.
+const KEK_KEYS: &[Key] = &[
+    key("name", Scalar),
+    key("transitKey", Scalar),
+    key("mount", Scalar),
+    key("transitPath", Scalar),
+    key("namespace", Scalar),
+    key("cluster", Scalar),
+    key("epoch", Scalar),
+    key("activeVersion", Scalar),
 ];
 
-pub(in crate::config) const CLUSTER: &[Key] = &[
-    key("addr", Texts),
-    key("namespace", Text),
-    key("transitPath", Text),
-    key("vaultCACert", Text),
-    key("clientCert", Text),
-    key("clientKey", Text),
-    key("tlsServerName", Text),
-    key("allowPlaintext", Text),
-    key("auth", Block(AUTH)),
+/// The keys of an entry in `clusters`.
+pub(in crate::config) const CLUSTER_KEYS: &[Key] = &[
+    key("addr", List),
+    key("namespace", Scalar),
+    key("transitPath", Scalar),
+    key("vaultCACert", Scalar),
+    key("clientCert", Scalar),
+    key("clientKey", Scalar),
+    key("tlsServerName", Scalar),
+    key("allowPlaintext", Scalar),
+    key("auth", Mapping(AUTH)),
 ];
 
 const AUTH: &[Key] = &[
-    key("namespace", Text),
+    key("namespace", Scalar),
     key("token", Secret),
-    key("tokenFile", Text),
-    key("appRole", Block(APP_ROLE)),
-    key("kubernetes", Block(SIGNED_TOKEN)),
-    key("jwt", Block(SIGNED_TOKEN)),
-    key("cert", Block(&[key("role", Text), key("mount", Text)])),
-    key("userpass", Block(USERPASS)),
+    key("tokenFile", Scalar),
+    key("appRole", Mapping(APP_ROLE)),
+    key("kubernetes", Mapping(JWT_AUTH)),
+    key("jwt", Mapping(JWT_AUTH)),
+    key("cert", Mapping(&[key("role", Scalar), key("mount", Scalar)])),
+    key("userpass", Mapping(USERPASS)),
 ];
 
 const APP_ROLE: &[Key] = &[
     key("roleID", Secret),
-    key("roleIDFile", Text),
+    key("roleIDFile", Scalar),
     key("secretID", Secret),
-    key("secretIDFile", Text),
-    key("mount", Text),
+    key("secretIDFile", Scalar),
+    key("mount", Scalar),
 ];
 
-/// The keys of the login methods `kubernetes` and `jwt`.
-const SIGNED_TOKEN: &[Key] = &[key("role", Text), key("tokenFile", Text), key("mount", Text)];
+/// The keys of the `kubernetes` and `jwt` auth methods.
+const JWT_AUTH: &[Key] = &[key("role", Scalar), key("tokenFile", Scalar), key("mount", Scalar)];
 
 const USERPASS: &[Key] = &[
-    key("username", Text),
+    key("username", Scalar),
     key("password", Secret),
-    key("passwordFile", Text),
-    key("mount", Text),
+    key("passwordFile", Scalar),
+    key("mount", Scalar),
 ];
 
 const SOCKET: &[Key] = &[
-    preset("path", "/run/vault-kms-proxy/kms.sock"),
-    preset("mode", "0600"),
-    key("owner", Text),
-    key("group", Text),
-    preset("sharedDirectory", "false"),
+    with_default("path", "/run/vault-kms-proxy/kms.sock"),
+    with_default("mode", "0600"),
+    key("owner", Scalar),
+    key("group", Scalar),
+    with_default("sharedDirectory", "false"),
 ];
 
 const OUTAGE: &[Key] = &[
-    preset("enabled", "false"),
-    preset("maxAge", "12h"),
-    preset("testInterval", "60s"),
-    preset("sealKeyFile", "/run/vault-kms-proxy-seal/key"),
+    with_default("enabled", "false"),
+    with_default("maxAge", "12h"),
+    with_default("testInterval", "60s"),
+    with_default("sealKeyFile", "/run/vault-kms-proxy-seal/key"),
 ];
 
-const ADMIN: &[Key] = &[Key { name: "listen", shape: Texts, default: Some("127.0.0.1:9480") }];
+const ADMIN: &[Key] = &[Key { name: "listen", value_type: List, default: Some("127.0.0.1:9480") }];
 
-/// The defaults of `keys`.
+/// Returns the default values of `keys`.
 pub(in crate::config) fn defaults(keys: &[Key]) -> Dict {
-    let default = |key: &Key| match key.shape {
-        Block(keys) => Some(Value::from(defaults(keys))),
+    let default = |key: &Key| match key.value_type {
+        Mapping(keys) => Some(Value::from(defaults(keys))),
         _ => key.default.map(Value::from),
     };
-    let set = keys.iter().filter_map(|key| Some((key.name.to_owned(), default(key)?)));
-    // Omit empty blocks: `settings` would treat an empty `auth` as written by the operator.
-    set.filter(|(_, value)| value.as_dict().is_none_or(|block| !block.is_empty())).collect()
+    let entries = keys.iter().filter_map(|key| Some((key.name.to_owned(), default(key)?)));
+    // Omit empty mappings. Otherwise, the `settings` module would treat a mapping without defaults,
+    // such as `auth`, as if the operator had written it.
+    entries.filter(|(_, value)| value.as_dict().is_none_or(|mapping| !mapping.is_empty())).collect()
 }
 
-/// Finds the key that is spelled most like `name`.
-pub(in crate::config) fn closest(keys: &'static [Key], name: &str) -> Option<&'static str> {
-    let wanted = loose(name);
+/// Finds the key that `name` is most likely a misspelling of, if any is close enough.
+pub(in crate::config) fn closest_key(keys: &'static [Key], name: &str) -> Option<&'static str> {
+    let normalized = normalize(name);
     keys.iter()
-        .map(|key| (strsim::damerau_levenshtein(&loose(key.name), &wanted), key.name))
+        .map(|key| (strsim::damerau_levenshtein(&normalize(key.name), &normalized), key.name))
         .filter(|(distance, known)| *distance <= 1 + known.len() / 4)
         .min()
         .map(|(_, known)| known)
 }
 
 /// Whether two names are the same except for case, `_` and `-`.
-pub(in crate::config) fn is_like(known: &str, name: &str) -> bool {
-    loose(known) == loose(name)
+pub(in crate::config) fn is_same_name(known: &str, name: &str) -> bool {
+    normalize(known) == normalize(name)
 }
 
-fn loose(name: &str) -> String {
+/// Converts `name` to lowercase, and removes `_` and `-`.
+fn normalize(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, '_' | '-')).map(|c| c.to_ascii_lowercase()).collect()
 }
 
-// === impl Shape ===
+// === impl ValueType ===
 
-impl Shape {
-    /// Finds `name` in a block of this shape. Returns the name and shape of the key. `is_same`
-    /// compares a key of the schema with `name`.
+impl ValueType {
+    /// Looks up `name` among the keys of this mapping, and returns the key's canonical name and
+    /// value type. `matches` decides whether a key name in the schema equals `name`.
     pub(in crate::config) fn find(
         self,
         name: &str,
-        is_same: fn(&str, &str) -> bool,
+        matches: fn(&str, &str) -> bool,
     ) -> Option<(String, Self)> {
         match self {
-            Named(keys) => Some((name.to_owned(), Block(keys))),
+            NamedMappings(keys) => Some((name.to_owned(), Mapping(keys))),
             _ => {
-                let key = self.keys().iter().find(|key| is_same(key.name, name))?;
-                Some((key.name.to_owned(), key.shape))
+                let key = self.keys().iter().find(|key| matches(key.name, name))?;
+                Some((key.name.to_owned(), key.value_type))
             }
         }
     }
 
-    /// The keys of a block.
+    /// Returns the keys of a mapping, or an empty slice for any other type.
     pub(in crate::config) const fn keys(self) -> &'static [Key] {
         match self {
-            Block(keys) => keys,
+            Mapping(keys) => keys,
             _ => &[],
         }
     }

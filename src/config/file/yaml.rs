@@ -1,34 +1,36 @@
-//! Parses YAML with the events of serde-saphyr's parser. Unlike serde, the events contain
-//! positions, duplicate keys, and scalars as they were written.
+//! Parses YAML from the event stream of serde-saphyr's parser. Unlike deserializing with serde,
+//! this preserves positions, duplicate keys, and the original spelling of scalars.
 //!
-//! Scalars stay texts until `settings` reads them. A conversion to a number and back would change
-//! values such as `mode: 0660` or `roleID: 0123`.
+//! Scalars remain strings until the `settings` module interprets them. Converting them to numbers
+//! and back would corrupt values such as `mode: 0660` or `roleID: 0123`.
 
 use figment::value::{Dict, Value};
 use serde_saphyr::granit_parser::{Event, ParseResult, Parser, ScalarStyle, options};
 
-use super::schema::FILE;
-use crate::config::diagnostics::{Place, Problem};
-use crate::config::merged::join;
-use crate::config::report::{FileForm, Report};
+use super::schema::TOP_LEVEL_KEYS;
+use crate::config::diagnostics::{Location, Problem};
+use crate::config::merged::join_path;
+use crate::config::report::{FileFormat, Report};
 
-/// The most nested lists and blocks. A valid file has at most 5 levels.
+/// The nesting limit for lists and mappings. A valid file has at most 5 levels.
 const MAX_DEPTH: usize = 16;
 
-struct Reader<'r, 'a, E, A> {
+/// Builds a [`Value`] from parser events.
+struct Reader<'r, 'a, E, L> {
     events: E,
-    /// Converts a line and a column, both counted from 1, to a place.
-    at: A,
+    /// Converts a 1-based line and column to a location.
+    locate: L,
     report: &'r mut Report<'a>,
 }
 
-/// Parses one YAML document: the value at `path`. A missing value becomes an empty text. Notes in
-/// `report` where each value was written. `at` converts a line and a column, both counted from 1,
-/// to a place. Returns `None` after an error.
+/// Parses a YAML document as the value of the key `path`, and records the location of each value in
+/// `report`. A missing value becomes an empty string. Returns `None` after reporting an error.
+///
+/// `locate` converts a 1-based line and column to a location.
 pub(in crate::config) fn parse(
     text: &str,
     path: &str,
-    at: impl Fn(usize, usize) -> Place,
+    locate: impl Fn(usize, usize) -> Location,
     report: &mut Report<'_>,
 ) -> Option<Value> {
     let options = options! {
@@ -38,15 +40,15 @@ pub(in crate::config) fn parse(
         block_nesting_limit: MAX_DEPTH,
     };
     let events = Parser::new_from_str_with_options(text, options);
-    let mut reader = Reader { events, at, report };
+    let mut reader = Reader { events, locate, report };
     let mut root = None;
     loop {
-        let (event, place) = reader.event()?;
+        let (event, location) = reader.next_event()?;
         if event.is_node() {
-            root = Some(reader.value(event, place, path)?);
+            root = Some(reader.read_value(event, location, path)?);
         } else if matches!(event, Event::DocumentStart(..)) && root.is_some() {
-            let advice = "write everything in one document, and remove `---`";
-            return reader.error(place, "the file contains a second YAML document", advice);
+            let advice = "put everything in one document, and remove `---`";
+            return reader.error(location, "the file contains a second YAML document", advice);
         } else if event == Event::StreamEnd {
             return Some(root.unwrap_or_else(|| Value::from("")));
         }
@@ -55,28 +57,30 @@ pub(in crate::config) fn parse(
 
 // === impl Reader ===
 
-impl<'t, E: Iterator<Item = ParseResult<'t>>, A: Fn(usize, usize) -> Place> Reader<'_, '_, E, A> {
-    /// The next event and its place.
-    fn event(&mut self) -> Option<(Event<'t>, Place)> {
+impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
+    Reader<'_, '_, E, L>
+{
+    /// Reads the next event and its location.
+    fn next_event(&mut self) -> Option<(Event<'t>, Location)> {
         match self.events.next()? {
             Ok((event, span)) => {
-                let place = (self.at)(span.start.line(), span.start.col() + 1);
-                Some((event, place))
+                let location = (self.locate)(span.start.line(), span.start.col() + 1);
+                Some((event, location))
             }
             Err(error) => self.error(
-                (self.at)(error.marker().line(), error.marker().col() + 1),
+                (self.locate)(error.marker().line(), error.marker().col() + 1),
                 &format!("this is not valid YAML: {}", error.info()),
-                "correct this line or the one above it; indent with spaces, and put text with \
-                 special characters in quotes",
+                "correct this line or the one above it; indent with spaces, and quote values that \
+                 contain special characters",
             ),
         }
     }
 
     /// Reads the value at `path`, which begins with `event`.
-    fn value(&mut self, event: Event<'t>, place: Place, path: &str) -> Option<Value> {
+    fn read_value(&mut self, event: Event<'t>, location: Location, path: &str) -> Option<Value> {
         if event.tag().is_some_and(|tag| !tag.is_yaml_core_schema_tag("str")) {
-            let advice = "write the value without a tag; put text that begins with `!` in quotes";
-            return self.error(place, "tags (`!name`) are not supported", advice);
+            let advice = "remove the tag, or quote the value if it starts with `!`";
+            return self.error(location, "tags (`!name`) are not supported", advice);
         }
         match event {
             Event::Scalar(text, style, ..) => {
@@ -84,59 +88,73 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, A: Fn(usize, usize) -> Place> Read
                 if is_null && style == ScalarStyle::Plain {
                     return Some(Value::from(""));
                 }
-                // Messages about a single value point to the value, and others to the key.
-                self.report.places.set(path, place);
+                // Diagnostics about a scalar point to the value, so overwrite the location that was
+                // recorded for its key. Diagnostics about lists and mappings point to the key.
+                self.report.locations.set(path, location);
                 Some(Value::from(&*text))
             }
-            Event::SequenceStart(..) => {
-                let mut items = Vec::new();
-                loop {
-                    let (event, place) = self.event()?;
-                    if event == Event::SequenceEnd {
-                        return Some(Value::from(items));
-                    }
-                    let path = format!("{path}[{}]", items.len());
-                    self.report.places.set(&path, place.clone());
-                    items.push(self.value(event, place, &path)?);
-                }
-            }
-            Event::MappingStart(..) => {
-                let mut entries = Dict::new();
-                loop {
-                    let (event, place) = self.event()?;
-                    let name = match event {
-                        Event::MappingEnd => return Some(Value::from(entries)),
-                        Event::Scalar(name, ..) if !name.is_empty() => self.name(&name, path),
-                        _ => return self.error(place, "a key must be text", "write `key: value`"),
-                    };
-                    let path = join(path, &name);
-                    let earlier = self.report.places.of_key(&path);
-                    self.report.places.set(&path, place);
-                    if let Some(earlier) = earlier.filter(|_| entries.contains_key(&name)) {
-                        let what = format!("duplicate key, already written at {earlier}");
-                        self.report.error_unless_oracle(&path, what, "keep one of the two");
-                    }
-                    let (event, place) = self.event()?;
-                    entries.insert(name, self.value(event, place, &path)?);
-                }
-            }
+            Event::SequenceStart(..) => self.read_sequence(path),
+            Event::MappingStart(..) => self.read_mapping(path),
             _ => {
-                let advice = "write the value itself; put text that begins with `*` in quotes";
-                self.error(place, "aliases (`*name`) are not supported", advice)
+                let advice =
+                    "replace the alias with its value, or quote the value if it starts with `*`";
+                self.error(location, "aliases (`*name`) are not supported", advice)
             }
         }
     }
 
-    /// The name of a key in the block at `path`. The Oracle plugin ignores the case of its keys.
-    fn name(&self, written: &str, path: &str) -> String {
-        let is_oracle = self.report.form == FileForm::Oracle && path.is_empty();
-        let mut known = FILE.iter().map(|key| key.name).filter(|_| is_oracle);
-        known.find(|name| name.eq_ignore_ascii_case(written)).unwrap_or(written).to_owned()
+    /// Reads the items of the list at `path`, up to and including its end event.
+    fn read_sequence(&mut self, path: &str) -> Option<Value> {
+        let mut items = Vec::new();
+        loop {
+            let (event, location) = self.next_event()?;
+            if event == Event::SequenceEnd {
+                return Some(Value::from(items));
+            }
+            let item_path = format!("{path}[{}]", items.len());
+            self.report.locations.set(&item_path, location.clone());
+            items.push(self.read_value(event, location, &item_path)?);
+        }
     }
 
-    /// Reports an error after which the rest is not read.
-    fn error<T>(&mut self, place: Place, what: &str, advice: &str) -> Option<T> {
-        self.report.problems.push(Problem::error("", Some(place), what, advice));
+    /// Reads the entries of the mapping at `path`, up to and including its end event.
+    fn read_mapping(&mut self, path: &str) -> Option<Value> {
+        let mut entries = Dict::new();
+        loop {
+            let (key_event, key_location) = self.next_event()?;
+            let name = match key_event {
+                Event::MappingEnd => return Some(Value::from(entries)),
+                Event::Scalar(name, ..) if !name.is_empty() => self.canonical_name(&name, path),
+                _ => return self.error(key_location, "a key must be a string", "use `key: value`"),
+            };
+
+            let entry_path = join_path(path, &name);
+            let earlier = self.report.locations.find(&entry_path);
+            self.report.locations.set(&entry_path, key_location);
+            if let Some(earlier) = earlier.filter(|_| entries.contains_key(&name)) {
+                let message = format!("duplicate key, already set at {earlier}");
+                self.report.error_if_native_format(&entry_path, message, "remove one of them");
+            }
+
+            let (event, location) = self.next_event()?;
+            entries.insert(name, self.read_value(event, location, &entry_path)?);
+        }
+    }
+
+    /// Returns the name to use for a key in the mapping at `path`. The Oracle plugin ignores the
+    /// case of keys, so in [`FileFormat::Oracle`] a top-level key is converted to the schema's
+    /// spelling.
+    fn canonical_name(&self, name: &str, path: &str) -> String {
+        if self.report.format != FileFormat::Oracle || !path.is_empty() {
+            return name.to_owned();
+        }
+        let key = TOP_LEVEL_KEYS.iter().find(|key| key.name.eq_ignore_ascii_case(name));
+        key.map_or(name, |key| key.name).to_owned()
+    }
+
+    /// Reports an error that stops parsing. Always returns `None`.
+    fn error<T>(&mut self, location: Location, message: &str, advice: &str) -> Option<T> {
+        self.report.problems.push(Problem::error("", Some(location), message, advice));
         None
     }
 }

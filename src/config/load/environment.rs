@@ -1,28 +1,32 @@
-//! Values from environment variables.
+//! Reads configuration values from environment variables.
 //!
-//! `VAULT_KMS_PROXY_*` variables override the file. `__` separates the levels of a key path. Case
-//! and single underscores are ignored. So `VAULT_KMS_PROXY_KEY_NAMES=[kube, old]` sets `keyNames`.
-//! `VAULT_KMS_PROXY_SOCKET__MODE=0660` sets `socket.mode`. The variables of Vault, OpenBao, systemd and OpenTelemetry only set
-//! values that no other source sets. HTTP proxies can only be set by variables.
+//! `VAULT_KMS_PROXY_*` variables override the file. `__` separates the levels of nested settings.
+//! Case and single underscores are ignored. For example, `VAULT_KMS_PROXY_KEY_NAMES=[kube, old]`
+//! sets `keyNames`, and `VAULT_KMS_PROXY_SOCKET__MODE=0660` sets `socket.mode`.
+//!
+//! The standard variables of Vault, OpenBao, systemd and OpenTelemetry are fallbacks: they apply
+//! only to settings that no other source sets. HTTP proxies can be configured only through the
+//! environment.
 
 use figment::value::Value;
 
-use super::Single;
-use crate::config::diagnostics::{Place, Problem};
-use crate::config::file::schema::{FILE, Shape, closest, is_like};
-use crate::config::file::{conform, parse};
-use crate::config::merged::{Field, join};
+use super::Override;
+use crate::config::diagnostics::{Location, Problem};
+use crate::config::file::schema::{TOP_LEVEL_KEYS, ValueType, closest_key, is_same_name};
+use crate::config::file::{parse, validate};
+use crate::config::merged::{Field, join_path};
 use crate::config::report::Report;
-use crate::config::settings::FLAT_KEYS;
+use crate::config::settings::TOP_LEVEL_AUTH_KEYS;
 
 const PREFIX: &str = "VAULT_KMS_PROXY_";
 
-/// Variables with our prefix that set no key: the path of the configuration file, the variables of
-/// the test lab, and those that Kubernetes sets for a Service called `vault-kms-proxy`.
-const NOT_KEYS: &[&str] = &["CONFIG", "LAB_", "SERVICE_", "PORT"];
+/// Variables that start with [`PREFIX`] followed by one of these strings are not settings, and are
+/// ignored. `CONFIG` is the path to the configuration file, and `LAB_` is for the integration
+/// tests. Kubernetes injects `SERVICE_` and `PORT` variables for a Service named `vault-kms-proxy`.
+const IGNORED_PREFIXES: &[&str] = &["CONFIG", "LAB_", "SERVICE_", "PORT"];
 
-/// The settings that the variables of other tools can set. The first non-empty variable is used.
-const OTHERS: &[(&str, &[&str])] = &[
+/// The settings that fall back to other tools' variables. The first non-empty variable wins.
+const FALLBACKS: &[(&str, &[&str])] = &[
     ("addr", &["BAO_ADDR", "VAULT_ADDR"]),
     ("vaultCACert", &["BAO_CACERT", "VAULT_CACERT"]),
     ("namespace", &["BAO_NAMESPACE", "VAULT_NAMESPACE"]),
@@ -32,100 +36,134 @@ const OTHERS: &[(&str, &[&str])] = &[
     ("token", &["BAO_TOKEN", "VAULT_TOKEN"]),
     ("stateDir", &["STATE_DIRECTORY"]),
     ("traces.endpoint", &["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]),
-    // The schema has no key `proxy`, so a file cannot set it.
+    // The schema has no `proxy` key, so these cannot be set in the file.
     ("proxy.vault", &["BAO_PROXY_ADDR", "VAULT_PROXY_ADDR", "BAO_HTTP_PROXY", "VAULT_HTTP_PROXY"]),
     ("proxy.https", &["HTTPS_PROXY", "https_proxy"]),
     ("proxy.http", &["HTTP_PROXY", "http_proxy"]),
     ("proxy.none", &["NO_PROXY", "no_proxy"]),
 ];
 
-/// Reads the `VAULT_KMS_PROXY_*` variables.
-pub(super) fn own(environment: &[(String, String)], report: &mut Report<'_>) -> Vec<Single> {
-    let mut found: Vec<Single> = Vec::new();
-    let mut variables: Vec<_> = own_keys(environment).collect();
-    variables.sort_by_key(|(name, ..)| *name); // so that the order of the environment has no effect
-    for (name, text, key) in variables {
-        let place = Place::Environment(name.into());
-        let (path, shape) = match key {
-            Ok(key) => key,
+/// A `VAULT_KMS_PROXY_*` variable.
+pub(super) struct PrefixedVariable<'a> {
+    name: &'a str,
+    text: &'a str,
+    /// The dotted path and value type of the setting that the variable sets. If the variable
+    /// matches no setting, the error is advice for the operator.
+    pub(super) setting: Result<(String, ValueType), String>,
+}
+
+/// Reads and validates the `VAULT_KMS_PROXY_*` variables.
+pub(super) fn prefixed_overrides(
+    environment: &[(String, String)],
+    report: &mut Report<'_>,
+) -> Vec<Override> {
+    // Sort the variables, so that the result does not depend on the order of the environment.
+    let mut variables: Vec<_> = prefixed_variables(environment).collect();
+    variables.sort_by_key(|variable| variable.name);
+
+    let mut overrides: Vec<Override> = Vec::new();
+    for PrefixedVariable { name, text, setting } in variables {
+        let location = Location::Environment(name.into());
+        let (path, value_type) = match setting {
+            Ok(setting) => setting,
             Err(advice) => {
-                let what = "this variable matches no configuration key and is ignored";
-                report.problems.push(Problem::warning("", Some(place), what, advice));
+                let message = "this variable matches no configuration key and is ignored";
+                report.problems.push(Problem::warning("", Some(location), message, advice));
                 continue;
             }
         };
-        report.places.replace(&path, place.clone());
-        if let Some((.., earlier)) = found.iter().find(|(other, ..)| *other == path) {
-            let what = format!("duplicate key, already written at {earlier}");
-            report.error(&path, what, "keep one of the two");
+
+        report.locations.replace(&path, location.clone());
+        if let Some(earlier) = overrides.iter().find(|earlier| earlier.path == path) {
+            let message = format!("duplicate key, already set at {}", earlier.location);
+            report.error(&path, message, "remove one of them");
         }
-        // Lists and blocks are written as in YAML. Any other value is text.
-        let value = match text.starts_with(['[', '{']) {
-            true => parse(text, &path, |_, _| place.clone(), report),
-            false => Some(Value::from(text)),
+
+        // Lists and mappings are written in YAML flow syntax (`[a, b]`, `{a: b}`). Anything else is
+        // taken literally.
+        let parsed = if text.starts_with(['[', '{']) {
+            parse(text, &path, |_, _| location.clone(), report)
+        } else {
+            Some(Value::from(text))
         };
-        let value = value.and_then(|value| conform::value(report, value, shape, &path));
-        found.extend(value.map(|value| (path, value, place)));
+        if let Some(value) =
+            parsed.and_then(|value| validate::check_value(report, value, value_type, &path))
+        {
+            overrides.push(Override { path, value, location });
+        }
     }
-    found
+    overrides
 }
 
-/// The `VAULT_KMS_PROXY_*` variables: name, value, and the result of [`find`].
-pub(super) fn own_keys(
+/// Iterates over the `VAULT_KMS_PROXY_*` variables, skipping [`IGNORED_PREFIXES`].
+pub(super) fn prefixed_variables(
     environment: &[(String, String)],
-) -> impl Iterator<Item = (&str, &str, Result<(String, Shape), String>)> {
-    environment.iter().filter_map(|(name, value)| {
-        let upper = name.to_ascii_uppercase();
-        let key = upper.strip_prefix(PREFIX)?;
-        let is_other = NOT_KEYS.iter().any(|other| key.starts_with(other));
-        (!is_other).then(|| (name.as_str(), value.as_str(), find(key)))
+) -> impl Iterator<Item = PrefixedVariable<'_>> {
+    environment.iter().filter_map(|(name, text)| {
+        let uppercase = name.to_ascii_uppercase();
+        let suffix = uppercase.strip_prefix(PREFIX)?;
+        let is_ignored = IGNORED_PREFIXES.iter().any(|ignored| suffix.starts_with(ignored));
+        (!is_ignored).then(|| PrefixedVariable { name, text, setting: resolve_setting(suffix) })
     })
 }
 
-/// The path and shape of the key that a variable sets, or advice if the key does not exist.
-fn find(variable: &str) -> Result<(String, Shape), String> {
-    let (mut path, mut shape) = (String::new(), Shape::Block(FILE));
+/// Resolves a variable name, without its prefix, to the dotted path and value type of a setting. If
+/// the name matches no setting, the error is advice for the operator.
+fn resolve_setting(variable: &str) -> Result<(String, ValueType), String> {
+    let mut path = String::new();
+    let mut value_type = ValueType::Mapping(TOP_LEVEL_KEYS);
     for name in variable.to_ascii_lowercase().split("__") {
-        // Dots separate keys, so no variable can set a cluster with a dot in its name.
-        let found = shape.find(name, is_like).filter(|_| !name.contains('.'));
-        let Some((key, inner)) = found else {
-            return Err(closest(shape.keys(), name).map_or_else(
-                || "see docs/configuration.md for the names; `__` separates levels".into(),
+        // Path segments are joined with dots internally, so reject a segment that contains a dot.
+        // As a result, a variable cannot refer to an entry in `clusters` with a dot in its name.
+        let found = value_type.find(name, is_same_name).filter(|_| !name.contains('.'));
+        let Some((key, key_type)) = found else {
+            return Err(closest_key(value_type.keys(), name).map_or_else(
+                || "see docs/configuration.md for the valid names; `__` separates levels".into(),
                 |known| format!("did you mean `{known}`?"),
             ));
         };
-        (path, shape) = (join(&path, &key), inner);
+        path = join_path(&path, &key);
+        value_type = key_type;
     }
-    Ok((path, shape))
+    Ok((path, value_type))
 }
 
-/// Reads the variables of other tools, for settings that `root` does not have.
-pub(super) fn others(environment: &[(String, String)], root: &Field<'_>) -> Vec<Single> {
-    let value = |name: &&str| {
-        environment.iter().find(|(other, text)| other == name && !text.trim().is_empty())
+/// Reads the [`FALLBACKS`] variables for the settings that are not set in `root`.
+pub(super) fn fallbacks(environment: &[(String, String)], root: &Field<'_>) -> Vec<Override> {
+    let non_empty_variable = |wanted: &&str| {
+        environment.iter().find(|(name, text)| name == wanted && !text.trim().is_empty())
     };
     let is_set = |path: &str| root.get(path).is_some();
     let has_clusters = is_set("clusters");
     let has_certificate = is_set("clientCert") || is_set("clientKey");
     let has_method = |auth: Field<'_>| auth.entries().iter().any(|(name, _)| *name != "namespace");
-    let has_login = FLAT_KEYS.into_iter().any(is_set) || root.get("auth").is_some_and(has_method);
+    let has_auth =
+        TOP_LEVEL_AUTH_KEYS.into_iter().any(is_set) || root.get("auth").is_some_and(has_method);
 
-    let mut found: Vec<Single> = Vec::new();
-    for (path, names) in OTHERS {
-        let is_needed = match *path {
+    let mut overrides = Vec::new();
+    for (path, names) in FALLBACKS {
+        let applies = match *path {
             "addr" | "vaultCACert" | "namespace" | "tlsServerName" => !has_clusters,
-            // Do not combine a certificate and a key from different sources.
+            // Do not combine a certificate and a private key from different sources.
             "clientCert" | "clientKey" => !has_clusters && !has_certificate,
-            "token" => !has_clusters && !has_login,
+            "token" => !has_clusters && !has_auth,
             _ => true,
         };
-        let variable = names.iter().find_map(value).filter(|_| is_needed && !is_set(path));
-        if let Some((name, text)) = variable {
-            // systemd separates several folders by colons. Use the first one.
-            let text = if *path == "stateDir" { text.split(':').next() } else { Some(text.trim()) };
-            let value = Value::from(text.unwrap_or_default());
-            found.push(((*path).to_owned(), value, Place::Environment(name.as_str().into())));
+        if !applies || is_set(path) {
+            continue;
         }
+        let Some((name, text)) = names.iter().find_map(non_empty_variable) else { continue };
+
+        let value = match *path {
+            // systemd passes a colon-separated list of directories. Use the first one.
+            "stateDir" => text.split(':').next().unwrap_or_default(),
+            _ => text.trim(),
+        };
+        overrides.push(Override {
+            path: (*path).to_owned(),
+            value: Value::from(value),
+            location: Location::Environment(name.as_str().into()),
+        });
     }
-    found
+    overrides
 }

@@ -1,12 +1,15 @@
-//! How to log in to a cluster: one method in the block `auth`, or in top-level keys such as
-//! `tokenFile`. To add a method, extend [`METHODS`], and the keys in `config/file/schema.rs`.
+//! Settings for authenticating to a Vault cluster.
+//!
+//! Each Vault cluster uses exactly one auth method, configured either in the `auth` mapping or with
+//! top-level settings such as `tokenFile`. To add a method, extend [`METHODS`] and add its settings
+//! to `config/file/schema.rs`.
 
 use std::path::PathBuf;
 
 use secrecy::{ExposeSecret as _, SecretString};
 
 use crate::config::merged::Field;
-use crate::config::report::{FileKind, Report, shown};
+use crate::config::report::{AuthRequirement, FileKind, Report, printable};
 
 /// How the daemon gets a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,20 +17,21 @@ pub enum AuthSettings {
     /// A token from the configuration, or from a file that another process, such as Vault Agent,
     /// keeps up to date.
     Token(SecretSource),
+    /// A token obtained by logging in with an auth method.
     Login(Login),
 }
 
 /// A login request: `POST auth/<mount>/login` with `fields`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
-    /// The key of the method in the configuration, such as `appRole`. Metrics and logs use it too.
+    /// The method's configuration key, such as `appRole`. Metrics and logs use it too.
     pub method: &'static str,
-    /// The name of the method for messages.
+    /// The method's display name.
     pub title: &'static str,
-    /// The mount path under `auth/`, without slashes at its ends.
+    /// The mount path under `auth/`, without leading or trailing slashes.
     pub mount: String,
-    /// The fields by Vault's names. `username` is not sent in the body, but as the last part
-    /// of the path.
+    /// The request fields, named as in Vault's API. `username` is sent as the last segment of the
+    /// path rather than in the body.
     pub fields: Vec<(&'static str, SecretSource)>,
 }
 
@@ -36,31 +40,33 @@ pub struct Login {
 pub enum SecretSource {
     /// The value itself, from the configuration.
     Inline(SecretString),
-    /// A file that is read at each use. White space around the value is removed.
+    /// A file that is read on each use. Surrounding whitespace is trimmed.
     File(PathBuf),
 }
 
-/// A login method.
+/// The description of an auth method.
 struct Method {
-    /// The key in the block `auth`. In lower case, it is also Vault's default mount path.
+    /// The YAML key in the `auth` mapping. In lowercase, it is also Vault's default mount path.
     key: &'static str,
     title: &'static str,
-    inputs: &'static [Input],
+    fields: &'static [LoginField],
 }
 
-/// A field of the login request.
-struct Input {
+/// A field in the login request.
+struct LoginField {
     /// The name in Vault's API.
     name: &'static str,
-    /// The configuration keys: one for the value itself, and one for the path of a file that
-    /// contains the value. An empty text means that there is no such key.
+    /// The configuration keys that set this field, as
+    /// `[inline value, path to a file with the value]`. An empty string means that the field cannot
+    /// be set that way.
     keys: [&'static str; 2],
+    /// Whether the value is a secret.
     kind: FileKind,
-    otherwise: Otherwise,
+    if_missing: IfMissing,
 }
 
 /// What to do if the configuration has no value for a field.
-enum Otherwise {
+enum IfMissing {
     /// Log in without this field.
     Omit,
     /// Read the value from this file.
@@ -69,12 +75,12 @@ enum Otherwise {
     Reject,
 }
 
-use Otherwise::{File, Omit, Reject};
+use IfMissing::{File, Omit, Reject};
 
 const APP_ROLE: Method = Method {
     key: "appRole",
     title: "AppRole",
-    inputs: &[
+    fields: &[
         public("role_id", ["roleID", "roleIDFile"], Reject),
         secret("secret_id", ["secretID", "secretIDFile"], Omit),
     ],
@@ -82,14 +88,14 @@ const APP_ROLE: Method = Method {
 
 /// This method has no secret field, because Vault checks the client certificate of the connection.
 const CERT: Method =
-    Method { key: "cert", title: "TLS certificate", inputs: &[public("name", ["role", ""], Omit)] };
+    Method { key: "cert", title: "TLS certificate", fields: &[public("name", ["role", ""], Omit)] };
 
 const METHODS: &[Method] = &[
     APP_ROLE,
     Method {
         key: "kubernetes",
         title: "Kubernetes",
-        inputs: &[
+        fields: &[
             public("role", ["role", ""], Reject),
             secret("jwt", ["", "tokenFile"], File(SERVICE_ACCOUNT_TOKEN)),
         ],
@@ -97,185 +103,245 @@ const METHODS: &[Method] = &[
     Method {
         key: "jwt",
         title: "JWT",
-        inputs: &[secret("jwt", ["", "tokenFile"], Reject), public("role", ["role", ""], Omit)],
+        fields: &[secret("jwt", ["", "tokenFile"], Reject), public("role", ["role", ""], Omit)],
     },
     CERT,
     Method {
         key: "userpass",
         title: "Userpass",
-        inputs: &[
+        fields: &[
             public("username", ["username", ""], Reject),
             secret("password", ["password", "passwordFile"], Reject),
         ],
     },
 ];
 
-const fn public(name: &'static str, keys: [&'static str; 2], otherwise: Otherwise) -> Input {
-    Input { name, keys, kind: FileKind::Public, otherwise }
+/// Declares a login field whose value is not a secret.
+const fn public(name: &'static str, keys: [&'static str; 2], if_missing: IfMissing) -> LoginField {
+    LoginField { name, keys, kind: FileKind::Public, if_missing }
 }
 
-const fn secret(name: &'static str, keys: [&'static str; 2], otherwise: Otherwise) -> Input {
-    Input { name, keys, kind: FileKind::LoginSecret, otherwise }
+/// Declares a login field whose value is a secret.
+const fn secret(name: &'static str, keys: [&'static str; 2], if_missing: IfMissing) -> LoginField {
+    LoginField { name, keys, kind: FileKind::LoginSecret, if_missing }
 }
 
-/// The keys that configure a login at the top level, without a block `auth`.
-pub(in crate::config) const FLAT_KEYS: [&str; 6] =
+/// The settings that configure authentication at the top level without an `auth` mapping.
+pub(in crate::config) const TOP_LEVEL_AUTH_KEYS: [&str; 6] =
     ["token", "tokenFile", "roleID", "roleIDFile", "secretID", "secretIDFile"];
 
-/// Where a kubelet puts the service account token of a pod.
+/// Where the kubelet mounts a pod's service account token.
 const SERVICE_ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
-/// The role ID in the example files.
-const SAMPLE_ROLE_ID: &str = "5a3d7a2c-0f6b-4b8e-9f0e-0c5f1c1f7d11";
+/// The role ID in the example files. Finding it in a configuration means that the operator has not
+/// replaced it.
+const EXAMPLE_ROLE_ID: &str = "5a3d7a2c-0f6b-4b8e-9f0e-0c5f1c1f7d11";
 
-/// Reads how to log in to a cluster. `keys` is the cluster's block, or the top level of a file
-/// without `clusters`.
-pub(super) fn login(report: &mut Report<'_>, keys: &Field<'_>) -> AuthSettings {
-    // Nobody logs in with it: either the configuration is rejected, or the command needs no login.
-    let no_login = AuthSettings::Token(SecretSource::File(PathBuf::new()));
-    let is_flat = keys.path.is_empty();
-    let flat = |name: &str| keys.get(name).filter(|_| is_flat);
-    let flat_role = APP_ROLE.inputs.iter().flat_map(|input| input.keys).find_map(flat);
-    let mut found: Vec<Field<'_>> = ["token", "tokenFile"].into_iter().filter_map(flat).collect();
-    found.extend(flat_role.clone());
-    if let Some(auth) = keys.get("auth") {
-        let methods = METHODS.iter().map(|method| method.key);
-        let names = ["token", "tokenFile"].into_iter().chain(methods);
-        found.extend(names.filter_map(|name| auth.get(name)));
-    }
-    let Some((field, others)) = found.split_first() else {
-        // Like the Oracle plugin, log in with the client certificate if there is no other method.
-        if flat("clientCert").is_some() {
-            let mount = flat_mount(report, keys, &CERT);
-            return request(report, &CERT, keys, mount);
-        }
-        if report.needs_login {
-            let advice = match is_flat {
-                true => "write tokenFile, or roleID and secretIDFile",
-                false => "write tokenFile or appRole below auth",
-            };
-            report.error(&keys.below("auth"), "there is no login method", advice);
-        }
-        return no_login;
+/// Reads a Vault cluster's auth method. `cluster` is its entry in `clusters`, or the top level of a
+/// file without `clusters`.
+pub(super) fn read(report: &mut Report<'_>, cluster: &Field<'_>) -> AuthSettings {
+    let configured = configured_methods(cluster);
+    let Some((field, extra_methods)) = configured.split_first() else {
+        return read_implicit_method(report, cluster);
     };
-    for other in others {
-        let what = format!("this is a second login method, besides {}", field.path);
-        report.error(&other.path, what, "keep one of the two");
+    for extra in extra_methods {
+        let message = format!("only one auth method is allowed, but {} is also set", field.path);
+        report.error(&extra.path, message, "remove one of them");
     }
-    if !others.is_empty() {
-        return no_login;
+    if !extra_methods.is_empty() {
+        return placeholder();
     }
-    if flat_role.is_some() {
-        let mount = flat_mount(report, keys, &APP_ROLE);
-        return request(report, &APP_ROLE, keys, mount);
+
+    if top_level_app_role_key(cluster).is_some() {
+        let mount = read_top_level_mount(report, cluster, &APP_ROLE);
+        return read_login_request(report, &APP_ROLE, cluster, mount);
     }
     let name = field.path.rsplit('.').next().unwrap_or_default();
-    let Some(method) = METHODS.iter().find(|method| method.key == name) else {
-        return match name {
-            "token" => token(report, field),
-            _ => AuthSettings::Token(SecretSource::File(report.file(field, FileKind::LoginSecret))),
-        };
-    };
-    if let Some(auth_path) = flat("authPath") {
-        report.error(
-            &auth_path.path,
-            format!("it has no effect on {}", field.path),
-            format!("write {}.mount instead", field.path),
-        );
+    match METHODS.iter().find(|method| method.key == name) {
+        Some(method) => read_method_mapping(report, cluster, method, field),
+        None if name == "token" => read_inline_token(report, field),
+        None => AuthSettings::Token(SecretSource::File(
+            report.read_file_path(field, FileKind::LoginSecret),
+        )),
     }
-    if name == "kubernetes" {
-        report.warn(
-            &field.path,
-            "Vault asks a kube-apiserver to verify the token. If that kube-apiserver needs this \
-             daemon to start, neither can start without the other",
-            "use appRole, cert or jwt, unless Vault asks the kube-apiserver of another cluster",
-        );
-    }
-    if name == "cert" && keys.get("clientCert").is_none() {
-        let advice = "add clientCert and clientKey beside addr";
-        report.error(&field.path, "the login needs a client certificate", advice);
-    }
-    // The path may begin with `auth/`.
-    let mount = field.get("mount").and_then(|mount| report.vault_path(&mount));
-    let mount = mount.unwrap_or_else(|| method.key.to_lowercase());
-    request(report, method, field, mount.strip_prefix("auth/").unwrap_or(&mount).to_owned())
 }
 
-fn token(report: &mut Report<'_>, field: &Field<'_>) -> AuthSettings {
-    report.inline_secret(field, "tokenFile");
-    let token = field.text().trim();
-    // The token is sent in an HTTP header, so it must be printable ASCII. Quotation marks, `$` and
-    // braces remain from a shell or a template by mistake.
+/// Returns placeholder settings. They are never used to log in, because either the configuration is
+/// rejected or the command does not need to authenticate.
+fn placeholder() -> AuthSettings {
+    AuthSettings::Token(SecretSource::File(PathBuf::new()))
+}
+
+/// Whether `cluster` is the top level of the file rather than an entry in `clusters`.
+fn is_top_level(cluster: &Field<'_>) -> bool {
+    cluster.path.is_empty()
+}
+
+/// Looks up the setting `name`, but only if `cluster` is the top level of the file.
+fn top_level_key<'a>(cluster: &Field<'a>, name: &str) -> Option<Field<'a>> {
+    cluster.get(name).filter(|_| is_top_level(cluster))
+}
+
+/// Returns the first AppRole setting, such as `roleID`, that is set at the top level.
+fn top_level_app_role_key<'a>(cluster: &Field<'a>) -> Option<Field<'a>> {
+    APP_ROLE
+        .fields
+        .iter()
+        .flat_map(|field| field.keys)
+        .find_map(|name| top_level_key(cluster, name))
+}
+
+/// Returns one setting for each auth method that is configured.
+fn configured_methods<'a>(cluster: &Field<'a>) -> Vec<Field<'a>> {
+    const TOKEN_KEYS: [&str; 2] = ["token", "tokenFile"];
+
+    let mut fields: Vec<_> =
+        TOKEN_KEYS.iter().filter_map(|name| top_level_key(cluster, name)).collect();
+    fields.extend(top_level_app_role_key(cluster));
+    if let Some(auth) = cluster.get("auth") {
+        let names = TOKEN_KEYS.into_iter().chain(METHODS.iter().map(|method| method.key));
+        fields.extend(names.filter_map(|name| auth.get(name)));
+    }
+    fields
+}
+
+/// Handles a cluster for which no auth method is configured. If `clientCert` is set at the top
+/// level, the daemon logs in with that certificate, as the Oracle plugin does.
+fn read_implicit_method(report: &mut Report<'_>, cluster: &Field<'_>) -> AuthSettings {
+    if top_level_key(cluster, "clientCert").is_some() {
+        let mount = read_top_level_mount(report, cluster, &CERT);
+        return read_login_request(report, &CERT, cluster, mount);
+    }
+
+    if report.auth == AuthRequirement::Required {
+        let advice = if is_top_level(cluster) {
+            "set tokenFile, or roleID and secretIDFile"
+        } else {
+            "set tokenFile or appRole under auth"
+        };
+        report.error(&cluster.path_of("auth"), "no auth method is configured", advice);
+    }
+    placeholder()
+}
+
+/// Reads the `mapping` that configures `method`, such as `auth.jwt`. `cluster` is the enclosing
+/// Vault cluster's mapping.
+fn read_method_mapping(
+    report: &mut Report<'_>,
+    cluster: &Field<'_>,
+    method: &Method,
+    mapping: &Field<'_>,
+) -> AuthSettings {
+    if let Some(auth_path) = top_level_key(cluster, "authPath") {
+        report.error(
+            &auth_path.path,
+            format!("this setting has no effect on {}", mapping.path),
+            format!("set {}.mount instead", mapping.path),
+        );
+    }
+    if method.key == "kubernetes" {
+        report.warn(
+            &mapping.path,
+            "Vault calls a kube-apiserver to verify the token. If that kube-apiserver needs this \
+             daemon to start, neither can start without the other",
+            "use appRole, cert or jwt, unless Vault calls another cluster's kube-apiserver",
+        );
+    }
+    if method.key == "cert" && cluster.get("clientCert").is_none() {
+        let advice = "add clientCert and clientKey next to addr";
+        report.error(&mapping.path, "this auth method requires a client certificate", advice);
+    }
+
+    let path = mapping
+        .get("mount")
+        .and_then(|field| report.read_vault_path(&field))
+        .unwrap_or_else(|| method.key.to_lowercase());
+    // The `auth/` prefix is optional.
+    let mount = path.strip_prefix("auth/").unwrap_or(&path);
+    read_login_request(report, method, mapping, mount.to_owned())
+}
+
+fn read_inline_token(report: &mut Report<'_>, field: &Field<'_>) -> AuthSettings {
+    report.warn_inline_secret(field, "tokenFile");
+    let token = field.as_str().trim();
+    // The token is sent in an HTTP header, so it must be printable ASCII. Also reject quotation
+    // marks, `$` and braces, because they are left over from shell quoting or a template that was
+    // not expanded.
     let is_valid = |byte: u8| byte.is_ascii_graphic() && !b"\"'${}".contains(&byte);
     if !token.bytes().all(is_valid) {
-        let what = "the token contains characters that a Vault token cannot have";
-        report.error(&field.path, what, "copy it again, on one line");
+        let message = "the token contains characters that are not valid in a Vault token";
+        report.error(&field.path, message, "copy it again, on one line");
     }
     AuthSettings::Token(SecretSource::Inline(SecretString::from(token)))
 }
 
-/// Reads the fields of the login request from `keys`.
-fn request(
+/// Reads the fields of the login request from `mapping`.
+fn read_login_request(
     report: &mut Report<'_>,
     method: &Method,
-    keys: &Field<'_>,
+    mapping: &Field<'_>,
     mount: String,
 ) -> AuthSettings {
     let mut fields = Vec::new();
-    for Input { name, keys: [inline_key, file_key], kind, otherwise } in method.inputs {
-        let inline = keys.get(inline_key);
-        if let Some(file) = keys.get(file_key) {
+    for LoginField { name, keys: [inline_setting, file_setting], kind, if_missing } in method.fields
+    {
+        let inline = mapping.get(inline_setting);
+        if let Some(file) = mapping.get(file_setting) {
             if inline.is_some() {
-                let what = format!("both {inline_key} and {file_key} are set");
-                report.error(&file.path, what, "keep one of the two");
+                let message = format!("both {inline_setting} and {file_setting} are set");
+                report.error(&file.path, message, "remove one of them");
             }
-            fields.push((*name, SecretSource::File(report.file(&file, *kind))));
+            fields.push((*name, SecretSource::File(report.read_file_path(&file, *kind))));
         } else if let Some(inline) = inline {
             if *kind != FileKind::Public {
-                report.inline_secret(&inline, file_key);
+                report.warn_inline_secret(&inline, file_setting);
             }
-            if inline.text() == SAMPLE_ROLE_ID && report.needs_login {
+            if inline.as_str() == EXAMPLE_ROLE_ID && report.auth == AuthRequirement::Required {
                 let advice =
-                    "write that of your AppRole: `vault read auth/approle/role/ROLE/role-id`";
-                report.warn(&inline.path, "this is the role ID of the example files", advice);
+                    "use your own role ID, from `vault read auth/approle/role/ROLE/role-id`";
+                report.warn(&inline.path, "this is the role ID from the example files", advice);
             }
-            let value = SecretString::from(inline.text().trim());
+            let value = SecretString::from(inline.as_str().trim());
             fields.push((*name, SecretSource::Inline(value)));
-        } else if let File(path) = otherwise {
+        } else if let File(path) = if_missing {
             fields.push((*name, SecretSource::File(path.into())));
-        } else if matches!(otherwise, Reject) {
-            // For a secret, recommend the key that names a file.
-            let key = if *kind == FileKind::Public { inline_key } else { file_key };
-            let advice = format!("add {key}; docs/configuration.md describes every login");
-            report.error(&keys.below(key), "the login needs this setting", advice);
+        } else if matches!(if_missing, Reject) {
+            // For a secret, recommend the setting that takes the path to a file.
+            let key = if *kind == FileKind::Public { inline_setting } else { file_setting };
+            let advice = format!("add {key}; docs/configuration.md describes each auth method");
+            report.error(&mapping.path_of(key), "the auth method requires this setting", advice);
         }
     }
     AuthSettings::Login(Login { method: method.key, title: method.title, mount, fields })
 }
 
-/// Reads `authPath`. The Oracle plugin logs in at `<authPath>/approle/login` or
-/// `<authPath>/cert/login`.
-fn flat_mount(report: &mut Report<'_>, keys: &Field<'_>, method: &Method) -> String {
+/// Derives the mount path from `authPath`. This follows the Oracle plugin, which logs in at
+/// `<authPath>/approle/login` or `<authPath>/cert/login`.
+fn read_top_level_mount(report: &mut Report<'_>, cluster: &Field<'_>, method: &Method) -> String {
     let method = method.key.to_lowercase();
-    let Some(field) = keys.get("authPath") else { return method };
-    let Some(path) = report.vault_path(&field) else { return method };
-    let login = format!("{path}/{method}");
-    if let Some(mount) = login.strip_prefix("auth/") {
+    let Some(field) = cluster.get("authPath") else { return method };
+    let Some(path) = report.read_vault_path(&field) else { return method };
+    let login_path = format!("{path}/{method}");
+    if let Some(mount) = login_path.strip_prefix("auth/") {
         return mount.to_owned();
     }
-    let path = shown(&path);
+    let path = printable(&path);
     report.error(
         &field.path,
-        format!("the login path would be {path}/{method}, but Vault has all logins below auth/"),
-        format!("write auth/{path} for auth/{path}/{method}; for another mount use the block auth"),
+        format!(
+            "the login path would be {path}/{method}, but auth methods are mounted under auth/"
+        ),
+        format!(
+            "use auth/{path} for auth/{path}/{method}; for any other mount, use the auth block"
+        ),
     );
-    login
+    login_path
 }
 
 // === impl AuthSettings ===
 
 impl AuthSettings {
-    /// The key of the method in the configuration, which metrics and logs also use.
+    /// The method's configuration key, which metrics and logs also use.
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Token(SecretSource::Inline(_)) => "token",
@@ -284,7 +350,7 @@ impl AuthSettings {
         }
     }
 
-    /// The name of the method for messages.
+    /// The method's display name.
     pub const fn title(&self) -> &'static str {
         match self {
             Self::Token(SecretSource::Inline(_)) => "token",

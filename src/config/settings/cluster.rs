@@ -1,4 +1,5 @@
-//! Vault clusters: addresses, proxies, TLS and namespaces. [`auth`] reads how to log in.
+//! Settings for a Vault cluster: URLs, HTTP proxies, TLS and namespaces. The auth method is handled
+//! by [`auth`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,42 +11,43 @@ use super::auth::{self, AuthSettings};
 use super::names::ClusterName;
 use crate::config::KUBEADM_KEY;
 use crate::config::diagnostics::Problem;
-use crate::config::file::schema::CLUSTER;
+use crate::config::file::schema::CLUSTER_KEYS;
 use crate::config::merged::Field;
-use crate::config::report::{FileForm, FileKind, Report, shown};
+use crate::config::report::{FileFormat, FileKind, Report, printable};
 use crate::config::values::{has_valid_authority, is_loopback, port};
 
-/// A Vault cluster: servers that share their storage, and therefore tokens and keys.
+/// A Vault cluster: servers that share storage, and therefore have the same tokens and keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// The name in the file; `default` if the file has no `clusters`.
+    /// The configured name, or `default` if the file has no `clusters`.
     pub name: ClusterName,
-    /// The addresses in the file's order; never empty. Requests go to `<address>/v1/…`.
+    /// The URLs from the `addr` setting, in the order in which they are configured. Never empty.
+    /// Requests go to `<address>/v1/…`.
     pub addresses: Vec<Uri>,
-    /// The HTTP proxies. Addresses without one are reached directly.
+    /// The HTTP proxies. Addresses without a proxy are reached directly.
     pub proxies: Proxies,
-    /// The namespace of KEKs that set none; `None` is the root.
+    /// The default Vault namespace for key encryption keys (KEKs). `None` is the root namespace.
     pub namespace: Option<String>,
-    /// The namespace of the login; `None` is the root.
+    /// The namespace of the auth method. `None` is the root namespace.
     pub auth_namespace: Option<String>,
     pub tls: TlsSettings,
     pub auth: AuthSettings,
-    /// Whether `http://` is allowed for addresses other than loopback.
+    /// Whether `http://` is allowed for non-loopback addresses.
     pub allow_plaintext: bool,
 }
 
-/// Vault addresses, each with its HTTP proxy. All values compare equal, because proxies come from
-/// the environment of the process, which does not change.
+/// Pairs of a Vault address and its HTTP proxy. Any two `Proxies` compare equal, because proxies
+/// come from environment variables and so cannot change during a reload.
 #[derive(Clone, Debug, Default)]
 pub struct Proxies(pub Vec<(Uri, Intercept)>);
 
 /// TLS settings for the connection to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct TlsSettings {
-    /// The PEM file of the certificate authorities; `None` uses the built-in public ones.
+    /// The PEM file with the CA certificates to trust. `None` uses the built-in public CAs.
     pub ca_file: Option<PathBuf>,
     pub client: Option<ClientIdentity>,
-    /// The name in the server's certificate, if it is not the host of the address.
+    /// The name in the server's certificate, if it differs from the host in the address.
     pub server_name: Option<String>,
 }
 
@@ -57,123 +59,148 @@ pub struct ClientIdentity {
     pub key_file: PathBuf,
 }
 
-/// A cluster, and what [`super::keyring`] needs to read its KEKs.
-pub(super) struct Cluster {
+/// A Vault cluster's settings, plus the default Transit mount that [`super::keyring`] applies to
+/// the cluster's KEKs.
+pub(super) struct ParsedCluster {
     pub(super) settings: Arc<ClusterSettings>,
-    /// The mount of KEKs that set none.
+    /// The default Transit mount path for KEKs.
     pub(super) mount: String,
 }
 
-/// The mount that both Vault's documentation and the Oracle plugin use.
+/// The default Transit mount path. Vault's documentation and the Oracle plugin use the same one.
 const DEFAULT_MOUNT: &str = "transit";
 
 // === impl ClusterSettings ===
 
 impl ClusterSettings {
-    /// The HTTP proxy for `address`, if there is one.
+    /// Returns the HTTP proxy for `address`, if there is one.
     pub fn proxy(&self, address: &Uri) -> Option<&Intercept> {
         self.proxies.0.iter().find(|(proxied, _)| proxied == address).map(|(_, proxy)| proxy)
     }
 
-    /// The key of the client certificate, if that is the login.
-    pub fn login_key(&self) -> Option<&Path> {
-        let is_login = matches!(&self.auth, AuthSettings::Login(login) if login.method == "cert");
-        self.tls.client.as_ref().filter(|_| is_login).map(|client| client.key_file.as_path())
+    /// Returns the path to the client certificate's private key, if the `cert` auth method is used.
+    pub fn cert_auth_key_file(&self) -> Option<&Path> {
+        let uses_cert_auth =
+            matches!(&self.auth, AuthSettings::Login(login) if login.method == "cert");
+        self.tls.client.as_ref().filter(|_| uses_cert_auth).map(|client| client.key_file.as_path())
     }
 }
 
-/// Reads all clusters, in the file's order. A file without `clusters` describes one cluster,
-/// called `default`.
-pub(super) fn clusters(report: &mut Report<'_>, root: &Field<'_>) -> Vec<Cluster> {
-    let Some(block) = root.get("clusters") else {
-        let name = ClusterName::try_new("default").expect("it follows the rules of names");
-        return vec![cluster(report, root, root, name)];
+/// Reads all Vault clusters, in the order in which they are configured. A file without `clusters`
+/// describes a single cluster named `default`.
+pub(super) fn read_clusters(report: &mut Report<'_>, root: &Field<'_>) -> Vec<ParsedCluster> {
+    let Some(clusters_mapping) = root.get("clusters") else {
+        let name = ClusterName::try_new("default").expect("`default` is a valid name");
+        return vec![read_cluster(report, root, root, name)];
     };
-    let flat = CLUSTER.iter().map(|key| key.name).chain(auth::FLAT_KEYS).chain(["authPath"]);
-    for field in flat.filter_map(|key| root.get(key)) {
+
+    let top_level_keys = CLUSTER_KEYS
+        .iter()
+        .map(|key| key.name)
+        .chain(auth::TOP_LEVEL_AUTH_KEYS)
+        .chain(["authPath"]);
+    for field in top_level_keys.filter_map(|key| root.get(key)) {
         let advice = format!("move it into a cluster: clusters.<name>.{}", field.path);
         report.error(&field.path, "this key cannot be used together with `clusters`", advice);
     }
-    let mut entries = block.entries();
-    entries.sort_by_cached_key(|(_, keys)| report.places.of_key(&keys.path));
+
+    let mut entries = clusters_mapping.entries();
+    entries.sort_by_cached_key(|(_, mapping)| report.locations.find(&mapping.path));
     if entries.is_empty() {
-        let advice = "write a name and, below it, addr and auth";
-        report.error(&block.path, "there is no cluster", advice);
+        let advice = "add a cluster name, with addr and auth nested under it";
+        report.error(&clusters_mapping.path, "no clusters are configured", advice);
     }
+
     let mut clusters = Vec::new();
-    for (name, keys) in entries {
+    for (name, mapping) in entries {
         match ClusterName::try_new(name) {
-            Ok(name) => clusters.push(cluster(report, root, &keys, name)),
+            Ok(name) => clusters.push(read_cluster(report, root, &mapping, name)),
             Err(error) => {
-                report.error(&keys.path, error.to_string(), "give the cluster another name");
+                report.error(&mapping.path, error.to_string(), "rename the cluster");
             }
         }
     }
     clusters
 }
 
-fn cluster(
+/// Reads one Vault cluster. `mapping` is either its entry in `clusters` or the top level of the
+/// file.
+fn read_cluster(
     report: &mut Report<'_>,
     root: &Field<'_>,
-    keys: &Field<'_>,
+    mapping: &Field<'_>,
     name: ClusterName,
-) -> Cluster {
+) -> ParsedCluster {
     let allow_plaintext =
-        keys.get("allowPlaintext").is_some() && report.flag(keys, "allowPlaintext");
-    let addresses = addresses(report, keys, allow_plaintext);
-    let proxied = addresses.iter().filter_map(|it| Some((it.clone(), proxy(report, root, it)?)));
+        mapping.get("allowPlaintext").is_some() && report.read_boolean(mapping, "allowPlaintext");
+    let addresses = read_addresses(report, mapping, allow_plaintext);
+    let proxied = addresses
+        .iter()
+        .filter_map(|address| Some((address.clone(), select_proxy(report, root, address)?)));
     let proxies = Proxies(proxied.collect());
-    let namespace = keys.get("namespace").and_then(|field| report.namespace(&field));
-    let auth_namespace = match keys.get("auth.namespace") {
-        Some(field) => report.namespace(&field),
+
+    let namespace = mapping.get("namespace").and_then(|field| report.read_namespace(&field));
+    let auth_namespace = match mapping.get("auth.namespace") {
+        Some(field) => report.read_namespace(&field),
         None => namespace.clone(),
     };
-    let mount = keys.get("transitPath").and_then(|field| report.vault_path(&field));
+    let mount = mapping.get("transitPath").and_then(|field| report.read_vault_path(&field));
+
     let settings = ClusterSettings {
         name,
         addresses,
         proxies,
         namespace,
         auth_namespace,
-        tls: tls(report, keys),
-        auth: auth::login(report, keys),
-        allow_plaintext: allow_plaintext || report.form == FileForm::Oracle,
+        tls: read_tls(report, mapping),
+        auth: auth::read(report, mapping),
+        allow_plaintext: allow_plaintext || report.format == FileFormat::Oracle,
     };
-    // Only root can read kubeadm's key until the systemd unit starts the daemon for the first time.
-    if let (Some(client), Some(field)) = (&settings.tls.client, keys.get("clientKey"))
-        && settings.login_key() != Some(Path::new(KUBEADM_KEY))
+
+    // Check that the daemon's user can read the private key. Skip the check if the daemon logs in
+    // with kubeadm's apiserver-etcd-client.key. The daemon's user cannot read that file until the
+    // systemd unit grants access on its first start.
+    if let (Some(client), Some(field)) = (&settings.tls.client, mapping.get("clientKey"))
+        && settings.cert_auth_key_file() != Some(Path::new(KUBEADM_KEY))
     {
-        report.readability(&field.path, &client.key_file);
+        report.check_readable(&field.path, &client.key_file);
     }
-    Cluster {
+    ParsedCluster {
         settings: Arc::new(settings),
         mount: mount.unwrap_or_else(|| DEFAULT_MOUNT.to_owned()),
     }
 }
 
-fn addresses(report: &mut Report<'_>, keys: &Field<'_>, allow_plaintext: bool) -> Vec<Uri> {
-    let path = keys.below("addr");
-    let items = keys.get("addr").map(|list| list.items()).unwrap_or_default();
+/// Reads the URLs in a Vault cluster's `addr` setting, skipping duplicates.
+fn read_addresses(report: &mut Report<'_>, mapping: &Field<'_>, allow_plaintext: bool) -> Vec<Uri> {
+    let path = mapping.path_of("addr");
+    let items = mapping.get("addr").map(|list| list.items()).unwrap_or_default();
     if items.is_empty() {
         let advice =
-            "write the address of every node: addr: [https://vault-0:8200, https://vault-1:8200]";
-        report.error(&path, "there is no address", advice);
+            "list every Vault node, for example addr: [https://vault-0:8200, https://vault-1:8200]";
+        report.error(&path, "no address is configured", advice);
     }
+
     let mut addresses = Vec::new();
     for item in &items {
-        let Some(uri) = report.url(item, "https://vault.example:8200") else { continue };
-        let named = shown(item.text());
-        // An address may have a path, but with `/v1` it is the URL of a request.
+        let Some(uri) = report.read_url(item, "https://vault.example:8200") else { continue };
+        let quoted = printable(item.as_str());
+        // An address may have a path, but a path with `/v1` indicates an API URL that was pasted by
+        // mistake.
         if uri.path().ends_with("/v1") || uri.path().starts_with("/v1/") {
-            let what = format!("`{named}` contains `/v1`, which every request adds");
-            let advice = "write the address without it; mounts and namespaces have their own keys";
-            report.error(&item.path, what, advice);
+            let message =
+                format!("`{quoted}` contains `/v1`, which is added to every request automatically");
+            let advice =
+                "remove it from the address; mounts and namespaces have their own settings";
+            report.error(&item.path, message, advice);
         }
         if uri.scheme_str() == Some("http") && !allow_plaintext && !is_loopback(&uri) {
-            report.error_unless_oracle(
+            // In the Oracle plugin's file format, this is only a warning.
+            report.error_if_native_format(
                 &item.path,
-                format!("`{named}` sends tokens and keys over the network unencrypted"),
-                "write https://, or add `allowPlaintext: true` if the network encrypts the traffic",
+                format!("`{quoted}` sends tokens and keys over the network unencrypted"),
+                "use https://, or set `allowPlaintext: true` if the traffic is encrypted by other \
+                 means, such as WireGuard or IPsec",
             );
         }
         if !addresses.contains(&uri) {
@@ -183,25 +210,27 @@ fn addresses(report: &mut Report<'_>, keys: &Field<'_>, allow_plaintext: bool) -
     addresses
 }
 
-fn tls(report: &mut Report<'_>, keys: &Field<'_>) -> TlsSettings {
-    let ca_file = keys.get("vaultCACert").map(|field| report.file(&field, FileKind::Public));
-    let server_name = keys.get("tlsServerName").map(|field| {
-        let name = field.text();
+fn read_tls(report: &mut Report<'_>, mapping: &Field<'_>) -> TlsSettings {
+    let ca_file =
+        mapping.get("vaultCACert").map(|field| report.read_file_path(&field, FileKind::Public));
+    let server_name = mapping.get("tlsServerName").map(|field| {
+        let name = field.as_str();
         if rustls_pki_types::ServerName::try_from(name).is_err() {
-            let what = format!("`{}` is not a host name", shown(name));
-            let advice = "write the name in the server's certificate, without a port";
-            report.error(&field.path, what, advice);
+            let message = format!("`{}` is not a host name", printable(name));
+            let advice = "use the name in the server's certificate, without a port";
+            report.error(&field.path, message, advice);
         }
         name.to_owned()
     });
-    let client = match (keys.get("clientCert"), keys.get("clientKey")) {
+    let client = match (mapping.get("clientCert"), mapping.get("clientKey")) {
         (Some(cert), Some(key)) => Some(ClientIdentity {
-            cert_file: report.file(&cert, FileKind::Public),
-            key_file: report.file(&key, FileKind::Key),
+            cert_file: report.read_file_path(&cert, FileKind::Public),
+            key_file: report.read_file_path(&key, FileKind::PrivateKey),
         }),
-        (Some(one), None) | (None, Some(one)) => {
-            let advice = "write the same path for both if the file contains both";
-            report.error(&one.path, "clientCert and clientKey need each other", advice);
+        (Some(field), None) | (None, Some(field)) => {
+            let advice =
+                "if one file contains both the certificate and the key, use its path for both";
+            report.error(&field.path, "clientCert and clientKey must be set together", advice);
             None
         }
         (None, None) => None,
@@ -209,59 +238,75 @@ fn tls(report: &mut Report<'_>, keys: &Field<'_>) -> TlsSettings {
     TlsSettings { ca_file, client, server_name }
 }
 
-/// The HTTP proxy that the environment sets for a Vault address. As with Vault's own tools,
-/// `VAULT_PROXY_ADDR` has precedence over `HTTPS_PROXY` and `HTTP_PROXY`, and ignores `NO_PROXY`.
+/// Returns the HTTP proxy that the environment specifies for a Vault address. As in the Vault CLI,
+/// `VAULT_PROXY_ADDR` takes precedence over `HTTPS_PROXY` and `HTTP_PROXY`, and ignores `NO_PROXY`.
 /// Loopback addresses never use a proxy.
-fn proxy(report: &mut Report<'_>, root: &Field<'_>, vault: &Uri) -> Option<Intercept> {
+fn select_proxy(report: &mut Report<'_>, root: &Field<'_>, vault: &Uri) -> Option<Intercept> {
+    // `load::environment` stores the variables under `proxy`: `vault` is VAULT_PROXY_ADDR, `https`
+    // and `http` are HTTPS_PROXY and HTTP_PROXY, and `none` is NO_PROXY.
     let variables = root.get("proxy").filter(|_| !is_loopback(vault))?;
-    let exceptions = variables.text_of("none").unwrap_or_default();
+    let no_proxy = variables.get_str("none").unwrap_or_default();
     let variable = variables.get("vault").or_else(|| {
-        let of_scheme = variables.get(vault.scheme_str()?);
-        of_scheme.filter(|_| !is_excepted(exceptions, vault))
+        let for_scheme = variables.get(vault.scheme_str()?);
+        for_scheme.filter(|_| !bypasses_proxy(no_proxy, vault))
     })?;
-    let proxy = Matcher::builder().all(variable.text()).build().intercept(vault);
+
+    let parsed = Matcher::builder().all(variable.as_str()).build().intercept(vault);
     let is_usable = |proxy: &Intercept| {
         // `Matcher` has removed the user and the password. A remaining `@` is part of a password
-        // that was not percent-encoded.
-        let has_user = proxy.uri().authority().is_some_and(|a| a.as_str().contains('@'));
-        proxy.uri().scheme_str() == Some("http") && has_valid_authority(proxy.uri()) && !has_user
+        // that was not percent-encoded, so reject the URL.
+        let has_userinfo =
+            proxy.uri().authority().is_some_and(|authority| authority.as_str().contains('@'));
+        proxy.uri().scheme_str() == Some("http")
+            && has_valid_authority(proxy.uri())
+            && !has_userinfo
     };
-    let proxy = proxy.filter(is_usable);
+    let proxy = parsed.filter(is_usable);
     if proxy.is_none() {
         // The value is not shown, because it may contain a password.
         let problem = Problem::error(
             "",
-            report.places.of_key(&variable.path),
+            report.locations.find(&variable.path),
             "this is not the URL of an HTTP proxy",
-            "write http://proxy.example:3128 (https:// and socks5:// are not supported), with a \
-             percent-encoded USER:PASSWORD@ before the host if the proxy requires it",
+            "use a URL such as http://proxy.example:3128 (https:// and socks5:// are not \
+             supported), with a percent-encoded USER:PASSWORD@ before the host if the proxy \
+             requires it",
         );
+        // Report the variable once, not once per address.
         if !report.problems.contains(&problem) {
-            report.problems.push(problem); // once, not for each address
+            report.problems.push(problem);
         }
     }
     proxy
 }
 
-/// Whether `NO_PROXY` lists the host of `address`, as programs in Go read it: an entry with a port is
-/// only for this port, and `.domain` and `*.domain` are only for names below the domain.
-fn is_excepted(no_proxy: &str, address: &Uri) -> bool {
-    let is_it = |entry: &str| {
-        let (name, is_port) = match entry.rsplit_once(':') {
-            // An IPv6 address without a port has several colons, and no brackets around it.
-            Some((name, of)) if !name.contains(':') || name.ends_with(']') => {
-                (name, of == port(address).to_string())
-            }
-            _ => (entry, true),
-        };
-        let name = name.trim_matches(['[', ']']).trim_start_matches('*');
-        let is_domain = name
-            .strip_prefix('.')
-            .is_some_and(|name| address.host().is_some_and(|host| host.eq_ignore_ascii_case(name)));
-        let matcher = Matcher::builder().all("http://proxy").no(name).build();
-        is_port && !is_domain && (entry == "*" || matcher.intercept(address).is_none())
+/// Whether `address` matches an entry in the `NO_PROXY` list.
+fn bypasses_proxy(no_proxy: &str, address: &Uri) -> bool {
+    no_proxy
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+        .any(|entry| matches_no_proxy_entry(entry, address))
+}
+
+/// Matches one `NO_PROXY` entry by Go's rules: an entry with a port matches only that port, and
+/// `.domain` and `*.domain` match only subdomains.
+fn matches_no_proxy_entry(entry: &str, address: &Uri) -> bool {
+    let (entry_host, port_matches) = match entry.rsplit_once(':') {
+        // In a bare IPv6 address such as `fd00::1`, the last colon does not start a port.
+        Some((host, entry_port)) if !host.contains(':') || host.ends_with(']') => {
+            (host, entry_port == port(address).to_string())
+        }
+        _ => (entry, true),
     };
-    no_proxy.split(',').map(str::trim).filter(|entry| !entry.is_empty()).any(is_it)
+    let pattern = entry_host.trim_matches(['[', ']']).trim_start_matches('*');
+
+    // Unlike Go, `Matcher` also matches `.domain` against the domain itself, so exclude that case.
+    let is_domain_itself = pattern
+        .strip_prefix('.')
+        .is_some_and(|domain| address.host().is_some_and(|host| host.eq_ignore_ascii_case(domain)));
+    let matcher = Matcher::builder().all("http://proxy").no(pattern).build();
+    port_matches && !is_domain_itself && (entry == "*" || matcher.intercept(address).is_none())
 }
 
 // === impl Proxies ===
@@ -278,22 +323,24 @@ impl Eq for Proxies {}
 mod tests {
     use crate::config::{Sources, load};
 
-    /// The proxy for `address` with these environment variables.
+    /// Returns the HTTP proxy that is selected for `address` with these environment variables, or
+    /// "none" for a direct connection.
     fn proxy(address: &str, variables: &[(&str, &str)]) -> String {
-        let needed = [("KEY_NAMES", "kube"), ("ADDR", address), ("TOKEN_FILE", "/nowhere/token")];
-        let needed = needed.map(|(key, value)| (format!("VAULT_KMS_PROXY_{key}"), value));
-        let others = variables.iter().map(|(name, value)| ((*name).to_owned(), *value));
-        let all = needed.into_iter().chain(others);
-        let environment = all.map(|(name, value)| (name, value.to_owned())).collect();
-        let loaded = load(&Sources { environment, ..Sources::default() });
-        let loaded = loaded.unwrap_or_else(|problems| panic!("{problems}"));
+        let required = [("KEY_NAMES", "kube"), ("ADDR", address), ("TOKEN_FILE", "/nowhere/token")]
+            .map(|(key, value)| (format!("VAULT_KMS_PROXY_{key}"), value.to_owned()));
+        let extra = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        let environment = required.into_iter().chain(extra).collect();
+        let loaded = load(&Sources { environment, ..Sources::default() })
+            .unwrap_or_else(|problems| panic!("{problems}"));
         let cluster = &loaded.settings.clusters[0];
         cluster.proxy(&cluster.addresses[0]).map_or("none".into(), |proxy| proxy.uri().to_string())
     }
 
     #[test]
-    fn proxies_are_chosen_as_vaults_tools_do() {
-        let (vault, p, q) = ("https://vault.corp:8200", "http://p:1/", "http://q:2/");
+    fn selects_the_same_proxy_as_the_vault_cli() {
+        let vault = "https://vault.corp:8200";
+        let p = "http://p:1/";
+        let q = "http://q:2/";
         for (address, variables, expected) in [
             (vault, &[("HTTPS_PROXY", p), ("HTTP_PROXY", q)][..], p),
             (vault, &[("https_proxy", "p:1")], p),
@@ -309,9 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy_excepts_names_addresses_and_networks() {
-        let (name, ip) = ("https://vault.corp:8200", "https://10.1.2.3:8200");
-        for (address, list, is_excepted) in [
+    fn no_proxy_matches_names_addresses_and_networks() {
+        let name = "https://vault.corp:8200";
+        let ip = "https://10.1.2.3:8200";
+        for (address, list, is_direct) in [
             (name, "other, vault.corp", true),
             (name, "corp", true),
             (name, ".corp", true),
@@ -330,7 +378,7 @@ mod tests {
             (ip, "10.1.0.0/24,::1", false),
         ] {
             let variables = [("HTTPS_PROXY", "http://p:1"), ("NO_PROXY", list)];
-            let expected = if is_excepted { "none" } else { "http://p:1/" };
+            let expected = if is_direct { "none" } else { "http://p:1/" };
             assert_eq!(proxy(address, &variables), expected, "{address} {list}");
         }
     }

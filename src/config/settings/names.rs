@@ -1,4 +1,4 @@
-//! The names of KEKs and clusters.
+//! Validated names for key encryption keys (KEKs) and Vault clusters.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,34 +7,37 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct KekName(Arc<str>);
 
-/// The name of a cluster. The same characters are allowed as in a [`KekName`].
+/// The name of a Vault cluster. The same characters are allowed as in a [`KekName`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClusterName(Arc<str>);
 
+/// The error for an invalid name. It holds the name, escaped and truncated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a valid name: write 1 to 128 letters, digits, `_`, `-` or `.`, \
-     beginning with a letter or a digit"
+    "`{0}` is not a valid name: use 1 to 128 letters, digits, `_`, `-` or `.`, \
+     starting with a letter or a digit"
 )]
 pub struct InvalidName(pub String);
 
+const MAX_NAME_LEN: usize = 128;
+
 // === impl KekName, ClusterName ===
 
-macro_rules! name {
+macro_rules! impl_name {
     ($name:ident) => {
         impl $name {
             /// Creates a name from `text`.
             ///
             /// # Errors
-            /// If `text` breaks the rules for names.
+            /// If `text` is not a valid name.
             pub fn try_new(text: &str) -> Result<Self, InvalidName> {
-                let is_start_valid = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-                let are_all_valid =
+                let has_valid_start = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+                let has_valid_chars =
                     text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
-                if is_start_valid && are_all_valid && text.len() <= 128 {
+                if has_valid_start && has_valid_chars && text.len() <= MAX_NAME_LEN {
                     Ok(Self(text.into()))
                 } else {
-                    Err(InvalidName(text.escape_default().take(128).collect()))
+                    Err(InvalidName(text.escape_default().take(MAX_NAME_LEN).collect()))
                 }
             }
 
@@ -51,8 +54,8 @@ macro_rules! name {
     };
 }
 
-name!(KekName);
-name!(ClusterName);
+impl_name!(KekName);
+impl_name!(ClusterName);
 
 #[cfg(test)]
 mod tests {

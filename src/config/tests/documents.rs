@@ -1,41 +1,43 @@
-//! The example files are valid, and docs/configuration.md is complete.
+//! Checks that the example files are valid and that docs/configuration.md is complete.
 
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::config::file::schema::{FILE, Key, Shape};
+use crate::config::file::schema::{Key, TOP_LEVEL_KEYS, ValueType};
 
-const STARTER: &str = include_str!("../../../config/vault-plugin.yaml");
-const EXAMPLE: &str = include_str!("../../../config/reference.yaml");
-const SEVERAL: &str = include_str!("../../../config/several-clusters.yaml");
-const REFERENCE: &str = include_str!("../../../docs/configuration.md");
+const STARTER_CONFIG: &str = include_str!("../../../config/vault-plugin.yaml");
+const REFERENCE_CONFIG: &str = include_str!("../../../config/reference.yaml");
+const MULTI_CLUSTER_CONFIG: &str = include_str!("../../../config/several-clusters.yaml");
+const DOCUMENTATION: &str = include_str!("../../../docs/configuration.md");
 
-/// An example file with another role ID, because its own is an error.
-fn example(text: &str) -> Case {
+/// Creates a test case from an example file. The role ID is replaced, because the one in the
+/// examples causes a warning.
+fn example_case(text: &str) -> Case {
     Case::yaml(&text.replace("5a3d7a2c", "00000000"))
 }
 
-/// All keys by their paths, as docs/configuration.md writes them.
-fn all(keys: &'static [Key], above: &str) -> BTreeMap<String, &'static Key> {
+/// Returns all configuration keys, indexed by their paths as spelled in docs/configuration.md.
+fn all_keys(keys: &'static [Key], prefix: &str) -> BTreeMap<String, &'static Key> {
     let mut found = BTreeMap::new();
     for key in keys {
-        let path = format!("{above}{}", key.name);
-        found.extend(match key.shape {
-            Shape::Block(keys) => all(keys, &format!("{path}.")),
-            Shape::Named(keys) => all(keys, &format!("{path}.<name>.")),
-            Shape::TextsOrBlocks(keys) => all(keys, &format!("{path}[].")),
-            Shape::Text | Shape::Secret | Shape::Texts => BTreeMap::new(),
+        let path = format!("{prefix}{}", key.name);
+        found.extend(match key.value_type {
+            ValueType::Mapping(keys) => all_keys(keys, &format!("{path}.")),
+            ValueType::NamedMappings(keys) => all_keys(keys, &format!("{path}.<name>.")),
+            ValueType::MixedList(keys) => all_keys(keys, &format!("{path}[].")),
+            ValueType::Scalar | ValueType::Secret | ValueType::List => BTreeMap::new(),
         });
         found.insert(path, key);
     }
     found
 }
 
-/// The rows in the tables of docs/configuration.md, by the settings that they describe. These are
-/// in the columns before `meaning`.
-fn documented() -> BTreeMap<&'static str, &'static str> {
-    let (mut rows, mut columns) = (BTreeMap::new(), 0);
-    for row in REFERENCE.lines() {
+/// Returns the table rows in docs/configuration.md, indexed by the settings that they describe. The
+/// settings are named in the columns before `meaning`.
+fn documented_rows() -> BTreeMap<&'static str, &'static str> {
+    let mut rows = BTreeMap::new();
+    let mut columns = 0;
+    for row in DOCUMENTATION.lines() {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         columns = match cells.iter().position(|cell| *cell == "meaning") {
             Some(header) => header,
@@ -49,29 +51,30 @@ fn documented() -> BTreeMap<&'static str, &'static str> {
 }
 
 #[test]
-fn the_starter_is_valid_without_warnings() {
-    assert_eq!(Case::yaml(STARTER).warnings(), Vec::<String>::new());
+fn the_starter_config_is_valid_without_warnings() {
+    assert_eq!(Case::yaml(STARTER_CONFIG).warnings(), Vec::<String>::new());
 }
 
 #[test]
-fn the_example_is_valid_without_warnings() {
-    let case = example(EXAMPLE);
+fn the_reference_config_is_valid_without_warnings() {
+    let case = example_case(REFERENCE_CONFIG);
     assert_eq!(case.warnings(), Vec::<String>::new());
     assert_eq!(case.accepted().settings.keyring.keks.len(), 2);
 }
 
 #[test]
-fn the_example_with_several_clusters_is_valid() {
-    let case = example(SEVERAL);
+fn the_multi_cluster_config_is_valid() {
+    let case = example_case(MULTI_CLUSTER_CONFIG);
     let warnings = case.warnings();
     assert!(warnings.len() == 1 && warnings[0].contains("activeVersion"), "{warnings:?}");
     assert_eq!(case.accepted().settings.clusters.len(), 2);
 }
 
 #[test]
-fn the_example_and_the_reference_show_the_defaults() {
-    let (rows, example) = (documented(), example(EXAMPLE).accepted().outline);
-    for (path, key) in all(FILE, "") {
+fn the_reference_config_and_the_docs_show_the_defaults() {
+    let rows = documented_rows();
+    let example = example_case(REFERENCE_CONFIG).accepted().redacted;
+    for (path, key) in all_keys(TOP_LEVEL_KEYS, "") {
         let Some(default) = key.default else { continue };
         assert_eq!(example.values[&path], default, "{path} in the example");
         assert!(rows[&*path].contains(&format!("| `{default}` |")), "{path}: {}", rows[&*path]);
@@ -79,24 +82,26 @@ fn the_example_and_the_reference_show_the_defaults() {
 }
 
 #[test]
-fn the_reference_has_exactly_the_existing_keys() {
-    // It describes the block `auth` only once.
+fn the_docs_list_exactly_the_keys_in_the_schema() {
+    // The documentation describes the `auth` mapping only once, so skip its copy in `clusters`.
     let is_repeated = |path: &String| path.starts_with("clusters.<name>.auth.");
-    let existing: Vec<String> = all(FILE, "").into_keys().filter(|it| !is_repeated(it)).collect();
-    assert_eq!(documented().into_keys().collect::<Vec<_>>(), existing);
+    let existing: Vec<String> =
+        all_keys(TOP_LEVEL_KEYS, "").into_keys().filter(|path| !is_repeated(path)).collect();
+    assert_eq!(documented_rows().into_keys().collect::<Vec<_>>(), existing);
 }
 
 #[test]
-fn the_examples_have_every_key() {
-    for (path, key) in all(FILE, "") {
-        let is_shown = EXAMPLE.contains(key.name) || SEVERAL.contains(key.name);
+fn the_examples_cover_every_key() {
+    for (path, key) in all_keys(TOP_LEVEL_KEYS, "") {
+        let is_shown =
+            REFERENCE_CONFIG.contains(key.name) || MULTI_CLUSTER_CONFIG.contains(key.name);
         assert!(is_shown, "no example shows `{path}`");
     }
 }
 
 #[test]
-fn the_reference_shows_the_real_error_messages() {
-    let mut blocks = REFERENCE.split("```");
+fn the_docs_show_the_real_error_messages() {
+    let mut blocks = DOCUMENTATION.split("```");
     let file = blocks.find(|block| block.contains("mod: '0660'")).unwrap();
     let printed = blocks.find(|block| block.starts_with("text\n")).unwrap();
     let file = file.strip_prefix("yaml\n").unwrap();

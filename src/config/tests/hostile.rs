@@ -1,4 +1,4 @@
-//! Random input never causes a panic, and messages never contain a secret.
+//! Property tests: arbitrary input never causes a panic, and diagnostics never contain a secret.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const SECRET: &str = "hvs.hunter2";
 
-const GOOD: &str = "\
+const VALID_CONFIG: &str = "\
 keyNames: [kube, { name: old, transitKey: k, epoch: 1 }]
 addr: [https://a:8200, https://b:8200]
 secretID: hvs.hunter2
@@ -19,42 +19,43 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn never_panics_on_any_text(text in "\\PC{0,200}") {
+    fn arbitrary_text_does_not_panic(text in "\\PC{0,200}") {
         let _ = Case::yaml(&text).load();
     }
 
     #[test]
-    fn never_panics_on_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = Case::new("vkp.yaml", bytes).load();
     }
 
     #[test]
-    fn a_damaged_file_never_reveals_its_secret(
-        at in 0..GOOD.len(),
+    fn a_corrupted_file_does_not_leak_secrets(
+        start in 0..VALID_CONFIG.len(),
         removed in 0..4_usize,
         added in "[\\[\\]{}:,#&*!|>'\"%@`?\\- \n\ta-z0-9./]{0,4}",
-        oracle: bool,
+        is_oracle: bool,
     ) {
-        let mut text = GOOD.to_owned();
-        text.replace_range(at..(at + removed).min(GOOD.len()), &added);
+        let mut text = VALID_CONFIG.to_owned();
+        text.replace_range(start..(start + removed).min(VALID_CONFIG.len()), &added);
         let mut case = Case::yaml(&text);
-        case.sources.form = if oracle { FileForm::Oracle } else { FileForm::Ours };
+        case.sources.format = if is_oracle { FileFormat::Oracle } else { FileFormat::Native };
         let output = match case.load() {
             Ok(loaded) => format!("{loaded:?}"),
             Err(problems) => format!("{problems}{problems:?}"),
         };
-        // If the key `secretID` itself is damaged, its value is not recognised as a secret.
+        // If the key `secretID` itself is corrupted, its value is not recognized as a secret, so
+        // the output may contain it.
         let key_is_intact = text.contains("\nsecretID: ") || text.contains("\nsecretID:");
         prop_assert!(!key_is_intact || !output.contains(SECRET), "{text}\n{output}");
     }
 
     #[test]
-    fn never_panics_on_any_variable(name in "[A-Za-z_]{0,30}", value in "\\PC{0,60}") {
-        let _ = Case::yaml(FLAT).env(&format!("VAULT_KMS_PROXY_{name}"), &value).load();
+    fn arbitrary_environment_variables_do_not_panic(name in "[A-Za-z_]{0,30}", value in "\\PC{0,60}") {
+        let _ = Case::yaml(MINIMAL).env(&format!("VAULT_KMS_PROXY_{name}"), &value).load();
     }
 
     #[test]
-    fn never_shows_the_password_of_an_address(
+    fn errors_redact_url_passwords(
         before in "[a-z:/@.?#\\[\\]0-9]{0,12}",
         after in "[a-z:/@.?#\\[\\]0-9]{0,12}",
     ) {

@@ -1,3 +1,5 @@
+//! How the file, environment variables and flags are combined.
+
 use std::time::Duration;
 
 use super::*;
@@ -6,17 +8,19 @@ use crate::config::settings::LogFormat;
 #[test]
 fn flags_override_the_environment_and_the_file() {
     let case = Case::yaml(&format!(
-        "{FLAT}socket: {{ path: /file.sock, mode: '0660' }}\nlog: {{ level: warn, format: json }}\n\
+        "{MINIMAL}socket: {{ path: /file.sock, mode: '0660' }}\nlog: {{ level: warn, format: json }}\n\
          shutdownGrace: 1s\nreloadTimeout: 1s\n"
     ))
     .env("VAULT_KMS_PROXY_SOCKET__PATH", "/env.sock")
     .env("VAULT_KMS_PROXY_LOG__LEVEL", "debug")
+    // Variable names ignore case and single underscores.
     .env("vault_kms_proxy_shutdowngrace", "2s")
     .env("VAULT_KMS_PROXY_KEY_NAMES", "[a, { name: b, transitKey: c }]")
     .env("VAULT_KMS_PROXY_ADDR", "[https://a, https://b]")
+    // `retired` is a list of KEK names. A single name must be accepted without a warning.
     .env("VAULT_KMS_PROXY_RETIRED", "older")
     .flags(Flags { socket: Some("/flag.sock".into()), ..Flags::default() });
-    let Loaded { settings, warnings, .. } = case.accepted();
+    let LoadedConfig { settings, warnings, .. } = case.accepted();
     assert_eq!(warnings, []);
     assert_eq!(settings.socket.path, Path::new("/flag.sock"));
     assert_eq!(settings.socket.mode, 0o660);
@@ -41,7 +45,7 @@ fn the_environment_can_change_a_named_cluster() {
 
 #[test]
 fn errors_name_the_variable_or_flag() {
-    let case = Case::yaml(FLAT)
+    let case = Case::yaml(MINIMAL)
         .env("VAULT_KMS_PROXY_SHUTDOWN_GRACE", "soon")
         .flags(Flags { log_format: Some("xml".into()), ..Flags::default() });
     let text = case.errors();
@@ -53,9 +57,11 @@ fn errors_name_the_variable_or_flag() {
 }
 
 #[test]
-fn warns_of_variables_that_match_no_key() {
-    let case = Case::yaml(FLAT)
+fn warns_about_unknown_environment_variables() {
+    let case = Case::yaml(MINIMAL)
         .env("VAULT_KMS_PROXY_SOKET__PATH", "/x")
+        // The rest cause no warning. Kubernetes injects the next two for a Service named
+        // vault-kms-proxy, and the last one is the path to the configuration file.
         .env("VAULT_KMS_PROXY_SERVICE_HOST", "10.0.0.1")
         .env("VAULT_KMS_PROXY_PORT_443_TCP", "tcp://10.0.0.1:443")
         .env("VAULT_KMS_PROXY_CONFIG", "/etc/x.yaml");
@@ -78,10 +84,10 @@ fn works_with_environment_variables_only() {
     case.sources.file = None;
     let settings = case.accepted().settings;
     let cluster = &settings.clusters[0];
-    assert_eq!(cluster.addresses, ["https://bao:8200"], "BAO_ comes first");
+    assert_eq!(cluster.addresses, ["https://bao:8200"], "BAO_ADDR overrides VAULT_ADDR");
     assert_eq!(cluster.namespace.as_deref(), Some("ops"));
     assert!(cluster.tls.client.is_some());
-    assert_eq!(described(&cluster.auth), "token hvs.hunter2");
+    assert_eq!(describe_auth(&cluster.auth), "token hvs.hunter2");
     let warnings = case.warnings();
     assert!(
         warnings[0].starts_with(
@@ -93,7 +99,7 @@ fn works_with_environment_variables_only() {
 }
 
 #[test]
-fn the_file_overrides_the_variables_of_vault() {
+fn the_file_overrides_vault_environment_variables() {
     let case = Case::yaml(
         "keyNames: [k]\naddr: https://file\ntokenFile: /t\nclientCert: /c\nclientKey: /k\n",
     )
@@ -103,28 +109,29 @@ fn the_file_overrides_the_variables_of_vault() {
     .env("VAULT_CACERT", "/ca");
     let cluster = &case.accepted().settings.clusters[0];
     assert_eq!(cluster.addresses, ["https://file"]);
-    assert_eq!(described(&cluster.auth), "token @/t");
+    assert_eq!(describe_auth(&cluster.auth), "token @/t");
     assert_eq!(cluster.tls.client.as_ref().unwrap().key_file, Path::new("/k"));
     assert_eq!(cluster.tls.ca_file.as_deref(), Some(Path::new("/ca")));
 
-    let structured =
+    // A file with `clusters` ignores these variables.
+    let with_clusters =
         "keyNames: [k]\nclusters: { a: { addr: https://a, auth: { tokenFile: /t } } }\n";
-    let case = Case::yaml(structured).env("VAULT_ADDR", "https://env").env("VAULT_TOKEN", "x");
+    let case = Case::yaml(with_clusters).env("VAULT_ADDR", "https://env").env("VAULT_TOKEN", "x");
     assert_eq!(case.accepted().settings.clusters[0].addresses, ["https://a"]);
 }
 
 #[test]
-fn opentelemetry_variables_turn_traces_on() {
-    let case = || Case::yaml(FLAT).env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://otel:4317");
+fn opentelemetry_variables_enable_tracing() {
+    let case = || Case::yaml(MINIMAL).env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://otel:4317");
     assert_eq!(case().accepted().settings.traces.unwrap().endpoint, "http://otel:4317");
-    // A variable for other programs must not prevent the start.
+    // The variable may be meant for another program, so a missing scheme is only a warning.
     let without_scheme =
-        Case::yaml(FLAT).env("OTEL_EXPORTER_OTLP_ENDPOINT", "otel:4317").accepted();
+        Case::yaml(MINIMAL).env("OTEL_EXPORTER_OTLP_ENDPOINT", "otel:4317").accepted();
     assert_eq!((without_scheme.settings.traces, without_scheme.warnings.len()), (None, 1));
     let case = case().env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://t:4318");
     assert_eq!(case.accepted().settings.traces.as_ref().unwrap().endpoint, "http://t:4318");
-    assert!(case.warnings()[0].contains("4318 is the port of OTLP over HTTP"));
-    let file = Case::yaml(&format!("{FLAT}traces: {{ endpoint: 'off' }}\n"))
+    assert!(case.warnings()[0].contains("4318 is the port for OTLP over HTTP"));
+    let file = Case::yaml(&format!("{MINIMAL}traces: {{ endpoint: 'off' }}\n"))
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://otel:4317");
     assert_eq!(file.accepted().settings.traces, None);
 }
@@ -133,16 +140,22 @@ fn opentelemetry_variables_turn_traces_on() {
 fn debug_output_contains_no_secret() {
     let case = Case::yaml("keyNames: [k]\naddr: https://v\nroleID: r\nsecretID: hunter2\n")
         .env("VAULT_TOKEN", "hunter3");
-    let shown = format!("{:?}", case.accepted());
-    assert!(!shown.contains("hunter2") && !shown.contains("hunter3"), "{shown}");
+    let debug = format!("{:?}", case.accepted());
+    assert!(!debug.contains("hunter2") && !debug.contains("hunter3"), "{debug}");
 }
 
+/// If an environment variable sets `keyNames`, `check` replaces the value with the running
+/// daemon's, because a reload does not pass the shell's variables to the daemon.
 #[test]
-fn keys_of_a_variable_are_compared_as_a_whole() {
-    let running = Case::yaml(FLAT).accepted().outline;
-    let case = Case::yaml(FLAT).env("VAULT_KMS_PROXY_KEY_NAMES", "[{ name: kube, transitKey: t }]");
-    let mut wanted = case.accepted().outline;
-    assert!(wanted.adopt("keyNames", &running), "another Transit key");
-    assert_eq!(wanted, running);
-    assert!(!wanted.adopt("keyNames", &running) && !wanted.adopt("addr", &running));
+fn copy_setting_for_key_names_also_copies_each_keks_settings() {
+    let running = Case::yaml(MINIMAL).accepted().redacted;
+    let case =
+        Case::yaml(MINIMAL).env("VAULT_KMS_PROXY_KEY_NAMES", "[{ name: kube, transitKey: t }]");
+    let mut from_shell = case.accepted().redacted;
+    assert!(from_shell.copy_setting("keyNames", &running), "the Transit key differs");
+    assert_eq!(from_shell, running);
+    assert!(
+        !from_shell.copy_setting("keyNames", &running)
+            && !from_shell.copy_setting("addr", &running)
+    );
 }

@@ -1,7 +1,9 @@
-//! Which kube-apiservers belong to a cluster, and what their nodes are called.
+//! Determines which kube-apiservers belong to a Kubernetes cluster, and the names of their nodes.
 //!
-//! A kube-apiserver is a member if it has a control plane Node, is in the EndpointSlice, or still renews its Lease. A
-//! stale Lease counts only in a cluster without control plane Nodes, where nothing else shows a server that is off.
+//! A kube-apiserver is a member if it has a control plane Node, is in the `kubernetes`
+//! EndpointSlice, or is still renewing its Lease. A stale Lease counts only if the cluster has no
+//! control plane Nodes. In such a cluster, the Lease is the only trace of a server that has been
+//! shut down.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +14,8 @@ use serde_json::Value;
 use crate::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes, items, text};
 use crate::encryption_config::hash;
 
-// With `resourceVersion=0`, kube-apiserver responds from its cache, which also works after a key was lost.
+// `resourceVersion=0` makes kube-apiserver respond from its cache, so these requests succeed even
+// if it can no longer decrypt the objects in etcd.
 const ENDPOINT_SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
                                ?labelSelector=kubernetes.io/service-name%3Dkubernetes\
                                &resourceVersion=0";
@@ -23,36 +26,44 @@ const MIRROR_PODS: &str = "/api/v1/namespaces/kube-system/pods\
                            ?labelSelector=component%3Dkube-apiserver&resourceVersion=0";
 
 /// The annotation in which kubeadm records the address of a kube-apiserver.
-const ADVERTISED: &str = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint";
+const ADVERTISE_ADDRESS_ANNOTATION: &str =
+    "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint";
 
 const DEFAULT_PORT: u16 = 6443;
 
-/// How long a kube-apiserver may write with the key of its last KMS v2 Status. It renews its Lease every ten seconds,
-/// so after this time without a renewal, even a frozen one cannot write with an old key.
-const KEY_LIFE: Duration = Duration::from_secs(180);
+/// How long a kube-apiserver may keep encrypting with the key ID from its last KMS v2 Status call.
+///
+/// A running kube-apiserver renews its Lease every ten seconds. If its Lease is older than this,
+/// the server has stopped or is frozen, and its key ID has expired too. Even if it resumes, it can
+/// no longer write with an old key.
+const KEY_ID_TTL: Duration = Duration::from_secs(180);
 
-/// The objects that show the members.
+/// The API objects from which the members are derived.
 #[derive(Debug, Default)]
 pub(super) struct Membership {
+    /// The addresses in the `kubernetes` EndpointSlice.
     endpoints: Vec<SocketAddr>,
     nodes: Vec<Node>,
     leases: Vec<Lease>,
 }
 
+/// A control plane Node.
 #[derive(Debug, Default)]
 struct Node {
     name: String,
-    /// The address of its kube-apiserver according to kubeadm.
+    /// The address of the node's kube-apiserver, as recorded by kubeadm.
     advertised: Option<SocketAddr>,
     ips: Vec<IpAddr>,
 }
 
+/// The Kubernetes Lease that a running kube-apiserver keeps renewing.
 #[derive(Debug)]
 struct Lease {
-    /// The SHA-256 of its name.
+    /// The SHA-256 of the Lease's name.
     hash: String,
     host: String,
-    /// How much older it is than the newest Lease. The clock of this machine is not used, because it may be wrong.
+    /// The time between this Lease's last renewal and the most recent renewal of any Lease.
+    /// Comparing Leases with each other avoids relying on the local clock, which may be wrong.
     age: Duration,
 }
 
@@ -65,16 +76,18 @@ pub(super) struct Responder<'a> {
 
 /// A member that has not responded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Absent {
-    /// The name of its node, or else its address.
+pub(crate) struct AbsentMember {
+    /// The node name, or the address if the node is unknown.
     pub(crate) name: String,
-    /// Whether it may only be frozen, and could resume writing with an old key.
+    /// Whether the server may just be frozen, in which case it could resume writing with an old
+    /// key.
     pub(crate) may_be_running: bool,
 }
 
 // === impl Membership ===
 
 impl Membership {
+    /// Lists the EndpointSlices, Leases, Nodes and mirror pods.
     pub(super) async fn read(kubernetes: &Kubernetes) -> Result<Self, ApiError> {
         let (slices, leases, nodes, pods) = tokio::join!(
             kubernetes.list(ENDPOINT_SLICES),
@@ -82,84 +95,69 @@ impl Membership {
             kubernetes.list(CONTROL_PLANE_NODES),
             kubernetes.list(MIRROR_PODS),
         );
-        // The pods only add addresses. Without them, a server may be reported as absent, but is never overlooked.
+        // Tolerate a failure to list the pods, because they only add addresses. Without them, a
+        // server may be reported as absent, but is never overlooked.
         Ok(Self::parse(&slices?, &leases?, &nodes?, &pods.unwrap_or_default()))
     }
 
     fn parse(slices: &[Value], leases: &[Value], nodes: &[Value], pods: &[Value]) -> Self {
-        let endpoints = slices.iter().flat_map(|slice| {
-            let port = slice["ports"][0]["port"].as_u64().and_then(|port| port.try_into().ok());
-            let ips = items(&slice["endpoints"]).flat_map(|endpoint| items(&endpoint["addresses"]));
-            let ips = ips.filter_map(|ip| text(ip).parse().ok());
-            ips.map(move |ip| SocketAddr::new(ip, port.unwrap_or(443)))
-        });
-
-        let renewed = |lease: &Value| {
-            let time = humantime::parse_rfc3339(lease["spec"]["renewTime"].as_str()?).ok()?;
-            time.duration_since(UNIX_EPOCH).ok()
-        };
-        let newest = leases.iter().filter_map(renewed).max().unwrap_or_default();
-        let leases = leases.iter().map(|lease| Lease {
-            hash: hash(&text(&lease["metadata"]["name"])),
-            host: text(&lease["metadata"]["labels"]["kubernetes.io/hostname"]),
-            age: newest - renewed(lease).unwrap_or_default(),
-        });
-
-        let nodes = nodes.iter().map(|node| {
-            let name = text(&node["metadata"]["name"]);
-            let pod = pods.iter().find(|pod| pod["spec"]["nodeName"] == name);
-            let annotation = pod.map(|pod| text(&pod["metadata"]["annotations"][ADVERTISED]));
-            let ips = items(&node["status"]["addresses"])
-                .filter(|address| address["type"] == "InternalIP")
-                .filter_map(|address| text(&address["address"]).parse().ok());
-            let advertised = annotation.and_then(|address| address.parse().ok());
-            Node { name, advertised, ips: ips.collect() }
-        });
-        Self { endpoints: endpoints.collect(), nodes: nodes.collect(), leases: leases.collect() }
+        Self {
+            endpoints: slices.iter().flat_map(endpoint_addresses).collect(),
+            nodes: nodes.iter().map(|node| Node::parse(node, pods)).collect(),
+            leases: Lease::parse_all(leases),
+        }
     }
 
     /// The addresses that kube-apiservers have published.
     pub(super) fn advertised_addresses(&self) -> BTreeSet<String> {
-        let of_nodes = self.nodes.iter().filter_map(|node| node.advertised.as_ref());
-        self.endpoints.iter().chain(of_nodes).map(SocketAddr::to_string).collect()
+        let node_addresses = self.nodes.iter().filter_map(|node| node.advertised.as_ref());
+        self.endpoints.iter().chain(node_addresses).map(SocketAddr::to_string).collect()
     }
 
-    /// Likely addresses of the kube-apiservers of Nodes that no responder belongs to. There are none while a responder
-    /// is anonymous, because it could be counted a second time under another address.
+    /// Guesses the kube-apiserver address of each Node that matches none of the `responders`.
+    ///
+    /// Returns nothing if any responder cannot be matched to a node (see [`Self::node_name`]). A
+    /// guessed address might reach that same server, which would then be counted twice.
     pub(super) fn guessed_addresses(&self, responders: &[Responder<'_>]) -> BTreeSet<String> {
-        if responders.iter().any(|responder| self.name(responder).is_none()) {
+        if responders.iter().any(|responder| self.node_name(responder).is_none()) {
             return BTreeSet::new();
         }
         let port = self.endpoints.first().map_or(DEFAULT_PORT, SocketAddr::port);
-        let names: Vec<_> = responders.iter().filter_map(|server| self.name(server)).collect();
-        let missing = self.nodes.iter().filter(|node| !names.contains(&node.name));
-        let ips =
-            missing.filter(|node| node.advertised.is_none()).filter_map(|node| node.ips.first());
-        ips.map(|ip| SocketAddr::new(*ip, port).to_string()).collect()
+        let names: Vec<_> = responders.iter().filter_map(|server| self.node_name(server)).collect();
+        self.nodes
+            .iter()
+            .filter(|node| !names.contains(&node.name) && node.advertised.is_none())
+            .filter_map(|node| node.ips.first())
+            .map(|ip| SocketAddr::new(*ip, port).to_string())
+            .collect()
     }
 
-    /// The name of a responder's node. `None` if it is anonymous: it reports no Lease, and no Node has its address.
-    pub(super) fn name(&self, responder: &Responder<'_>) -> Option<String> {
+    /// The name of a responder's node. `None` if the responder is anonymous, meaning that neither
+    /// its Lease nor its address identifies a node.
+    pub(super) fn node_name(&self, responder: &Responder<'_>) -> Option<String> {
         let lease = self.leases.iter().find(|lease| Some(&*lease.hash) == responder.lease_hash);
         let by_address = responder.address.parse().ok().and_then(|address| self.node_at(address));
         by_address.map(|node| node.name.clone()).or_else(|| Some(self.lease_owner(lease?)))
     }
 
     /// The members that are not among the `responders`.
-    pub(super) fn absent(&self, responders: &[Responder<'_>]) -> Vec<Absent> {
-        let names: Vec<_> = responders.iter().map(|responder| self.name(responder)).collect();
+    pub(super) fn absent(&self, responders: &[Responder<'_>]) -> Vec<AbsentMember> {
+        let names: Vec<_> = responders.iter().map(|responder| self.node_name(responder)).collect();
         let is_responding = |lease: &Lease| {
             responders.iter().any(|responder| responder.lease_hash == Some(&lease.hash))
         };
-        let counted_leases = || {
-            let counts = |lease: &&Lease| self.nodes.is_empty() || lease.age < KEY_LIFE;
-            self.leases.iter().filter(counts).filter(|lease| !is_responding(lease))
+        let absent_leases = || {
+            let is_member = |lease: &&Lease| self.nodes.is_empty() || lease.age < KEY_ID_TTL;
+            self.leases.iter().filter(is_member).filter(|lease| !is_responding(lease))
         };
+
         let mut missing: BTreeSet<_> = self.nodes.iter().map(|node| node.name.clone()).collect();
-        missing.extend(counted_leases().map(|lease| self.lease_owner(lease)));
+        missing.extend(absent_leases().map(|lease| self.lease_owner(lease)));
         missing.retain(|name| !names.iter().flatten().any(|responding| responding == name));
 
-        // Each anonymous responder is one of these members. If some are left over, it is unknown which.
+        // Each anonymous responder is presumably one of the missing members, but there is no way to
+        // tell which. If there are enough of them to account for all missing members, none is
+        // absent. Otherwise, report all missing members as absent.
         if missing.len() <= names.iter().filter(|name| name.is_none()).count() {
             missing.clear();
         }
@@ -167,11 +165,19 @@ impl Membership {
             .into_iter()
             .map(|name| {
                 let is_recent =
-                    |lease: &Lease| lease.age < KEY_LIFE && self.lease_owner(lease) == name;
-                Absent { may_be_running: counted_leases().any(is_recent), name }
+                    |lease: &Lease| lease.age < KEY_ID_TTL && self.lease_owner(lease) == name;
+                AbsentMember { may_be_running: absent_leases().any(is_recent), name }
             })
             .collect();
 
+        self.add_absent_endpoints(&mut absent, responders);
+        absent.sort();
+        absent
+    }
+
+    /// Adds the EndpointSlice addresses that did not respond to `absent`. A server that is still in
+    /// the EndpointSlice may be running.
+    fn add_absent_endpoints(&self, absent: &mut Vec<AbsentMember>, responders: &[Responder<'_>]) {
         for endpoint in &self.endpoints {
             let address = endpoint.to_string();
             if responders.iter().any(|responder| responder.address == address) {
@@ -179,30 +185,81 @@ impl Membership {
             }
             let name = match (self.node_at(*endpoint), &absent[..]) {
                 (Some(node), _) => node.name.clone(),
-                // Nothing links an address to a Lease, but here only one of each is left.
+                // An address cannot be mapped to a Lease directly. If exactly one member is absent
+                // and it may be running, assume that the address belongs to that member, so that it
+                // is not reported twice.
                 (None, [only]) if only.may_be_running => continue,
                 (None, _) => address,
             };
             absent.retain(|other| other.name != name);
-            absent.push(Absent { name, may_be_running: true });
+            absent.push(AbsentMember { name, may_be_running: true });
         }
-        absent.sort();
-        absent
     }
 
+    /// The Node whose kube-apiserver advertises `address`, or else a Node with the same IP address.
     fn node_at(&self, address: SocketAddr) -> Option<&Node> {
         let advertising = self.nodes.iter().find(|node| node.advertised == Some(address));
         advertising.or_else(|| self.nodes.iter().find(|node| node.ips.contains(&address.ip())))
     }
 
-    /// The Node of a Lease, or else its host name. A Node's name is in lower case, and either name may include a domain.
+    /// The name of the Node that holds `lease`, or the Lease's hostname if no Node matches. The
+    /// match is loose, because Node names are lowercase and either name may include a domain.
     fn lease_owner(&self, lease: &Lease) -> String {
         let host = lease.host.to_lowercase();
-        let extends = |long: &str, short: &str| long.starts_with(&format!("{short}."));
+        let is_fqdn_of = |long: &str, short: &str| long.starts_with(&format!("{short}."));
         let mut names = self.nodes.iter().map(|node| &node.name);
         let exact = names.clone().find(|name| **name == host);
-        let similar = || names.find(|name| extends(name, &host) || extends(&host, name));
+        let similar = || names.find(|name| is_fqdn_of(name, &host) || is_fqdn_of(&host, name));
         exact.or_else(similar).unwrap_or(&lease.host).clone()
+    }
+}
+
+/// The addresses in an EndpointSlice.
+fn endpoint_addresses(slice: &Value) -> impl Iterator<Item = SocketAddr> {
+    let port = slice["ports"][0]["port"].as_u64().and_then(|port| port.try_into().ok());
+    items(&slice["endpoints"])
+        .flat_map(|endpoint| items(&endpoint["addresses"]))
+        .filter_map(|ip| text(ip).parse().ok())
+        .map(move |ip| SocketAddr::new(ip, port.unwrap_or(443)))
+}
+
+// === impl Node ===
+
+impl Node {
+    /// Parses a Node object. Its advertised address comes from its mirror pod in `pods`.
+    fn parse(node: &Value, pods: &[Value]) -> Self {
+        let name = text(&node["metadata"]["name"]);
+        let advertised = pods
+            .iter()
+            .find(|pod| pod["spec"]["nodeName"] == name)
+            .map(|pod| text(&pod["metadata"]["annotations"][ADVERTISE_ADDRESS_ANNOTATION]))
+            .and_then(|address| address.parse().ok());
+        let ips = items(&node["status"]["addresses"])
+            .filter(|address| address["type"] == "InternalIP")
+            .filter_map(|address| text(&address["address"]).parse().ok())
+            .collect();
+        Self { name, advertised, ips }
+    }
+}
+
+// === impl Lease ===
+
+impl Lease {
+    /// Parses all Lease objects together, because their ages are relative to the newest one.
+    fn parse_all(leases: &[Value]) -> Vec<Self> {
+        let renew_time = |lease: &Value| {
+            let time = humantime::parse_rfc3339(lease["spec"]["renewTime"].as_str()?).ok()?;
+            time.duration_since(UNIX_EPOCH).ok()
+        };
+        let newest = leases.iter().filter_map(renew_time).max().unwrap_or_default();
+        leases
+            .iter()
+            .map(|lease| Self {
+                hash: hash(&text(&lease["metadata"]["name"])),
+                host: text(&lease["metadata"]["labels"]["kubernetes.io/hostname"]),
+                age: newest - renew_time(lease).unwrap_or_default(),
+            })
+            .collect()
     }
 }
 
@@ -212,12 +269,14 @@ mod tests {
 
     use super::*;
 
+    // Lease ages in seconds, below and above `KEY_ID_TTL`.
     const FRESH: u64 = 5;
     const STALE: u64 = 600;
 
     const CP1: Responder<'_> = Responder { address: "10.0.0.1:6443", lease_hash: Some("lease-1") };
 
-    /// A cluster with the Nodes, Leases and endpoints of these kube-apiservers.
+    /// Builds a cluster in which server `n` is named `cp<n>` and has the IP address `10.0.0.<n>`.
+    /// Each Lease is given as a server number and an age in seconds.
     fn cluster(nodes: &[u8], leases: &[(u8, u64)], endpoints: &[u8]) -> Membership {
         let ip = |n: u8| IpAddr::from([10, 0, 0, n]);
         let node = |n: &u8| Node { name: format!("cp{n}"), advertised: None, ips: vec![ip(*n)] };
@@ -233,8 +292,8 @@ mod tests {
         }
     }
 
-    fn absent(name: &str, may_be_running: bool) -> Vec<Absent> {
-        vec![Absent { name: name.to_owned(), may_be_running }]
+    fn absent(name: &str, may_be_running: bool) -> Vec<AbsentMember> {
+        vec![AbsentMember { name: name.to_owned(), may_be_running }]
     }
 
     #[test]
@@ -258,16 +317,16 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_flags_is_found_through_its_node() {
+    fn a_server_without_encryption_flags_is_found_through_its_node() {
         let membership = cluster(&[1, 2], &[(1, FRESH), (2, FRESH)], &[1]);
         assert_eq!(membership.guessed_addresses(&[CP1]), ["10.0.0.2:6443".to_owned()].into());
         let cp2 = Responder { address: "10.0.0.2:6443", lease_hash: None };
-        assert_eq!(membership.name(&cp2).as_deref(), Some("cp2"));
+        assert_eq!(membership.node_name(&cp2).as_deref(), Some("cp2"));
         assert_eq!(membership.absent(&[CP1, cp2]), []);
     }
 
     #[test]
-    fn an_anonymous_server_stands_for_only_one_member() {
+    fn an_anonymous_server_accounts_for_only_one_member() {
         let anonymous = Responder { address: "192.0.2.2:6443", lease_hash: None };
         assert_eq!(cluster(&[1, 2], &[], &[]).absent(&[CP1, anonymous]), []);
         let larger = cluster(&[1, 2, 3], &[], &[]);
@@ -283,9 +342,14 @@ mod tests {
             json!({ "endpoints": null }),
         ];
         let nodes = [json!({ "metadata": { "name": "cp2" } })];
-        let pods = [("cp2", "10.0.0.2:8443"), ("deleted", "10.0.0.3:8443")].map(|(node, address)| {
-            json!({ "metadata": { "annotations": { ADVERTISED: address } }, "spec": { "nodeName": node } })
-        });
+        // The second pod has no Node, so its address must be ignored.
+        let pods =
+            [("cp2", "10.0.0.2:8443"), ("deleted", "10.0.0.3:8443")].map(|(node, address)| {
+                json!({
+                    "metadata": { "annotations": { ADVERTISE_ADDRESS_ANNOTATION: address } },
+                    "spec": { "nodeName": node },
+                })
+            });
         let expected = ["10.0.0.1:6443", "10.0.0.2:8443", "[fd00::1]:443"].map(str::to_owned);
         assert_eq!(
             Membership::parse(&slices, &[], &nodes, &pods).advertised_addresses(),

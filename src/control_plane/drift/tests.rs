@@ -1,3 +1,8 @@
+//! Tests of drift detection.
+//!
+//! EncryptionConfigurations are written in a shorthand such as `secrets: V2, PLAIN`. `V1` and `V2`
+//! are the daemon's KMS providers, and `PLAIN` is the `identity` provider.
+
 use serde_json::json;
 
 use super::*;
@@ -9,11 +14,14 @@ use crate::encryption_config::tests::SOCKET;
 
 const ENABLED: &str = "secrets: V2, PLAIN";
 
-/// A kubeadm node whose manifest has or lacks the flags.
+/// A kubeadm node whose manifest passes `--encryption-provider-config` if `has_flags` is set.
 fn node(has_flags: bool) -> Node {
     let flag = if has_flags { ", --encryption-provider-config=/a" } else { "" };
     let pod = format!("spec: {{containers: [command: [kube-apiserver{flag}]]}}");
-    Node { manifest: Some(Manifest::parse(pod).unwrap()), ..Node::unknown(None, SOCKET.as_ref()) }
+    Node {
+        manifest: Some(Manifest::parse(pod).unwrap()),
+        ..Node::without_inspection(None, SOCKET.as_ref())
+    }
 }
 
 /// A healthy cluster in which all nodes have `file`.
@@ -22,6 +30,8 @@ fn cluster(file: &ConfigFile) -> ClusterFacts {
     ClusterFacts { servers, kubeadm_has_flags: Some(true), unknown_resources: Vec::new() }
 }
 
+/// An inventory with one Secret that is stored as `value`, and one unencrypted Pod. An unencrypted
+/// value starts with `k8s\0`.
 fn one_secret(value: &[u8]) -> Inventory {
     let mut objects = Inventory::default();
     objects.add(b"/registry/secrets/default/a", value);
@@ -29,29 +39,31 @@ fn one_secret(value: &[u8]) -> Inventory {
     objects
 }
 
-fn in_cluster(file: &ConfigFile, cluster: &ClusterFacts) -> Vec<Drift> {
+/// Detects drift from the state of the cluster, without scanning etcd.
+fn cluster_drift(file: &ConfigFile, cluster: &ClusterFacts) -> Vec<Drift> {
     detect(Facts { node: &node(true), file, cluster: Some(cluster), objects: None })
 }
 
-fn on_node(node: &Node, file: &ConfigFile, objects: Option<&Inventory>) -> Vec<Drift> {
+/// Detects drift without querying the kube-apiservers.
+fn node_drift(node: &Node, file: &ConfigFile, objects: Option<&Inventory>) -> Vec<Drift> {
     detect(Facts { node, file, cluster: None, objects })
 }
 
 #[test]
 fn a_healthy_cluster_has_no_drift() {
     let file = file(ENABLED);
-    assert_eq!(in_cluster(&file, &cluster(&file)), []);
-    assert_eq!(on_node(&node(true), &file, Some(&one_secret(b"k8s\0"))), []);
+    assert_eq!(cluster_drift(&file, &cluster(&file)), []);
+    assert_eq!(node_drift(&node(true), &file, Some(&one_secret(b"k8s\0"))), []);
 }
 
 #[test]
 fn lost_flags_are_drift_only_if_the_file_or_etcd_needs_them() {
-    assert_eq!(on_node(&node(false), &file(ENABLED), None), [Drift::ManifestLostFlags]);
+    assert_eq!(node_drift(&node(false), &file(ENABLED), None), [Drift::ManifestLostFlags]);
 
     let no_file = ConfigFile::default();
-    assert_eq!(on_node(&node(false), &no_file, Some(&one_secret(b"k8s\0"))), []);
+    assert_eq!(node_drift(&node(false), &no_file, Some(&one_secret(b"k8s\0"))), []);
     let encrypted = one_secret(&v1("vault", "kube:v1:AA"));
-    assert_eq!(on_node(&node(false), &no_file, Some(&encrypted))[0], Drift::ManifestLostFlags);
+    assert_eq!(node_drift(&node(false), &no_file, Some(&encrypted))[0], Drift::ManifestLostFlags);
 }
 
 #[test]
@@ -61,42 +73,42 @@ fn other_nodes_and_kubeadm_can_lose_the_flags() {
     facts.servers[1] = server("cp2", None);
     facts.kubeadm_has_flags = Some(false);
     let expected = [Drift::ServersWithoutFlags(vec!["cp2".into()]), Drift::KubeadmLostFlags];
-    assert_eq!(in_cluster(&file, &facts), expected);
+    assert_eq!(cluster_drift(&file, &facts), expected);
 }
 
 #[test]
-fn different_files_are_drift_once_they_had_time_to_load() {
+fn different_files_are_drift_unless_recently_modified() {
     let mut file = file(ENABLED);
     let mut facts = cluster(&file);
     facts.servers[1] = server("cp2", Some("another file"));
-    assert_eq!(in_cluster(&file, &facts), [Drift::FilesDiffer(vec!["cp2".into()])]);
-    file.is_new = true;
-    assert_eq!(in_cluster(&file, &facts), []);
+    assert_eq!(cluster_drift(&file, &facts), [Drift::FilesDiffer(vec!["cp2".into()])]);
+    file.recently_modified = true;
+    assert_eq!(cluster_drift(&file, &facts), []);
 }
 
 #[test]
 fn a_daemon_that_only_decrypts_is_drift_unless_disable_wrote_the_file() {
-    assert_eq!(on_node(&node(true), &file("secrets: V1, V2"), None).len(), 1);
+    assert_eq!(node_drift(&node(true), &file("secrets: V1, V2"), None).len(), 1);
     let mut file = file("secrets: PLAIN, V2");
-    assert_eq!(on_node(&node(true), &file, None), [Drift::HalfEnabled("secrets".into())]);
+    assert_eq!(node_drift(&node(true), &file, None), [Drift::HalfEnabled("secrets".into())]);
     let header = Header { command: "disable --resource secrets".into(), earlier: Vec::new() };
     file.text = header.prepend_to(&file.text);
-    assert_eq!(on_node(&node(true), &file, None), []);
+    assert_eq!(node_drift(&node(true), &file, None), []);
 }
 
 #[test]
 fn a_temporary_identity_is_an_unfinished_repair() {
     let mut file = file(ENABLED);
     file.text = temporary_identity::add(&self::file("secrets: V2").text).unwrap();
-    assert_eq!(on_node(&node(true), &file, None), [Drift::UnfinishedRepair]);
+    assert_eq!(node_drift(&node(true), &file, None), [Drift::UnfinishedRepair]);
 }
 
 #[test]
-fn nothing_is_drift_after_disable() {
+fn there_is_no_drift_after_disable() {
     let file = file("secrets: PLAIN");
     let servers = vec![server("cp1", None), server("cp2", Some("another file"))];
     let facts = ClusterFacts { servers, kubeadm_has_flags: Some(false), ..cluster(&file) };
-    assert_eq!(in_cluster(&file, &facts), []);
+    assert_eq!(cluster_drift(&file, &facts), []);
 }
 
 #[test]
@@ -104,34 +116,36 @@ fn objects_without_a_provider_are_drift() {
     let unencrypted = one_secret(b"k8s\0");
     for entries in ["secrets: V2", "'*.': V2"] {
         let expected = Drift::UnencryptedObjects { resource: "secrets".into(), count: 1 };
-        assert_eq!(on_node(&node(true), &file(entries), Some(&unencrypted)), [expected]);
+        assert_eq!(node_drift(&node(true), &file(entries), Some(&unencrypted)), [expected]);
     }
     let encrypted = one_secret(&v1("vault-v1", "kube:v1:AA"));
-    assert_eq!(on_node(&node(true), &file("secrets: V2, V1"), Some(&encrypted)), []);
-    let drift = on_node(&node(true), &file("secrets: V2 | configmaps: V1"), Some(&encrypted));
+    assert_eq!(node_drift(&node(true), &file("secrets: V2, V1"), Some(&encrypted)), []);
+    let drift = node_drift(&node(true), &file("secrets: V2 | configmaps: V1"), Some(&encrypted));
     assert!(matches!(drift[..], [Drift::MissingProvider { count: 1, .. }]), "{drift:?}");
 }
 
 #[test]
 fn a_full_wildcard_without_identity_cannot_read_any_unencrypted_object() {
     let mut objects = one_secret(&v1("vault-v1", "kube:v1:AA"));
+    // Calico's data and kube-apiserver's internal records are not API objects, so they do not
+    // count.
     objects.add(b"/calico/ipam/v2/a", b"{}");
     objects.add(b"/registry/ranges/serviceips", b"k8s\0");
     let expected = Drift::UnencryptedObjects { resource: "pods".into(), count: 1 };
-    assert_eq!(on_node(&node(true), &file("'*.*': V1"), Some(&objects)), [expected]);
+    assert_eq!(node_drift(&node(true), &file("'*.*': V1"), Some(&objects)), [expected]);
 }
 
 #[test]
-fn a_misspelt_resource_is_drift_but_a_missing_custom_resource_is_not() {
+fn a_misspelled_resource_is_drift_but_a_missing_custom_resource_is_not() {
     let file = file(ENABLED);
     let unknown = ["configmap", "widgets.example.com"]
         .map(|name| UnknownResource { name: name.to_owned(), suggestion: None });
     let facts = ClusterFacts { unknown_resources: unknown.to_vec(), ..cluster(&file) };
-    assert_eq!(in_cluster(&file, &facts), [Drift::UnknownResource(unknown[0].clone())]);
+    assert_eq!(cluster_drift(&file, &facts), [Drift::UnknownResource(unknown[0].clone())]);
 }
 
 #[test]
-fn both_forms_of_kubeadms_flags_are_recognized() {
+fn parses_kubeadm_extra_args_as_list_or_map() {
     for (flags, expected) in [
         ("[{name: encryption-provider-config, value: /a}]", true),
         ("{encryption-provider-config: /a}", true),
@@ -139,6 +153,6 @@ fn both_forms_of_kubeadms_flags_are_recognized() {
     ] {
         let config = format!("apiServer: {{extraArgs: {flags}}}");
         let config_map = json!({ "data": { "ClusterConfiguration": config } });
-        assert_eq!(passes_file_flag(&config_map), Some(expected), "{flags}");
+        assert_eq!(passes_encryption_config_flag(&config_map), Some(expected), "{flags}");
     }
 }

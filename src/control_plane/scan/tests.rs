@@ -1,14 +1,18 @@
+//! Tests of the scan against a fake etcd.
+
 use bytes::Bytes;
 
 use super::*;
 use crate::etcd::Entry;
 
-/// A fake etcd with objects of one size.
-struct Store {
+/// A fake etcd whose objects all have the same size.
+struct FakeEtcd {
     objects: u64,
+    /// The size of each value, in bytes.
     size: usize,
+    /// The number of pages that have been requested.
     pages: u32,
-    /// The numbers of the pages that fail because the revision was compacted.
+    /// The zero-based indexes of the page requests that fail because the revision was compacted.
     compacted_at: Vec<u32>,
     /// The limit and revision of each request.
     requests: Vec<(u32, Option<Revision>)>,
@@ -19,7 +23,7 @@ struct Store {
     directory: &'static str,
 }
 
-impl Store {
+impl FakeEtcd {
     fn new(objects: u64, size: usize) -> Self {
         Self {
             objects,
@@ -34,7 +38,7 @@ impl Store {
     }
 }
 
-impl Source for Store {
+impl Source for FakeEtcd {
     async fn header(&mut self) -> Result<Header, EtcdError> {
         Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: self.is_kine })
     }
@@ -51,20 +55,20 @@ impl Source for Store {
         }
         let revision = Revision(100 + i64::from(number));
         // kine returns nothing for a range without an end, unless it starts at the very first key.
-        let is_endless_continuation = range.prefix.is_empty() && range.from != Some(b"");
-        if (self.is_kine && is_endless_continuation)
+        let is_unbounded_continuation = range.prefix.is_empty() && range.from != Some(b"");
+        if (self.is_kine && is_unbounded_continuation)
             || !self.directory.as_bytes().starts_with(range.prefix)
         {
             return Ok(Page { entries: Vec::new(), more: false, count: 0, revision });
         }
         let key = |n: u64| format!("{}{n:08}", self.directory);
-        let begins = |n: &u64| range.from.is_none_or(|from| key(*n).as_bytes() >= from);
-        let from = (0..self.objects).find(begins).unwrap_or(self.objects);
+        let is_in_range = |n: &u64| range.from.is_none_or(|from| key(*n).as_bytes() >= from);
+        let from = (0..self.objects).find(is_in_range).unwrap_or(self.objects);
         let to = self.objects.min(from + u64::from(range.limit));
         let entries = (from..to).map(|n| Entry {
             key: key(n).into(),
             value: Bytes::from(vec![b'x'; self.size]),
-            changed: Revision(1),
+            mod_revision: Revision(1),
         });
         Ok(Page {
             entries: entries.collect(),
@@ -75,76 +79,77 @@ impl Source for Store {
     }
 }
 
-async fn run(store: &mut Store) -> Result<(Inventory, Revision), EtcdError> {
-    scan(store, &Inventory::default()).await
+async fn run(etcd: &mut FakeEtcd) -> Result<(Inventory, Revision), EtcdError> {
+    scan(etcd, &Inventory::default()).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn counts_every_object_once_at_one_revision() {
-    let mut store = Store::new(2_501, 100);
-    let (inventory, revision) = run(&mut store).await.unwrap();
+    let mut etcd = FakeEtcd::new(2_501, 100);
+    let (inventory, revision) = run(&mut etcd).await.unwrap();
     assert_eq!((inventory.total, revision), (2_501, Revision(100)));
-    let requested: Vec<_> = store.requests.iter().map(|(_, revision)| *revision).collect();
+    let requested: Vec<_> = etcd.requests.iter().map(|(_, revision)| *revision).collect();
     assert_eq!(requested, [Some(Revision(100)); 4]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn reads_every_page_from_kine() {
-    let mut store = Store { is_kine: true, ..Store::new(2_501, 100) };
-    assert_eq!(run(&mut store).await.unwrap().0.total, 2_501);
+    let mut etcd = FakeEtcd { is_kine: true, ..FakeEtcd::new(2_501, 100) };
+    assert_eq!(run(&mut etcd).await.unwrap().0.total, 2_501);
 }
 
 #[tokio::test(start_paused = true)]
 async fn reads_keys_without_a_leading_slash_from_etcd() {
-    let mut store = Store { directory: "other/", ..Store::new(2_501, 100) };
-    assert_eq!(run(&mut store).await.unwrap().0.total, 2_501);
+    let mut etcd = FakeEtcd { directory: "other/", ..FakeEtcd::new(2_501, 100) };
+    assert_eq!(run(&mut etcd).await.unwrap().0.total, 2_501);
 }
 
 #[tokio::test(start_paused = true)]
-async fn starts_again_after_at_most_three_compactions() {
-    let mut store = Store::new(2_501, 100);
-    store.compacted_at = vec![2, 4];
-    let (inventory, revision) = run(&mut store).await.unwrap();
+async fn restarts_after_up_to_three_compactions() {
+    let mut etcd = FakeEtcd::new(2_501, 100);
+    etcd.compacted_at = vec![2, 4];
+    let (inventory, revision) = run(&mut etcd).await.unwrap();
     assert_eq!((inventory.total, revision), (2_501, Revision(105)));
 
-    let mut store = Store::new(2_501, 100);
-    store.compacted_at = vec![1, 3, 5, 7];
-    let error = run(&mut store).await.unwrap_err();
+    let mut etcd = FakeEtcd::new(2_501, 100);
+    etcd.compacted_at = vec![1, 3, 5, 7];
+    let error = run(&mut etcd).await.unwrap_err();
     assert!(matches!(error, EtcdError::Compacted), "{error}");
-    assert_eq!(store.pages, 8);
+    assert_eq!(etcd.pages, 8);
 }
 
 #[tokio::test(start_paused = true)]
 async fn reads_smaller_pages_when_objects_are_large() {
-    let mut store = Store::new(100, 1 << 20);
-    let (inventory, _) = run(&mut store).await.unwrap();
+    let mut etcd = FakeEtcd::new(100, 1 << 20);
+    let (inventory, _) = run(&mut etcd).await.unwrap();
     assert_eq!(inventory.total, 100);
-    let limits: Vec<_> = store.requests.iter().map(|(limit, _)| *limit).collect();
+    let limits: Vec<_> = etcd.requests.iter().map(|(limit, _)| *limit).collect();
     assert_eq!(limits[..4], [500, 125, 31, 4]);
 
-    let mut store = Store::new(1, 40 << 20);
-    let error = run(&mut store).await.unwrap_err();
+    // A single object that exceeds the 32 MiB response limit cannot be read at all.
+    let mut etcd = FakeEtcd::new(1, 40 << 20);
+    let error = run(&mut etcd).await.unwrap_err();
     assert!(matches!(&error, EtcdError::TooLarge), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn respects_the_rate() {
+async fn respects_the_rate_limit() {
     let start = Instant::now();
-    run(&mut Store::new(100_000, 10)).await.unwrap();
+    run(&mut FakeEtcd::new(100_000, 10)).await.unwrap();
     assert_eq!(start.elapsed().as_secs(), 10);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fails_when_etcd_returns_fewer_objects_than_reported() {
     for is_kine in [false, true] {
-        let mut store = Store { missing: 1, is_kine, ..Store::new(10, 100) };
-        let error = run(&mut store).await.unwrap_err().to_string();
+        let mut etcd = FakeEtcd { missing: 1, is_kine, ..FakeEtcd::new(10, 100) };
+        let error = run(&mut etcd).await.unwrap_err().to_string();
         assert!(error.contains("reported 11 objects but returned 10"), "{error}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_etcd_is_an_error() {
-    let error = run(&mut Store::new(0, 100)).await.unwrap_err();
+    let error = run(&mut FakeEtcd::new(0, 100)).await.unwrap_err();
     assert!(matches!(error, EtcdError::Empty), "{error}");
 }

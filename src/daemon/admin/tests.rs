@@ -1,35 +1,39 @@
+//! Tests for the admin HTTP server: its responses, and its limits on connections and requests.
+
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::daemon::statusz::{DaemonStatus, Running};
+use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::task::OwnedTask;
 
+/// An admin server on an ephemeral loopback port.
 struct Admin {
     address: SocketAddr,
-    current: Arc<Current>,
+    shared: Arc<SharedState>,
     task: OwnedTask,
 }
 
 impl Admin {
     async fn start() -> Self {
-        Self::start_with(HEAD_TIMEOUT, CONNECTION_TIMEOUT).await
+        Self::start_with_timeouts(HEADER_TIMEOUT, CONNECTION_TIMEOUT).await
     }
 
-    async fn start_with(head: Duration, connection: Duration) -> Self {
+    async fn start_with_timeouts(header_timeout: Duration, connection_timeout: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let current = Arc::new(Current::default());
-        let served = accept(listener, Arc::clone(&current), head, connection);
-        Self { address, current, task: OwnedTask::spawn(served) }
+        let shared = Arc::new(SharedState::default());
+        let server = accept(listener, Arc::clone(&shared), header_timeout, connection_timeout);
+        Self { address, shared, task: OwnedTask::spawn(server) }
     }
 
     /// Sends `request` and reads until the connection closes.
     async fn send(&self, request: &str) -> String {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
-        // The server may close before it has read a request that is too large.
+        // If the request is too large, the server may close the connection before reading all of
+        // it.
         let _ = stream.write_all(request.as_bytes()).await;
         read_to_end(&mut stream).await
     }
@@ -49,85 +53,92 @@ async fn read_to_end(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn livez_is_ok_while_readyz_fails() {
-    let admin = Admin::start().await; // without a generation
-    let answer = admin.get("/livez").await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\nok\n"), "{answer}");
-    let answer = admin.get("/readyz").await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\n[-] configuration: its configuration is being loaded\n"));
+async fn livez_succeeds_even_when_readyz_fails() {
+    let admin = Admin::start().await; // no configuration has been loaded yet
+    let response = admin.get("/livez").await;
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\nok\n"),
+        "{response}"
+    );
+    let response = admin.get("/readyz").await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.ends_with("\r\n\r\n[-] configuration: loading the configuration\n"));
 }
 
 #[tokio::test]
-async fn readyz_has_one_line_per_finding_and_the_first_one_decides() {
-    let status = |level| Finding::new("status", level, "as expected");
-    let kek = Finding::new("kek kube", Level::Error, "no address could answer:\nforged");
-    let answer = ready(&[status(Level::Ok), kek.clone()]);
-    assert_eq!(answer.status(), StatusCode::OK);
-    let lines = "[+] status: as expected\n[-] kek kube: no address could answer: forged\n";
-    assert_eq!(to_bytes(answer.into_body(), 100).await.unwrap(), lines);
+async fn readyz_lists_every_check_but_only_the_first_sets_the_http_status() {
+    let first_check = |level| Finding::new("status", level, "as expected");
+    // The line break in this message must not start a new line in the response.
+    let failing_check = Finding::new("kek kube", Level::Error, "no endpoint responded:\nforged");
+    let response = readiness_response(&[first_check(Level::Ok), failing_check.clone()]);
+    assert_eq!(response.status(), StatusCode::OK);
+    let lines = "[+] status: as expected\n[-] kek kube: no endpoint responded: forged\n";
+    assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), lines);
     for level in [Level::Pending, Level::Error] {
-        assert_eq!(ready(&[status(level), kek.clone()]).status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(
+            readiness_response(&[first_check(level), failing_check.clone()]).status(),
+            StatusCode::SERVICE_UNAVAILABLE
+        );
     }
 }
 
 #[tokio::test]
-async fn metrics_are_prometheus_text() {
+async fn metrics_use_the_prometheus_text_format() {
     let admin = Admin::start().await;
     crate::telemetry::metrics::add(crate::telemetry::metrics::Metric::Panics, 1, &[]);
-    let answer = admin.get("/metrics").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"));
-    assert!(answer.contains("# TYPE vault_kms_proxy_panics_total counter\n"), "{answer}");
+    let response = admin.get("/metrics").await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(response.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"));
+    assert!(response.contains("# TYPE vault_kms_proxy_panics_total counter\n"), "{response}");
 }
 
 #[tokio::test]
 async fn unknown_paths_and_methods_are_errors() {
     let admin = Admin::start().await;
-    let answer = admin.get("/").await;
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-    assert!(answer.contains("Served here: /livez, "), "{answer}");
-    let answer = admin.send("POST /livez HTTP/1.1\r\nHost: l\r\nContent-Length: 0\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 405"), "{answer}");
-    assert!(answer.contains("allow: GET,HEAD\r\n"), "{answer}");
+    let response = admin.get("/").await;
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+    assert!(response.contains("Available paths: /livez, "), "{response}");
+    let response = admin.send("POST /livez HTTP/1.1\r\nHost: l\r\nContent-Length: 0\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 405"), "{response}");
+    assert!(response.contains("allow: GET,HEAD\r\n"), "{response}");
 }
 
 #[tokio::test]
-async fn too_large_headers_are_rejected() {
+async fn oversized_headers_are_rejected() {
     let admin = Admin::start().await;
-    let large = "x".repeat(3 * MAX_HEAD_BYTES);
-    let answer = admin.send(&format!("GET /livez HTTP/1.1\r\nX: {large}\r\n\r\n")).await;
-    // The client may miss the answer, because the server closes before it has read everything.
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
+    let large = "x".repeat(3 * MAX_HEADER_BYTES);
+    let response = admin.send(&format!("GET /livez HTTP/1.1\r\nX: {large}\r\n\r\n")).await;
+    // The client may miss the response, because the server closes before it has read everything.
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
     assert!(admin.get("/livez").await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn a_client_with_incomplete_headers_is_disconnected() {
-    let admin = Admin::start_with(Duration::from_millis(100), CONNECTION_TIMEOUT).await;
+    let admin = Admin::start_with_timeouts(Duration::from_millis(100), CONNECTION_TIMEOUT).await;
     let mut stream = TcpStream::connect(admin.address).await.unwrap();
     stream.write_all(b"GET /livez HT").await.unwrap();
-    let begin = tokio::time::Instant::now();
-    let answer = read_to_end(&mut stream).await;
-    assert!(!answer.contains("200"), "{answer}");
-    assert!(begin.elapsed() < CONNECTION_TIMEOUT / 2, "the header timeout had no effect");
+    let started = tokio::time::Instant::now();
+    let response = read_to_end(&mut stream).await;
+    assert!(!response.contains("200"), "{response}");
+    assert!(started.elapsed() < CONNECTION_TIMEOUT / 2, "the header timeout had no effect");
 }
 
 #[tokio::test]
-async fn a_health_check_replaces_the_oldest_connection() {
+async fn evicts_the_oldest_connection_when_the_limit_is_reached() {
     let minute = Duration::from_secs(60);
-    let admin = Admin::start_with(minute, minute).await;
-    let mut silent = Vec::new();
+    let admin = Admin::start_with_timeouts(minute, minute).await;
+    let mut idle = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
-        silent.push(TcpStream::connect(admin.address).await.unwrap());
+        idle.push(TcpStream::connect(admin.address).await.unwrap());
     }
     assert!(admin.get("/livez").await.starts_with("HTTP/1.1 200"));
-    assert_eq!(read_to_end(&mut silent[0]).await, "");
+    assert_eq!(read_to_end(&mut idle[0]).await, "");
 }
 
 #[tokio::test]
-async fn other_machines_read_only_health_and_metrics() {
-    let router = router(Arc::new(Current::default()), false);
+async fn remote_clients_can_only_read_health_and_metrics() {
+    let router = router(Arc::new(SharedState::default()), ClientOrigin::Remote);
     for (path, status) in [
         ("/livez", 200_u16),
         ("/healthz", 200),
@@ -142,35 +153,36 @@ async fn other_machines_read_only_health_and_metrics() {
 }
 
 #[tokio::test]
-async fn it_stops_although_a_client_is_connected() {
+async fn an_open_connection_does_not_block_shutdown() {
     let admin = Admin::start().await;
     let mut stream = TcpStream::connect(admin.address).await.unwrap();
+    // An incomplete request keeps this connection open.
     stream.write_all(b"GET /livez HT").await.unwrap();
     assert!(admin.get("/livez").await.starts_with("HTTP/1.1 200"));
     drop(admin.task);
-    let end = tokio::time::Instant::now() + Duration::from_secs(10);
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while TcpStream::connect(admin.address).await.is_ok() {
-        assert!(tokio::time::Instant::now() < end, "it did not stop");
+        assert!(tokio::time::Instant::now() < deadline, "the server did not stop");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
-async fn configz_is_the_running_configuration_as_json() {
+async fn configz_returns_the_running_configuration_as_json() {
     let admin = Admin::start().await;
-    let answer = admin.get("/configz").await;
-    assert!(answer.contains("content-type: application/json"), "{answer}");
-    let json = answer.split_once("\r\n\r\n").unwrap().1;
-    let running: Running = serde_json::from_str(json).unwrap();
-    assert_eq!(running, admin.current.running());
+    let response = admin.get("/configz").await;
+    assert!(response.contains("content-type: application/json"), "{response}");
+    let json = response.split_once("\r\n\r\n").unwrap().1;
+    let running: RunningConfig = serde_json::from_str(json).unwrap();
+    assert_eq!(running, admin.shared.running_config());
 }
 
 #[tokio::test]
-async fn statusz_is_the_state_as_json() {
+async fn statusz_returns_the_status_as_json() {
     let admin = Admin::start().await;
-    let answer = admin.get("/statusz").await;
-    assert!(answer.contains("content-type: application/json"), "{answer}");
-    let json = answer.split_once("\r\n\r\n").unwrap().1;
+    let response = admin.get("/statusz").await;
+    assert!(response.contains("content-type: application/json"), "{response}");
+    let json = response.split_once("\r\n\r\n").unwrap().1;
     let status: DaemonStatus = serde_json::from_str(json).unwrap();
-    assert_eq!(status, admin.current.status());
+    assert_eq!(status, admin.shared.status());
 }

@@ -1,110 +1,120 @@
+//! Tests for detecting lost key versions and replaced keys.
+
 use super::*;
-use crate::keyring::fake::listed;
+use crate::keyring::fake::key_with_versions;
 
 const DAY: i64 = 86_400;
 
-/// What the last answer has shown.
+/// A summary of the history after the most recent metadata fetch.
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
+enum Outcome {
     Healthy,
     Suspected,
     Lost(u32),
     Replaced,
 }
 
-impl Found {
-    fn by(state: &History) -> Self {
-        match state.lost_version() {
-            _ if state.suspected.is_some() => Self::Suspected,
-            _ if state.is_replaced() => Self::Replaced,
+impl Outcome {
+    fn from_history(history: &History) -> Self {
+        match history.lost_version() {
+            _ if history.suspected_loss.is_some() => Self::Suspected,
+            _ if history.is_replaced() => Self::Replaced,
             Some(lost) => Self::Lost(lost.number),
             None => Self::Healthy,
         }
     }
 }
 
-/// A key with these versions, each with its number and creation time in days.
+/// Builds a key from pairs of version number and creation time in days.
 fn key(versions: &[(u32, i64)]) -> KeyMetadata {
-    listed(versions.iter().map(|(number, created)| (*number, UnixSeconds(created * DAY))))
+    key_with_versions(
+        versions.iter().map(|(number, created)| (*number, UnixSeconds(created * DAY))),
+    )
 }
 
-/// A state that has seen these lists from the active node.
-fn seen(lists: &[&[(u32, i64)]]) -> History {
-    let mut state = History::default();
+/// Builds a history that has observed each of `lists` from Vault's active node.
+fn history_with(lists: &[&[(u32, i64)]]) -> History {
+    let mut history = History::default();
     for list in lists {
-        assert_eq!(active(&mut state, list), Found::Healthy, "{list:?}");
+        assert_eq!(observe_active(&mut history, list), Outcome::Healthy, "{list:?}");
     }
-    state
+    history
 }
 
-/// The state after a restart with this record.
+/// Builds the history that a restarted daemon would restore from `record`.
 fn after_restart(record: KeyRecord) -> History {
-    let mut state = History::default();
-    state.recall(record);
-    state
+    let mut history = History::default();
+    history.restore(record);
+    history
 }
 
-fn active(state: &mut History, list: &[(u32, i64)]) -> Found {
+/// Observes `list` from Vault's active node. An empty list means that the key was not found.
+fn observe_active(history: &mut History, list: &[(u32, i64)]) -> Outcome {
     let listed = (!list.is_empty()).then(|| key(list));
-    state.observe(listed, Node::Active, Instant::now());
-    Found::by(state)
+    history.observe(listed, Node::Active, Instant::now());
+    Outcome::from_history(history)
 }
 
-fn version(state: &mut History) -> Option<u32> {
-    state
-        .choose(None, Duration::ZERO, UnixSeconds(i64::MAX), false)
+fn active_version(history: &mut History) -> Option<u32> {
+    history
+        .select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), false)
         .ok()
         .map(|version| version.number)
 }
 
-/// Reads the same list again until it takes effect.
-async fn confirmed(state: &mut History, list: &[(u32, i64)]) -> Found {
-    assert_eq!(active(state, list), Found::Suspected, "{list:?}");
-    tokio::time::advance(CONFIRM_AFTER - Duration::from_millis(1)).await;
-    assert_eq!(active(state, list), Found::Suspected, "too early");
+/// Observes `list` repeatedly until the loss that it shows is confirmed.
+async fn observe_until_confirmed(history: &mut History, list: &[(u32, i64)]) -> Outcome {
+    assert_eq!(observe_active(history, list), Outcome::Suspected, "{list:?}");
+    tokio::time::advance(CONFIRMATION_DELAY - Duration::from_millis(1)).await;
+    assert_eq!(observe_active(history, list), Outcome::Suspected, "too early");
     tokio::time::advance(Duration::from_millis(1)).await;
-    active(state, list)
+    observe_active(history, list)
 }
 
 #[tokio::test(start_paused = true)]
 async fn rotations_and_trims_are_healthy() {
-    let mut state = seen(&[&[(1, 10)]]);
-    assert_eq!(active(&mut state, &[(1, 10), (2, 20)]), Found::Healthy);
-    assert_eq!(active(&mut state, &[(2, 20), (3, 30)]), Found::Healthy);
-    assert_eq!(active(&mut state, &[(3, 30)]), Found::Healthy);
-    // While this node was off, versions were added and older ones were removed.
-    assert_eq!(active(&mut state, &[(5, 50), (6, 60)]), Found::Healthy);
-    assert_eq!(version(&mut state), Some(6));
-    assert_eq!(active(&mut state, &[(5, 50), (6, 60)]), Found::Healthy);
+    let mut history = history_with(&[&[(1, 10)]]);
+    assert_eq!(observe_active(&mut history, &[(1, 10), (2, 20)]), Outcome::Healthy);
+    assert_eq!(observe_active(&mut history, &[(2, 20), (3, 30)]), Outcome::Healthy);
+    assert_eq!(observe_active(&mut history, &[(3, 30)]), Outcome::Healthy);
+    // While the daemon was down, versions were added and older ones were removed.
+    assert_eq!(observe_active(&mut history, &[(5, 50), (6, 60)]), Outcome::Healthy);
+    assert_eq!(active_version(&mut history), Some(6));
+    assert_eq!(observe_active(&mut history, &[(5, 50), (6, 60)]), Outcome::Healthy);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_that_comes_late_shows_that_the_key_was_replaced() {
-    let mut state = seen(&[&[(1, 30)]]);
-    state.recall(seen(&[&[(1, 30)]]).record());
-    assert_eq!(active(&mut state, &[(1, 30)]), Found::Healthy);
-    state.recall(seen(&[&[(1, 10), (2, 20)]]).record());
-    assert_eq!(confirmed(&mut state, &[(1, 30)]).await, Found::Replaced);
-    let mut state = seen(&[&[(1, 30), (2, 40)]]);
-    state.recall(seen(&[&[(1, 10)]]).record());
-    state.succeeded(Some(KeyVersion { number: 2, created: UnixSeconds(40 * DAY) }));
-    assert_eq!(confirmed(&mut state, &[(1, 30), (2, 40)]).await, Found::Replaced);
+async fn late_state_file_read_reveals_a_replaced_key() {
+    let mut history = history_with(&[&[(1, 30)]]);
+    history.restore(history_with(&[&[(1, 30)]]).to_record());
+    assert_eq!(observe_active(&mut history, &[(1, 30)]), Outcome::Healthy);
+    history.restore(history_with(&[&[(1, 10), (2, 20)]]).to_record());
+    assert_eq!(observe_until_confirmed(&mut history, &[(1, 30)]).await, Outcome::Replaced);
+    let mut history = history_with(&[&[(1, 30), (2, 40)]]);
+    history.restore(history_with(&[&[(1, 10)]]).to_record());
+    history.record_success(Some(KeyVersion { number: 2, created: UnixSeconds(40 * DAY) }));
+    assert_eq!(observe_until_confirmed(&mut history, &[(1, 30), (2, 40)]).await, Outcome::Replaced);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restore_loses_the_newest_version() {
+async fn restoring_a_backup_loses_the_newest_version() {
+    // In the second case, the key was rotated after the restore, which reuses version number 2.
     for restored in [&[(1, 10)][..], &[(1, 10), (2, 25)]] {
-        let mut state = seen(&[&[(1, 10), (2, 20)]]);
-        assert_eq!(version(&mut state), Some(2));
-        assert_eq!(confirmed(&mut state, restored).await, Found::Lost(2));
+        let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+        assert_eq!(active_version(&mut history), Some(2));
+        assert_eq!(observe_until_confirmed(&mut history, restored).await, Outcome::Lost(2));
         let lost = KeyVersion { number: 2, created: UnixSeconds(20 * DAY) };
-        assert_eq!(state.lost_version(), Some(lost));
-        assert_eq!(version(&mut state), restored.last().map(|(number, _)| *number));
-        assert_eq!(active(&mut state, restored), Found::Lost(2), "accepted");
-        // It is reported until the version is back, or nothing needs it.
+        assert_eq!(history.lost_version(), Some(lost));
+        assert_eq!(active_version(&mut history), restored.last().map(|(number, _)| *number));
+        assert_eq!(
+            observe_active(&mut history, restored),
+            Outcome::Lost(2),
+            "the loss is still reported"
+        );
+        // The loss is reported until the version reappears or is retired.
         tokio::time::advance(Duration::from_secs(30 * 24 * 3600)).await;
-        let mut later = after_restart(state.record());
-        active(&mut later, restored);
+        let mut later = after_restart(history.to_record());
+        observe_active(&mut later, restored);
         assert_eq!(later.lost_version(), Some(lost));
         let reused = KeyVersion { number: 2, created: UnixSeconds(25 * DAY) };
         later.retire(|version| version == reused);
@@ -112,156 +122,168 @@ async fn a_restore_loses_the_newest_version() {
         later.retire(|version| version == lost);
         assert_eq!(later.lost_version(), None);
     }
-    let mut state = seen(&[&[(1, 10), (2, 20)]]);
-    confirmed(&mut state, &[(1, 10)]).await;
-    active(&mut state, &[(1, 10), (2, 20)]);
-    assert_eq!(state.lost_version(), None, "it is back");
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    observe_until_confirmed(&mut history, &[(1, 10)]).await;
+    observe_active(&mut history, &[(1, 10), (2, 20)]);
+    assert_eq!(history.lost_version(), None, "the version has reappeared");
 }
 
 #[tokio::test(start_paused = true)]
-async fn versions_that_no_longer_decrypt_are_remembered() {
-    let archived = |state: &History, is_needed| {
-        state.archived(is_needed).iter().map(|version| version.number).collect::<Vec<_>>()
+async fn tracks_archived_versions() {
+    let numbers = |versions: Vec<KeyVersion>| -> Vec<u32> {
+        versions.iter().map(|version| version.number).collect()
     };
-    let mut state = seen(&[&[(1, 10), (2, 20), (3, 30)]]);
-    state.need(1, false);
-    active(&mut state, &[(3, 30)]);
-    assert_eq!(archived(&state, false), [1, 2]);
-    state.need(2, false);
-    assert_eq!((archived(&state, false), archived(&state, true)), (vec![1], vec![2]));
-    state.retire(|version| version.number == 2);
-    assert_eq!(archived(&state, false), [1, 2]);
-    state.need(2, false);
-    active(&mut state, &[(2, 20), (3, 30)]);
-    assert_eq!((archived(&state, false), archived(&state, true)), (vec![1], vec![]));
+    let needed = |history: &History| numbers(history.needed_archived_versions());
+    let unneeded = |history: &History| numbers(history.unneeded_archived_versions());
+
+    let mut history = history_with(&[&[(1, 10), (2, 20), (3, 30)]]);
+    history.mark_needed(1, false);
+    observe_active(&mut history, &[(3, 30)]);
+    assert_eq!(unneeded(&history), [1, 2]);
+    history.mark_needed(2, false);
+    assert_eq!((unneeded(&history), needed(&history)), (vec![1], vec![2]));
+    history.retire(|version| version.number == 2);
+    assert_eq!(unneeded(&history), [1, 2]);
+    history.mark_needed(2, false);
+    observe_active(&mut history, &[(2, 20), (3, 30)]);
+    assert_eq!((unneeded(&history), needed(&history)), (vec![1], vec![]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_without_any_known_version_was_replaced() {
+async fn key_without_any_recorded_version_counts_as_replaced() {
     for replacement in [&[][..], &[(1, 30)], &[(1, 30), (2, 40), (3, 50)]] {
-        let mut state = seen(&[&[(1, 10), (2, 20)]]);
-        assert_eq!(confirmed(&mut state, replacement).await, Found::Replaced, "{replacement:?}");
-        assert_eq!(version(&mut state), None);
+        let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+        assert_eq!(
+            observe_until_confirmed(&mut history, replacement).await,
+            Outcome::Replaced,
+            "{replacement:?}"
+        );
+        assert_eq!(active_version(&mut history), None);
         // The key stays replaced, even after an hour or with newer versions.
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert_eq!(active(&mut state, replacement), Found::Replaced);
-        assert_eq!(active(&mut state, &[(7, 70)]), Found::Replaced);
-        assert!(state.is_replaced());
+        assert_eq!(observe_active(&mut history, replacement), Outcome::Replaced);
+        assert_eq!(observe_active(&mut history, &[(7, 70)]), Outcome::Replaced);
+        assert!(history.is_replaced());
         // It also stays replaced after a restart.
-        let mut restarted = after_restart(state.record());
-        assert_eq!(active(&mut restarted, replacement), Found::Replaced);
-        assert!(restarted.is_replaced() && version(&mut restarted).is_none());
-        // The old key is back.
-        assert_eq!(active(&mut state, &[(1, 10), (2, 20)]), Found::Healthy);
-        assert_eq!(version(&mut state), Some(2));
+        let mut restarted = after_restart(history.to_record());
+        assert_eq!(observe_active(&mut restarted, replacement), Outcome::Replaced);
+        assert!(restarted.is_replaced() && active_version(&mut restarted).is_none());
+        // The original key is restored.
+        assert_eq!(observe_active(&mut history, &[(1, 10), (2, 20)]), Outcome::Healthy);
+        assert_eq!(active_version(&mut history), Some(2));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_key_that_is_restored_from_an_old_backup_works_again() {
-    let mut state = seen(&[&[(1, 10), (2, 20)]]);
-    confirmed(&mut state, &[(1, 30)]).await;
-    assert_eq!(confirmed(&mut state, &[(1, 10)]).await, Found::Lost(2));
-    assert_eq!((state.is_replaced(), version(&mut state)), (false, Some(1)));
+async fn replaced_key_works_again_after_restoring_an_old_backup() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    observe_until_confirmed(&mut history, &[(1, 30)]).await;
+    assert_eq!(observe_until_confirmed(&mut history, &[(1, 10)]).await, Outcome::Lost(2));
+    assert_eq!((history.is_replaced(), active_version(&mut history)), (false, Some(1)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_woke_up_with_an_old_list_changes_nothing() {
-    let mut state = seen(&[&[(1, 10), (2, 20)]]);
-    assert_eq!(active(&mut state, &[(1, 10)]), Found::Suspected);
-    assert_eq!(version(&mut state), Some(2));
-    assert_eq!(active(&mut state, &[(1, 10), (2, 20)]), Found::Healthy);
-    tokio::time::advance(CONFIRM_AFTER * 2).await;
-    assert_eq!(active(&mut state, &[(1, 10)]), Found::Suspected, "it starts over");
+async fn ignores_an_outdated_list_from_a_resumed_active_node() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    assert_eq!(observe_active(&mut history, &[(1, 10)]), Outcome::Suspected);
+    assert_eq!(active_version(&mut history), Some(2));
+    assert_eq!(observe_active(&mut history, &[(1, 10), (2, 20)]), Outcome::Healthy);
+    tokio::time::advance(CONFIRMATION_DELAY * 2).await;
+    assert_eq!(
+        observe_active(&mut history, &[(1, 10)]),
+        Outcome::Suspected,
+        "confirmation starts over"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_answer_does_not_confirm_itself() {
-    let mut state = seen(&[&[(1, 10), (2, 20)]]);
-    let asked = Instant::now();
-    active(&mut state, &[(1, 10)]);
-    tokio::time::advance(CONFIRM_AFTER * 2).await;
-    state.observe(Some(key(&[(1, 10)])), Node::Active, asked);
-    assert_eq!(Found::by(&state), Found::Suspected);
-    assert_eq!(version(&mut state), Some(2));
+async fn delayed_response_does_not_confirm_a_loss() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    let requested_at = Instant::now();
+    observe_active(&mut history, &[(1, 10)]);
+    tokio::time::advance(CONFIRMATION_DELAY * 2).await;
+    history.observe(Some(key(&[(1, 10)])), Node::Active, requested_at);
+    assert_eq!(Outcome::from_history(&history), Outcome::Suspected);
+    assert_eq!(active_version(&mut history), Some(2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_node_adds_nothing_while_the_active_one_answers() {
-    let mut state = seen(&[&[(1, 10)]]);
+async fn ignores_standbys_while_the_active_node_responds() {
+    let mut history = history_with(&[&[(1, 10)]]);
     for list in [&[(1, 10), (2, 20)][..], &[(1, 30)], &[]] {
         let listed = (!list.is_empty()).then(|| key(list));
-        state.observe(listed, Node::Any, Instant::now());
-        assert_eq!(Found::by(&state), Found::Healthy);
-        assert_eq!(version(&mut state), Some(1));
+        history.observe(listed, Node::Any, Instant::now());
+        assert_eq!(Outcome::from_history(&history), Outcome::Healthy);
+        assert_eq!(active_version(&mut history), Some(1));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn behind_a_load_balancer_that_hides_the_active_node_every_node_counts() {
-    let mut state = after_restart(seen(&[&[(1, 10)]]).record());
-    let any = |state: &mut History, list: &[(u32, i64)]| {
-        state.observe(Some(key(list)), Node::Any, Instant::now());
-        Found::by(state)
+async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
+    let mut history = after_restart(history_with(&[&[(1, 10)]]).to_record());
+    let observe_standby = |history: &mut History, list: &[(u32, i64)]| {
+        history.observe(Some(key(list)), Node::Any, Instant::now());
+        Outcome::from_history(history)
     };
-    any(&mut state, &[(1, 10)]);
-    tokio::time::advance(ACTIVE_NODE_MISSING).await;
-    assert_eq!(any(&mut state, &[(1, 10), (2, 20)]), Found::Healthy);
-    assert_eq!(version(&mut state), Some(2));
+    observe_standby(&mut history, &[(1, 10)]);
+    tokio::time::advance(TRUST_STANDBYS_AFTER).await;
+    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, 20)]), Outcome::Healthy);
+    assert_eq!(active_version(&mut history), Some(2));
 
     // Vault is restored, but a standby still has the lost version in memory.
-    assert_eq!(any(&mut state, &[(1, 10)]), Found::Suspected);
-    tokio::time::advance(CONFIRM_AFTER).await;
-    assert_eq!(any(&mut state, &[(1, 10)]), Found::Lost(2));
-    assert_eq!(any(&mut state, &[(1, 10), (2, 20)]), Found::Lost(2));
-    assert_eq!(version(&mut state), Some(1));
+    assert_eq!(observe_standby(&mut history, &[(1, 10)]), Outcome::Suspected);
+    tokio::time::advance(CONFIRMATION_DELAY).await;
+    assert_eq!(observe_standby(&mut history, &[(1, 10)]), Outcome::Lost(2));
+    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, 20)]), Outcome::Lost(2));
+    assert_eq!(active_version(&mut history), Some(1));
+    // A new version 2, created after the loss was detected, does not clear the loss.
     let now = node_time().0 / DAY + 1;
-    assert_eq!(any(&mut state, &[(1, 10), (2, now)]), Found::Lost(2));
+    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, now)]), Outcome::Lost(2));
 
     // The key is deleted and created again.
-    assert_eq!(any(&mut state, &[(1, 30)]), Found::Suspected);
-    tokio::time::advance(CONFIRM_AFTER).await;
-    assert_eq!(any(&mut state, &[(1, 30)]), Found::Replaced);
-    assert!(state.is_replaced() && version(&mut state).is_none());
-    assert_eq!(any(&mut state, &[(1, 10), (2, now)]), Found::Healthy);
+    assert_eq!(observe_standby(&mut history, &[(1, 30)]), Outcome::Suspected);
+    tokio::time::advance(CONFIRMATION_DELAY).await;
+    assert_eq!(observe_standby(&mut history, &[(1, 30)]), Outcome::Replaced);
+    assert!(history.is_replaced() && active_version(&mut history).is_none());
+    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, now)]), Outcome::Healthy);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_active_node_a_restart_uses_what_it_confirmed_before() {
-    let record = seen(&[&[(1, 10), (2, 20)]]).record();
-    let mut state = after_restart(record.clone());
-    state.observe(Some(key(&[(1, 10), (2, 20), (3, 30)])), Node::Any, Instant::now());
-    assert_eq!(version(&mut state), Some(2));
+async fn restart_without_an_active_node_uses_recorded_versions() {
+    let record = history_with(&[&[(1, 10), (2, 20)]]).to_record();
+    let mut history = after_restart(record.clone());
+    history.observe(Some(key(&[(1, 10), (2, 20), (3, 30)])), Node::Any, Instant::now());
+    assert_eq!(active_version(&mut history), Some(2));
     let mut other = after_restart(record);
     other.observe(Some(key(&[(1, 30)])), Node::Any, Instant::now());
-    assert_eq!(version(&mut other), None);
-    // A node without a record of the key uses the list of any Vault node.
+    assert_eq!(active_version(&mut other), None);
+    // A daemon that has no record of the key accepts the list from any Vault node.
     let mut first = History::default();
     first.observe(Some(key(&[(1, 10)])), Node::Any, Instant::now());
-    assert_eq!((version(&mut first), first.record().versions.len()), (Some(1), 0));
+    assert_eq!((active_version(&mut first), first.to_record().versions.len()), (Some(1), 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outdated_list_does_not_change_the_active_version() {
-    let mut state = seen(&[&[(1, 10), (2, 20)]]);
-    let outdated = |state: &mut History| {
-        state.choose(None, Duration::ZERO, UnixSeconds(i64::MAX), true).unwrap().number
+async fn stale_metadata_does_not_change_the_active_version() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    let stale_version = |history: &mut History| {
+        history.select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), true).unwrap().number
     };
-    assert_eq!(outdated(&mut state), 2, "the newest one if none has encrypted");
-    active(&mut state, &[(1, 10), (2, 20), (3, 30)]);
-    assert_eq!((outdated(&mut state), version(&mut state)), (2, Some(3)));
+    assert_eq!(stale_version(&mut history), 2, "the newest version is used if none was active");
+    observe_active(&mut history, &[(1, 10), (2, 20), (3, 30)]);
+    assert_eq!((stale_version(&mut history), active_version(&mut history)), (2, Some(3)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_version_that_has_encrypted_is_missed_even_if_only_another_node_had_listed_it() {
-    let used = |state: &mut History| {
-        state.observe(Some(key(&[(1, 10), (2, 20)])), Node::Any, Instant::now());
-        state.succeeded(Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }));
+async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
+    let encrypt_with_v2 = |history: &mut History| {
+        history.observe(Some(key(&[(1, 10), (2, 20)])), Node::Any, Instant::now());
+        history.record_success(Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }));
     };
-    let mut state = History::default();
-    used(&mut state);
-    assert_eq!(confirmed(&mut state, &[(1, 10)]).await, Found::Lost(2));
-    let mut state = History::default();
-    used(&mut state);
-    assert_eq!(confirmed(&mut state, &[(1, 30)]).await, Found::Replaced);
+    let mut history = History::default();
+    encrypt_with_v2(&mut history);
+    assert_eq!(observe_until_confirmed(&mut history, &[(1, 10)]).await, Outcome::Lost(2));
+    let mut history = History::default();
+    encrypt_with_v2(&mut history);
+    assert_eq!(observe_until_confirmed(&mut history, &[(1, 30)]).await, Outcome::Replaced);
 }

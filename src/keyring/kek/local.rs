@@ -1,73 +1,99 @@
-//! Outage protection: encrypts and decrypts with local keys, and asks Vault about them. The table in
-//! [`super::super::outage`] says what each local key may do.
+//! Encrypts and decrypts with local keys, and derives and tests those keys through Vault.
+//!
+//! A local key is derived from a version of the Transit key, and lets the daemon keep working while
+//! Vault is unavailable. See [`crate::keyring::outage`] for an overview and for the rules that
+//! determine when a local key may be used.
 
 use std::collections::HashMap;
 
 use futures_util::future::join_all;
 
-use super::{Kek, READ_TIMEOUT, SELF_TEST_TIMEOUT};
+use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT};
 use crate::clock::Deadline;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
-use crate::keyring::outage::{Known, Verdict};
+use crate::keyring::outage::{LocalKeyEntry, Verdict};
 use crate::keyring::rotation::KeyVersion;
-use crate::keyring::{EncryptFor, Encrypted, Encrypter, KeyringError};
+use crate::keyring::{EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
 use crate::transit::{Node, TransitError};
 
 // === impl Kek: Encrypt and Decrypt ===
 
 impl Kek {
-    /// Encrypts with the local key of the version that Status reported to `caller`, or of the
-    /// active one. `None` means that Vault has to encrypt, usually because there is no local key.
+    /// Encrypts with the local key of the version that Status reported to `caller`, or else with
+    /// the local key of the active version (see [`crate::keyring::rotation`]).
+    ///
+    /// Returns `None` if Vault must encrypt instead, usually because there is no local key.
     ///
     /// # Errors
-    /// When the version has a local key that may not encrypt now.
+    /// Fails if the version has a local key that is currently not allowed to encrypt.
     pub(in crate::keyring) async fn encrypt_locally(
         &self,
         plaintext: &Plaintext,
-        caller: &EncryptFor,
+        caller: &EncryptCaller,
         deadline: Deadline,
     ) -> Result<Option<Encrypted>, KeyringError> {
-        if self.state.lock().local_keys.outage.is_none() {
+        if self.state.lock().local_keys.protection.is_none() {
             return Ok(None);
         }
+
         let version = match self.reported_version(caller) {
-            Some((_, Encrypter::Vault)) => return Ok(None), // Status reported that Vault encrypts
+            Some((_, Encrypter::Vault)) => return Ok(None),
             Some((version, Encrypter::LocalKey)) => version,
             None => {
-                self.prepared(Deadline::after(deadline.remaining() / 2)).await;
+                self.wait_for_local_keys(Deadline::after(deadline.remaining() / 2)).await;
                 let Ok(version) = self.status_version() else { return Ok(None) };
                 version
             }
         };
-        let not_ready = |why| KeyringError::NotReady { kek: self.name().clone(), why };
-        let known = {
-            let state = &mut *self.state.lock();
-            let keys = &state.local_keys;
-            if let Some(why) = keys.why_not(version) {
-                if state.read_denied && *caller == EncryptFor::V1 && keys.of(version).is_none() {
-                    return Ok(None); // nothing can derive it again
-                }
-                return Err(not_ready(format!("no local key: {why}")));
-            }
-            let Some(known) = keys.of(version) else { return Ok(None) };
-            state.history.need(version.number, state.read_error.is_some());
-            known.clone()
+        let Some(entry) = self.local_key_for_encrypt(version, caller)? else { return Ok(None) };
+
+        let Some(ciphertext) = entry.key.seal(self.name(), &entry.wrapped, plaintext) else {
+            return Err(self.not_ready_error("encryption with the local key failed".to_owned()));
         };
-        let sealed = known.key.seal(self.name(), &known.wrapped, plaintext);
-        let sealed = sealed.ok_or_else(|| not_ready("the local key does not work".to_owned()))?;
         Ok(Some(Encrypted {
-            ciphertext: sealed.as_str().as_bytes().to_vec(),
+            ciphertext: ciphertext.as_str().as_bytes().to_vec(),
             key_id: self.key_id(version, Encrypter::LocalKey),
             annotations: HashMap::new(),
         }))
     }
 
-    /// Decrypts `ciphertext`, which a local key of this or another node has made. If that local key
-    /// is not in memory, Vault first decrypts the copy in `ciphertext`. A test always asks Vault.
+    /// Returns the local key of `version`, or `None` if Vault must encrypt instead.
+    ///
+    /// If `version` may have been archived (by raising `min_decryption_version`), this records that
+    /// kube-apiserver needs it, so that the operator is warned. A version may have been archived if
+    /// Vault no longer lists it, or if no current metadata is available.
+    fn local_key_for_encrypt(
+        &self,
+        version: KeyVersion,
+        caller: &EncryptCaller,
+    ) -> Result<Option<LocalKeyEntry>, KeyringError> {
+        let state = &mut *self.state.lock();
+        let entry = state.local_keys.get(version);
+        if let Some(reason) = state.local_keys.unavailable_reason(version) {
+            // If the Vault token cannot fetch the Transit key's metadata, the local key cannot be
+            // derived again, so KMS v1 falls back to encrypting through Vault.
+            if state.is_encrypt_only && *caller == EncryptCaller::V1 && entry.is_none() {
+                return Ok(None);
+            }
+            return Err(self.not_ready_error(format!("no local key: {reason}")));
+        }
+
+        let Some(entry) = entry else { return Ok(None) };
+        state.history.mark_needed(version.number, state.metadata_error.is_some());
+        Ok(Some(entry.clone()))
+    }
+
+    /// Decrypts a ciphertext that was produced with a local key, on this or another control plane
+    /// node.
+    ///
+    /// If that local key is not in memory, Vault first decrypts the wrapped (encrypted) copy of the
+    /// local key that is embedded in `ciphertext`. If `is_test` is set, Vault is asked even if the
+    /// local key is in memory, because the purpose of a test request is to check that Vault can
+    /// decrypt.
     ///
     /// # Errors
-    /// When Vault does not decrypt the local key, or the ciphertext is damaged.
+    /// Fails if Vault does not decrypt the local key, or if the ciphertext is corrupted.
     pub(in crate::keyring) async fn decrypt_locally(
         &self,
         ciphertext: &LocalCiphertext,
@@ -75,97 +101,114 @@ impl Kek {
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let fingerprint = ciphertext.fingerprint();
-        let damaged = || {
-            KeyringError::Unreadable("the ciphertext was damaged after it was written".to_owned())
+        let corrupted_error = || {
+            let message = "the ciphertext was damaged after it was written";
+            KeyringError::InvalidCiphertext(message.to_owned())
         };
-        let is_protected = !is_test && self.state.lock().local_keys.outage.is_some();
-        if is_protected {
-            // After a restart, Vault is asked first.
-            self.prepared(Deadline::after(deadline.remaining() / 2)).await;
-            let keys = &self.state.lock().local_keys;
-            let is_it = |(known, _): &(&Known, _)| known.key.fingerprint == fingerprint;
-            if let Some((known, _)) = keys.usable().find(is_it) {
-                return known.key.open(ciphertext).ok_or_else(damaged);
+
+        let use_cache = !is_test && self.state.lock().local_keys.protection.is_some();
+        if use_cache {
+            // After a restart, try to confirm the stored local keys with Vault before using them.
+            self.wait_for_local_keys(Deadline::after(deadline.remaining() / 2)).await;
+            let local_keys = &self.state.lock().local_keys;
+            let cached = local_keys
+                .usable_for_decrypt()
+                .find(|(entry, _)| entry.key.fingerprint == fingerprint);
+            if let Some((entry, _)) = cached {
+                return entry.key.open(ciphertext).ok_or_else(corrupted_error);
             }
         }
-        let (wrapped, patience) = (&ciphertext.wrapped, deadline.remaining());
-        let key = match is_test {
-            true => self.decrypt_by_active_node(wrapped, None, patience, deadline).await?,
-            false => self.decrypt(wrapped, Node::Any, deadline).await?,
+
+        let wrapped = &ciphertext.wrapped;
+        let key_bytes = if is_test {
+            self.decrypt_on_active_node(wrapped, None, deadline.remaining(), deadline).await?
+        } else {
+            self.decrypt(wrapped, Node::Any, deadline).await?
         };
-        let key = LocalKey::unwrap(&key, fingerprint).ok_or_else(damaged)?;
-        if is_protected {
-            self.state.lock().local_keys.learn(&key, &ciphertext.wrapped, None);
+        let key = LocalKey::from_plaintext(&key_bytes, fingerprint).ok_or_else(corrupted_error)?;
+        if use_cache {
+            self.state.lock().local_keys.insert(&key, wrapped, None);
         }
-        key.open(ciphertext).ok_or_else(damaged)
+        key.open(ciphertext).ok_or_else(corrupted_error)
     }
 }
 
-// === impl Kek: upkeep of the local keys ===
+// === impl Kek: testing and deriving local keys ===
 
 impl Kek {
-    /// Tests whether Vault still decrypts the local keys.
+    /// Checks that Vault still decrypts each local key, if that periodic test is due.
     pub(super) async fn test_local_keys(&self) {
-        let due = self.state.lock().local_keys.due();
-        join_all(due.iter().map(|known| self.test_local_key(known))).await;
+        let entries = self.state.lock().local_keys.start_test_if_due();
+        join_all(entries.iter().map(|entry| self.test_local_key(entry))).await;
     }
 
-    async fn test_local_key(&self, known: &Known) {
-        let (patience, deadline) = (SELF_TEST_TIMEOUT / 2, Deadline::after(SELF_TEST_TIMEOUT));
-        let (wrapped, version) = (&known.wrapped, known.version);
-        let answer = self.decrypt_by_active_node(wrapped, version, patience, deadline).await;
-        let has_passed = self.state.lock().local_keys.answered(known, &answer);
-        if has_passed && version.is_some() && version == self.status_version().ok() {
-            self.note_success(version); // no other self-test is needed
+    async fn test_local_key(&self, entry: &LocalKeyEntry) {
+        let version = entry.version;
+        let hedge_delay = SELF_TEST_TIMEOUT / 2;
+        let deadline = Deadline::after(SELF_TEST_TIMEOUT);
+        let result =
+            self.decrypt_on_active_node(&entry.wrapped, version, hedge_delay, deadline).await;
+
+        let passed = self.state.lock().local_keys.record_test(entry, &result);
+        if passed && version.is_some() && version == self.status_version().ok() {
+            // This also counts as a self-test of the active version.
+            self.record_success(version);
         }
     }
 
-    /// Erases the local keys whose time is over, and derives those of new versions.
+    /// Erases expired local keys, and derives local keys for new versions.
     pub(super) async fn update_local_keys(&self) {
         {
             let state = &mut *self.state.lock();
-            state.local_keys.has_loss = state.history.known.fault.is_some();
-            state.local_keys.forget();
-            let is_silent = state.read_error.as_ref().is_some_and(TransitError::is_outage);
-            if state.local_keys.outage.is_none() || is_silent {
+            state.local_keys.is_loss_reported = state.history.record.fault.is_some();
+            state.local_keys.erase_expired();
+            let is_outage = state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
+            if state.local_keys.protection.is_none() || is_outage {
                 return;
             }
         }
-        let mut refused = None;
-        for version in self.versions_in_use() {
-            // If Vault refuses to derive a local key, for example by policy, Vault encrypts.
+
+        let mut derive_error = None;
+        for version in self.versions_needing_local_key() {
+            // If Vault rejects the request, for example because of a policy, fall back to
+            // encrypting through Vault.
             if let Err(error) = self.derive_if_missing(version).await
                 && error.refusal().is_some()
             {
-                self.state.lock().local_keys.stop_waiting(Some(version));
-                refused = Some(error.to_string());
+                self.state.lock().local_keys.clear_missing(Some(version));
+                derive_error = Some(error.to_string());
             }
         }
-        self.state.lock().local_keys.refused = refused;
+        self.state.lock().local_keys.derive_error = derive_error;
     }
 
-    /// Derives the local key of `version`, and encrypts it with Vault.
+    /// Derives the local key of `version` and asks Vault to wrap it. Does nothing if the version
+    /// already has a local key whose verdict is not [`Verdict::Lost`].
     async fn derive_if_missing(&self, version: KeyVersion) -> Result<(), KeyringError> {
-        let verdict = self.state.lock().local_keys.of(version).map(|known| known.verdict);
+        let verdict = self.state.lock().local_keys.get(version).map(|entry| entry.verdict);
         if verdict.is_some_and(|verdict| verdict != Verdict::Lost) {
             return Ok(());
         }
-        // A replaced key must not encrypt the local key, which many objects will need. If the active
-        // node is silent, `encrypt_with` verifies this with another one.
-        let is_listed =
-            match self.transit.read(Node::Active, Deadline::after(READ_TIMEOUT / 2)).await {
-                Ok(key) => key.versions.get(&version.number) == Some(&version.created),
-                Err(error) if error.is_outage() => verdict.is_none(),
-                Err(error) => return Err(self.transit_error(error)),
-            };
-        if !is_listed {
+
+        // Many objects will depend on the local key, so first check that the Transit key has not
+        // been replaced. If Vault's active node is unavailable, `encrypt_and_verify` checks with
+        // another Vault node.
+        let read_deadline = Deadline::after(METADATA_TIMEOUT / 2);
+        let can_derive = match self.transit.read(Node::Active, read_deadline).await {
+            Ok(metadata) => metadata.versions.get(&version.number) == Some(&version.created),
+            Err(error) if error.is_outage() => verdict.is_none(),
+            Err(error) => return Err(self.transit_error(error)),
+        };
+        if !can_derive {
             return Ok(());
         }
-        let deadline = Deadline::after(READ_TIMEOUT);
+
+        let deadline = Deadline::after(METADATA_TIMEOUT);
         let hmac = self.transit.hmac(&hmac_input(version.created), version.number, deadline).await;
         let key = LocalKey::derive(&hmac.map_err(|error| self.transit_error(error))?);
-        let (wrapped, _) = self.encrypt_with(Some(version), &key.wrap(), deadline).await?;
-        self.state.lock().local_keys.learn(&key, &wrapped, Some(version));
+        let (wrapped, _) =
+            self.encrypt_and_verify(Some(version), &key.to_plaintext(), deadline).await?;
+        self.state.lock().local_keys.insert(&key, &wrapped, Some(version));
         Ok(())
     }
 }

@@ -1,286 +1,426 @@
-//! What works: for kube-apiserver, and for an operator.
+//! Reports the health of a key encryption key (KEK) to kube-apiserver through Status, and to
+//! operators through findings (see [`Finding`]).
 //!
-//! Calls, self-tests and reads of the key record their results in the [`State`]. [`Kek::status`] says
-//! from it whether Encrypt works now; `/readyz`, the command `status` and the metrics repeat that.
-//! [`Kek::finding`] says whether Vault still has what was encrypted earlier. Neither sends a request.
+//! Calls, self-tests and metadata fetches record their results in the [`State`]. Everything in this
+//! module is computed from that state, without contacting Vault:
+//!
+//! - [`Kek::status`] reports whether Encrypt currently works. `/readyz`, the `status` command and
+//!   the metrics all use this result.
+//! - [`Kek::finding`] reports whether Vault still has the key versions that existing data needs.
+//! - [`Kek::outage_finding`] reports whether the KEK would keep working without Vault, by using
+//!   local keys (see [`crate::keyring::outage`]).
 
 use std::time::Duration;
 
-use super::{Kek, RESCUE, SUSPECTED, State};
+use super::{Kek, SUSPECTED_LOSS, State};
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
+use crate::keyring::error::DO_NOT_RESTART;
 use crate::keyring::outage::Verdict;
-use crate::keyring::rotation::{KeyVersion, only_decrypts, usable_versions};
+use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, usable_versions};
 use crate::keyring::seal_key::SealKey;
-use crate::keyring::{KeyringError, StatusReport};
+use crate::keyring::{HEALTHZ_OK, KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
-use crate::telemetry::logs::rounded;
+use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
 use crate::transit::{KeyMetadata, Refusal, TransitError};
 
-const READ_DENIED: &str = "the token may not read the key. KMS v1 encrypts with Vault's newest version, \
-    KMS v2 does not work. `vault-kms-proxy check --online` shows the missing rule";
+/// Reported when the Vault policy denies fetching the key's metadata.
+const READ_DENIED: &str = "the token is not allowed to read the key. KMS v1 encrypts with the \
+    latest version in Vault, but KMS v2 does not work. Run `vault-kms-proxy check --online` to see \
+    the missing policy rule";
 
-/// The same if the daemon has read the key earlier.
-const READ_NO_LONGER_ALLOWED: &str = "the token may no longer read the key. Calls work, but the daemon \
-    notices neither a rotation nor a lost key, and after a restart KMS v2 may not work. \
-    `vault-kms-proxy check --online` shows the missing rule";
+/// Reported instead of [`READ_DENIED`] if the daemon was able to fetch the metadata earlier.
+const READ_NO_LONGER_ALLOWED: &str = "the token is no longer allowed to read the key. Calls still \
+    succeed, but the daemon cannot detect a rotation or a lost key, and KMS v2 may stop working \
+    after a restart. Run `vault-kms-proxy check --online` to see the missing policy rule";
 
-// === impl Kek ===
+/// How to recover the data after a key version is lost. Always follows [`DO_NOT_RESTART`].
+const REENCRYPT_NOW: &str = "Run `vault-kms-proxy reencrypt` now to save the cached objects.";
+
+/// A reason that Encrypt may currently fail.
+struct EncryptProblem {
+    reason: String,
+    /// Whether the problem may clear up on its own, as an outage does. Only transient problems get
+    /// a grace period.
+    is_transient: bool,
+}
+
+// === impl Kek: KMS v2 Status ===
 
 impl Kek {
-    /// The KMS v2 Status. It is `ok` if a local key can encrypt. Otherwise, an Encrypt must have been
-    /// verified within `grace`, and the latest failure since then, if any, must be an outage.
+    /// Returns the KMS v2 Status.
+    ///
+    /// The status is `ok` if a local key can encrypt. It is also `ok` for `grace` after the KEK
+    /// last encrypted and decrypted a value, unless the latest failure since then was something
+    /// other than an outage.
     ///
     /// # Errors
-    /// When no version may encrypt, the key was never read, or it was replaced.
+    /// Fails if no version is allowed to encrypt, the metadata has never been fetched, or the key
+    /// was replaced.
     pub(in crate::keyring) fn status(&self, grace: Duration) -> Result<StatusReport, KeyringError> {
         let version = self.status_version()?;
         let state = self.state.lock();
         let key_id = self.current_key_id(&state, version);
-        let ok = || Ok(StatusReport { healthz: "ok".to_owned(), key_id: key_id.clone() });
-        if state.local_keys.encrypts(version).is_some() {
-            return ok();
-        }
-
-        let (why, is_outage) = self.obstacle(&state, version);
-        let since = match state.last_success.filter(|_| is_outage).map(|at| at.elapsed()) {
-            Some(age) if age < grace => return ok(),
-            Some(age) => format!("not usable for {} s: ", age.as_secs()),
-            None => String::new(),
-        };
-        let name = format!("KEK `{}`: ", self.name());
-        Ok(StatusReport {
-            healthz: format!("{name}{since}{}", why.trim_start_matches(&name)),
-            key_id,
-        })
+        let healthz = self.healthz(&state, version, grace);
+        Ok(StatusReport { healthz, key_id })
     }
 
-    /// Why Encrypt may fail, and whether `grace` applies: it does unless Vault has refused something.
-    fn obstacle(&self, state: &State, version: KeyVersion) -> (String, bool) {
-        let no_local_key =
-            state.local_keys.why_not(version).filter(|_| self.reads.borrow().is_prepared);
-        match (&state.test_error, &state.read_error, no_local_key) {
-            (Some(error), ..) => (error.to_string(), error.is_outage()),
-            (None, Some(error), _) if state.history.metadata.is_none() => {
-                (self.why_unread(state), error.refusal().is_none())
-            }
-            // Vault works, but must not take the place of a local key.
-            (None, None, Some(why)) => (format!("no local key: {why}"), false),
-            (None, ..) => ("no request has used it yet".to_owned(), true),
+    /// Returns `ok`, or the reason that `version` cannot encrypt.
+    fn healthz(&self, state: &State, version: KeyVersion, grace: Duration) -> String {
+        if state.local_keys.can_encrypt(version) {
+            return HEALTHZ_OK.to_owned();
         }
+
+        let problem = self.encrypt_problem(state, version);
+        let outage_duration =
+            state.last_success.filter(|_| problem.is_transient).map(|time| time.elapsed());
+        let is_within_grace = outage_duration.is_some_and(|duration| duration < grace);
+        if is_within_grace {
+            return HEALTHZ_OK.to_owned();
+        }
+        self.describe_unhealthy(&problem.reason, outage_duration)
     }
 
-    /// The state of the key in Vault.
+    /// Returns the most likely reason for Encrypt to fail. Status hides a transient problem until
+    /// the grace period has ended.
+    fn encrypt_problem(&self, state: &State, version: KeyVersion) -> EncryptProblem {
+        if let Some(error) = &state.round_trip_error {
+            return EncryptProblem { reason: error.to_string(), is_transient: error.is_outage() };
+        }
+
+        if let Some(error) = &state.metadata_error
+            && state.history.metadata.is_none()
+        {
+            let reason = self.missing_metadata_reason(state);
+            return EncryptProblem { reason, is_transient: error.refusal().is_none() };
+        }
+
+        // Even though Vault is available, Encrypt fails: Status reports the key_id of the local
+        // key, and Vault must not produce ciphertexts with that key_id.
+        if state.metadata_error.is_none()
+            && let Some(reason) = state.local_keys.unavailable_reason(version)
+            && self.refresh_progress.borrow().local_keys_initialized
+        {
+            let reason = format!("no local key: {reason}");
+            return EncryptProblem { reason, is_transient: false };
+        }
+
+        EncryptProblem { reason: "no request has used it yet".to_owned(), is_transient: true }
+    }
+
+    /// Formats an unhealthy `healthz` value, which starts with the name of the KEK.
+    fn describe_unhealthy(&self, reason: &str, outage_duration: Option<Duration>) -> String {
+        let prefix = format!("KEK `{}`: ", self.name());
+        let reason = reason.trim_start_matches(&prefix);
+        match outage_duration {
+            Some(duration) => format!("{prefix}not usable for {} s: {reason}", duration.as_secs()),
+            None => format!("{prefix}{reason}"),
+        }
+    }
+}
+
+// === impl Kek: the state of the Transit key ===
+
+impl Kek {
+    /// Returns the finding that describes the state of the Transit key.
     pub(in crate::keyring) fn finding(&self) -> Finding {
         let active = self.active_version();
         let state = self.state.lock();
-        let finding = |level, text| Finding::new(format!("kek {}", self.name()), level, text);
+        let subject = format!("kek {}", self.name());
 
-        // A loss comes first, because it is urgent.
-        if state.history.suspected.is_some() {
-            return finding(Level::Pending, SUSPECTED.to_owned());
+        // Possible data loss is urgent, so it takes precedence over every other problem.
+        if state.history.suspected_loss.is_some() {
+            return Finding::new(subject, Level::Pending, SUSPECTED_LOSS.to_owned());
         }
         let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
-        let lost = state.history.lost_version().map(|KeyVersion { number, .. }| {
-            format!("Vault was restored from an older state: version v{number} is lost. {RESCUE}")
-        });
-        let loss = lost.or_else(|| self.describe_needed(&state));
+        let loss = describe_lost_version(&state).or_else(|| self.describe_needed_versions(&state));
         if let (Ok(key_id), Some(loss)) = (&key_id, &loss) {
-            return finding(Level::Error, format!("{key_id}; {loss}"));
+            return Finding::new(subject, Level::Error, format!("{key_id}; {loss}"));
         }
 
-        let key = state.history.metadata.as_ref();
-        let (level, text) = match (key_id, &state.read_error) {
+        let (level, text) = self.describe_key(&state, key_id);
+        let finding = Finding::new(subject, level, text);
+        let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
+            || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
+        if is_outage && loss.is_none() {
+            finding.caused_by(format!("cluster {}", self.settings.cluster))
+        } else {
+            finding
+        }
+    }
+
+    /// Describes the key, given the active key_id or the reason that no version is active.
+    fn describe_key(&self, state: &State, key_id: Result<String, KeyringError>) -> (Level, String) {
+        let metadata = state.history.metadata.as_ref();
+        match (key_id, &state.metadata_error) {
             (Err(error @ KeyringError::Replaced { .. }), _) => {
-                // The subject already names the KEK.
-                let text = error.to_string();
-                (Level::Error, text.split_once(": ").map_or("", |(_, text)| text).to_owned())
+                // Drop the name of the KEK, which is already in the finding's subject.
+                let message = error.to_string();
+                (Level::Error, message.split_once(": ").map_or("", |(_, rest)| rest).to_owned())
             }
-            (Ok(_), _) if state.read_denied => (Level::Error, READ_NO_LONGER_ALLOWED.to_owned()),
-            _ if state.read_denied => (Level::Error, READ_DENIED.to_owned()),
+            (Ok(_), _) if state.is_encrypt_only => {
+                (Level::Error, READ_NO_LONGER_ALLOWED.to_owned())
+            }
+            _ if state.is_encrypt_only => (Level::Error, READ_DENIED.to_owned()),
             (Ok(key_id), None) => (Level::Ok, key_id),
             (Ok(key_id), Some(error)) => {
                 (Level::Warning, format!("{key_id}; its metadata cannot be read: {error}"))
             }
-            (Err(_), _) if key.is_some_and(only_decrypts) => {
+            (Err(_), _) if metadata.is_some_and(is_legacy_rsa_key) => {
                 (Level::Ok, "only decrypts".to_owned())
             }
-            (Err(KeyringError::NotReady { why, .. }), error) => {
-                let is_starting =
-                    key.is_none() && error.is_none() && self.transit.trouble().is_none();
-                (if is_starting { Level::Pending } else { Level::Error }, why)
+            (Err(KeyringError::NotReady { reason, .. }), metadata_error) => {
+                let is_starting = metadata.is_none()
+                    && metadata_error.is_none()
+                    && self.transit.known_problem().is_none();
+                let level = if is_starting { Level::Pending } else { Level::Error };
+                (level, reason)
             }
             (Err(error), _) => (Level::Error, error.to_string()),
-        };
-        let is_outage = state.test_error.as_ref().is_some_and(KeyringError::is_outage)
-            || state.read_error.as_ref().is_some_and(TransitError::is_outage);
-        match is_outage && loss.is_none() {
-            true => finding(level, text).because_of(format!("cluster {}", self.settings.cluster)),
-            false => finding(level, text),
         }
     }
 
-    /// The state of the outage protection; `None` if it is off. Also updates the metric that shows
-    /// until when the KEK can encrypt without Vault.
-    #[allow(clippy::cast_precision_loss)] // seconds since 1970 are exact in an f64
-    pub(in crate::keyring) fn outage_finding(&self) -> Option<Finding> {
-        let active = self.status_version().ok();
+    /// Describes the archived and trimmed versions that kube-apiserver has not needed, if any. A
+    /// version is archived if it is below `min_decryption_version`.
+    pub fn archived_notice(&self) -> Option<String> {
         let state = self.state.lock();
-        let outage = state.local_keys.outage.as_ref()?;
-        let (key, keys) = (state.history.metadata.as_ref(), &state.local_keys);
-        let only_decrypts = key.is_some_and(only_decrypts);
-        let is_external = key.is_some_and(KeyMetadata::is_external);
-        let left = active.and_then(|active| keys.encrypts(active));
-        let until = match left {
-            Some(left) => node_time().plus(left).0 as f64,
-            None if only_decrypts || is_external => f64::NAN,
-            None => 0.0,
-        };
-        metrics::set(Metric::ProtectedUntil, until, &self.label());
-        let seal_key_loss = match &outage.seal_key {
-            SealKey::Lost(why) => Some(why),
-            SealKey::Present(_) | SealKey::Absent(_) => None,
-        };
-        metrics::set(Metric::SealKeyLost, f64::from(seal_key_loss.is_some()), &self.label());
-
-        let does_not = "does not survive a reboot";
-        let reboot = match &outage.seal_key {
-            SealKey::Present(_)
-                if keys.is_saved() && state.history.known.vault_needed.is_some() =>
-            {
-                format!(
-                    "{does_not} until `vault-kms-proxy reencrypt` has run on this node: an older object needs Vault"
-                )
-            }
-            SealKey::Present(_) if keys.is_saved() => "survives a reboot".to_owned(),
-            SealKey::Present(_) => {
-                format!("{does_not}: `stateDir` cannot be written, or is in memory")
-            }
-            SealKey::Absent(None) => does_not.to_owned(),
-            SealKey::Absent(Some(why)) | SealKey::Lost(why) => format!("{does_not}: {why}"),
-        };
-        let known = active.and_then(|active| keys.of(active));
-        let (level, text) = match (left.map(rounded), known) {
-            _ if is_external => (
-                Level::Ok,
-                "not possible: the key is in an HSM, so Vault is needed for each call".to_owned(),
-            ),
-            (Some(left), Some(known)) if known.verdict == Verdict::Denied => (
-                Level::Warning,
-                format!(
-                    "Vault denies the local key, so it will be erased in {left}: {}. If nobody \
-                     intended this, correct the policy",
-                    known.why
-                ),
-            ),
-            (Some(left), Some(known)) if known.is_silent => (
-                Level::Warning,
-                format!(
-                    "local keys encrypt and decrypt without Vault for another {left}; {reboot}"
-                ),
-            ),
-            _ if state.history.is_replaced() && keys.usable().next().is_some() => (
-                Level::Warning,
-                "the local keys still decrypt, but they do not encrypt while the Transit key is missing"
-                    .to_owned(),
-            ),
-            _ if keys.refused.is_some() || (left.is_none() && !only_decrypts) => {
-                let why = keys.refused.clone();
-                let why = why.or(active.and_then(|active| keys.why_not(active)));
-                let is_unusable = active.is_none() && (key.is_some() || state.history.is_replaced());
-                let otherwise = if is_unusable {
-                    "no version of the Transit key can encrypt"
-                } else {
-                    "it was not derived yet"
-                };
-                let why = why.unwrap_or_else(|| otherwise.to_owned());
-                let why = match seal_key_loss {
-                    Some(loss) => format!("{why}, and {loss}"),
-                    None => why,
-                };
-                let is_starting = !self.reads.borrow().is_prepared;
-                let level = if is_starting { Level::Pending } else { Level::Warning };
-                (level, format!("not protected: no local key: {why}"))
-            }
-            _ => {
-                let mut versions: Vec<_> =
-                    keys.usable().map(|(it, _)| it.wrapped.version()).collect();
-                versions.sort_unstable();
-                let versions: Vec<_> = versions.iter().map(|it| format!("v{it}")).collect();
-                let is_as_intended =
-                    matches!(outage.seal_key, SealKey::Absent(_)) || keys.is_saved();
-                let level = if is_as_intended { Level::Ok } else { Level::Warning };
-                (level, format!("ready, with the local keys of {}; {reboot}", versions.join(", ")))
-            }
-        };
-        Some(Finding::new(format!("outage protection {}", self.name()), level, text))
+        let archived =
+            self.describe_archived(&state, &state.history.unneeded_archived_versions())?;
+        Some(format!("{archived}. No action is required unless an object or a backup needs it"))
     }
 
-    /// Whether a new seal key can replace the current one without losing a local key.
-    ///
-    /// While Vault is down, or has lost a key version, the records in `state.json` may be the only copy of a local
-    /// key. So this is true only while Vault responds, and has supplied the local key of every version in use.
-    pub fn can_replace_seal_key(&self) -> bool {
-        let versions = self.versions_in_use();
-        let state = self.state.lock();
-        let keys = &state.local_keys;
-        if keys.outage.is_none() {
-            return true;
-        }
-        let vault_has_the_key = state.history.metadata.is_some()
-            && state.read_error.is_none()
-            && state.history.known.fault.is_none()
-            && state.history.archived(true).is_empty();
-        let is_supplied = |version| {
-            keys.of(version).is_some_and(|key| key.verdict == Verdict::Decrypted && !key.is_silent)
-        };
-        vault_has_the_key && versions.into_iter().all(is_supplied)
+    /// Describes the archived and trimmed versions that kube-apiserver still needs, if any.
+    fn describe_needed_versions(&self, state: &State) -> Option<String> {
+        let needed = state.history.needed_archived_versions();
+        let archived = self.describe_archived(state, &needed)?;
+        let text = format!("kube-apiserver needs {archived}. {DO_NOT_RESTART} {REENCRYPT_NOW}");
+
+        let is_needed = |number| needed.iter().any(|version| version.number == number);
+        let local_key_lifetime = state
+            .local_keys
+            .usable_for_decrypt()
+            .filter(|(entry, _)| is_needed(entry.wrapped.version()))
+            .map(|(_, lifetime)| lifetime)
+            .min();
+        Some(match local_key_lifetime.map(human_duration) {
+            Some(lifetime) => format!(
+                "{text} Objects that were encrypted with a local key remain readable for another \
+                 {lifetime}."
+            ),
+            None => text,
+        })
     }
 
-    /// The versions that Vault no longer decrypts, and what is still possible.
-    pub fn archived(&self) -> Option<String> {
-        let archived = self.describe_archived(&self.state.lock(), false)?;
-        Some(format!("{archived}. Nothing has to be done, unless an object or a backup needs it"))
-    }
+    /// Lists `versions` with the reason that Vault no longer decrypts them. Returns `None` if there
+    /// are no versions to list.
+    fn describe_archived(&self, state: &State, versions: &[KeyVersion]) -> Option<String> {
+        let min_available = state.history.metadata.as_ref()?.min_available_version;
+        let numbers = versions.iter().map(|version| version.number);
+        let (trimmed, archived): (Vec<_>, Vec<_>) =
+            numbers.partition(|number| *number < min_available);
 
-    /// The same for versions that kube-apiserver needs.
-    fn describe_needed(&self, state: &State) -> Option<String> {
-        let archived = self.describe_archived(state, true)?;
-        let needed: Vec<_> = state.history.archived(true).iter().map(|it| it.number).collect();
-        let local = state.local_keys.usable();
-        let local = local.filter(|(known, _)| needed.contains(&known.wrapped.version()));
-        let local = local.map(|(_, left)| left).min().map(|left| {
-            format!(" A local key decrypts what it has encrypted for another {}.", rounded(left))
-        });
-        Some(format!("kube-apiserver needs {archived}. {RESCUE}{}", local.unwrap_or_default()))
-    }
-
-    fn describe_archived(&self, state: &State, is_needed: bool) -> Option<String> {
-        let available = state.history.metadata.as_ref()?.min_available_version;
         let KekSettings { mount, transit_key, .. } = &*self.settings;
-        let archived = state.history.archived(is_needed).into_iter().map(|version| version.number);
-        let (trimmed, others): (Vec<_>, Vec<_>) = archived.partition(|number| *number < available);
-        let groups = [(trimmed, Refusal::Trimmed), (others, Refusal::TooOld)];
-        let groups = groups.iter().filter(|(numbers, _)| !numbers.is_empty());
-        let texts = groups.map(|(numbers, refusal)| {
-            let names: Vec<_> = numbers.iter().map(|number| format!("v{number}")).collect();
-            let text = format!("{}: {refusal}", names.join(", "));
-            text.replace("<mount>/keys/<key>", &format!("{mount}/keys/{transit_key}"))
-        });
-        let texts: Vec<_> = texts.collect();
-        (!texts.is_empty()).then(|| texts.join("; "))
+        let key_path = format!("{mount}/keys/{transit_key}");
+        let mut descriptions = Vec::new();
+        for (numbers, refusal) in [(trimmed, Refusal::Trimmed), (archived, Refusal::TooOld)] {
+            if !numbers.is_empty() {
+                let description = format!("{}: {refusal}", format_versions(&numbers));
+                descriptions.push(description.replace("<mount>/keys/<key>", &key_path));
+            }
+        }
+        (!descriptions.is_empty()).then(|| descriptions.join("; "))
     }
 
-    /// The newest version, if it does not encrypt yet, and the time until it does.
+    /// Returns the newest version and the time until it starts encrypting, if its activation delay
+    /// (see [`crate::keyring::rotation`]) has not passed yet.
     pub fn next_version(&self) -> Option<(u32, Duration)> {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
         let state = self.state.lock();
         let newest = usable_versions(state.history.metadata.as_ref()?).pop()?;
-        let is_next = self.settings.pinned_version.is_none()
-            && state.history.known.active.is_some_and(|active| active < newest.number);
-        let wait = newest.created.plus(self.rotation.activation_delay).0 - now.0;
-        let wait = Duration::from_secs(u64::try_from(wait).ok()?);
-        is_next.then_some((newest.number, wait))
+        let is_pending = self.settings.pinned_version.is_none()
+            && state.history.record.active.is_some_and(|active| active < newest.number);
+
+        let activation_time = newest.created.plus(self.rotation.activation_delay);
+        let seconds_left = u64::try_from(activation_time.0 - now.0).ok()?;
+        is_pending.then_some((newest.number, Duration::from_secs(seconds_left)))
     }
+}
+
+// === impl Kek: the state of outage protection ===
+
+impl Kek {
+    /// Returns the finding for outage protection, or `None` if it is disabled. Also updates the
+    /// outage protection metrics.
+    pub(in crate::keyring) fn outage_finding(&self) -> Option<Finding> {
+        let active = self.status_version().ok();
+        let state = self.state.lock();
+        let seal_key = &state.local_keys.protection.as_ref()?.seal_key;
+        let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
+
+        self.update_outage_metrics(&state, seal_key, lifetime);
+        let (level, text) = self.describe_protection(&state, seal_key, active, lifetime);
+        Some(Finding::new(format!("outage protection {}", self.name()), level, text))
+    }
+
+    /// Updates the outage protection metrics. `lifetime` is how long the active version can keep
+    /// encrypting without Vault.
+    #[allow(clippy::cast_precision_loss)] // an f64 represents Unix timestamps exactly
+    fn update_outage_metrics(&self, state: &State, seal_key: &SealKey, lifetime: Option<Duration>) {
+        let metadata = state.history.metadata.as_ref();
+        let is_not_applicable =
+            metadata.is_some_and(|key| is_legacy_rsa_key(key) || key.is_external());
+        let protected_until = match lifetime {
+            Some(lifetime) => node_time().plus(lifetime).0 as f64,
+            None if is_not_applicable => f64::NAN,
+            None => 0.0,
+        };
+        metrics::set(Metric::ProtectedUntil, protected_until, &self.metric_labels());
+
+        let is_seal_key_lost = matches!(seal_key, SealKey::Lost(_));
+        metrics::set(Metric::SealKeyLost, f64::from(is_seal_key_lost), &self.metric_labels());
+    }
+
+    /// Describes the state of the local keys. `lifetime` is how long the `active` version can keep
+    /// encrypting without Vault.
+    fn describe_protection(
+        &self,
+        state: &State,
+        seal_key: &SealKey,
+        active: Option<KeyVersion>,
+        lifetime: Option<Duration>,
+    ) -> (Level, String) {
+        let metadata = state.history.metadata.as_ref();
+        let local_keys = &state.local_keys;
+        let persistence = describe_persistence(state, seal_key);
+
+        if metadata.is_some_and(KeyMetadata::is_external) {
+            let text = "not available: the key is in an HSM, so every call requires Vault";
+            return (Level::Ok, text.to_owned());
+        }
+
+        let active_entry = active.and_then(|version| local_keys.get(version));
+        if let (Some(entry), Some(lifetime)) = (active_entry, lifetime.map(human_duration)) {
+            if entry.verdict == Verdict::Denied {
+                let text = format!(
+                    "Vault denies access to the local key, so it will be erased in {lifetime}: {}. \
+                     If this is unintended, fix the policy",
+                    entry.last_error
+                );
+                return (Level::Warning, text);
+            }
+            if entry.is_unconfirmed {
+                let text = format!(
+                    "local keys encrypt and decrypt without Vault for another {lifetime}; \
+                     {persistence}"
+                );
+                return (Level::Warning, text);
+            }
+        }
+
+        if state.history.is_replaced() && local_keys.usable_for_decrypt().next().is_some() {
+            let text = "the local keys still decrypt, but they do not encrypt while the Transit \
+                        key is missing";
+            return (Level::Warning, text.to_owned());
+        }
+
+        let lacks_local_key = lifetime.is_none() && !metadata.is_some_and(is_legacy_rsa_key);
+        if local_keys.derive_error.is_some() || lacks_local_key {
+            let is_initialized = self.refresh_progress.borrow().local_keys_initialized;
+            let level = if is_initialized { Level::Warning } else { Level::Pending };
+            let reason = missing_local_key_reason(state, seal_key, active);
+            return (level, format!("not protected: no local key: {reason}"));
+        }
+
+        let mut numbers: Vec<_> =
+            local_keys.usable_for_decrypt().map(|(entry, _)| entry.wrapped.version()).collect();
+        numbers.sort_unstable();
+        let versions = format_versions(&numbers);
+        let is_persistence_ok = matches!(seal_key, SealKey::Absent(_)) || local_keys.is_saved();
+        let level = if is_persistence_ok { Level::Ok } else { Level::Warning };
+        (level, format!("ready, with the local keys of {versions}; {persistence}"))
+    }
+
+    /// Whether the seal key can be replaced without losing a local key. The seal key encrypts the
+    /// local keys in `state.json`, and is unrelated to Vault's seal.
+    ///
+    /// While Vault is unavailable or has lost a key version, the records in `state.json` may be the
+    /// only copy of a local key. Replacement is therefore safe only while Vault is responding and
+    /// has successfully decrypted the local key of every version in use.
+    pub fn can_replace_seal_key(&self) -> bool {
+        let versions = self.versions_needing_local_key();
+        let state = self.state.lock();
+        if state.local_keys.protection.is_none() {
+            return true;
+        }
+
+        let is_key_intact = state.history.metadata.is_some()
+            && state.metadata_error.is_none()
+            && state.history.record.fault.is_none()
+            && state.history.needed_archived_versions().is_empty();
+        let is_confirmed = |version| {
+            let entry = state.local_keys.get(version);
+            entry.is_some_and(|entry| entry.verdict == Verdict::Decrypted && !entry.is_unconfirmed)
+        };
+        is_key_intact && versions.into_iter().all(is_confirmed)
+    }
+}
+
+/// Describes the version that was lost when Vault was restored from a backup, if any.
+fn describe_lost_version(state: &State) -> Option<String> {
+    let number = state.history.lost_version()?.number;
+    Some(format!(
+        "Vault was restored from an older backup, and version v{number} is lost. {DO_NOT_RESTART} \
+         {REENCRYPT_NOW}"
+    ))
+}
+
+/// Describes whether outage protection survives a reboot, and if it does not, why.
+fn describe_persistence(state: &State, seal_key: &SealKey) -> String {
+    const NOT_PERSISTENT: &str = "does not survive a reboot";
+    match seal_key {
+        SealKey::Present(_) if !state.local_keys.is_saved() => {
+            format!("{NOT_PERSISTENT}: `stateDir` cannot be written, or is in memory")
+        }
+        SealKey::Present(_) if state.history.record.vault_needed.is_some() => format!(
+            "{NOT_PERSISTENT} until `vault-kms-proxy reencrypt` has run on this node: an older \
+             object can only be decrypted by Vault"
+        ),
+        SealKey::Present(_) => "survives a reboot".to_owned(),
+        SealKey::Absent(None) => NOT_PERSISTENT.to_owned(),
+        SealKey::Absent(Some(reason)) | SealKey::Lost(reason) => {
+            format!("{NOT_PERSISTENT}: {reason}")
+        }
+    }
+}
+
+/// Explains why a local key is missing, and adds the seal key's error if the seal key is lost.
+fn missing_local_key_reason(
+    state: &State,
+    seal_key: &SealKey,
+    active: Option<KeyVersion>,
+) -> String {
+    let has_fetched_metadata = state.history.metadata.is_some() || state.history.is_replaced();
+    let default_reason = if active.is_none() && has_fetched_metadata {
+        "no version of the Transit key can encrypt"
+    } else {
+        "it has not been derived yet"
+    };
+    let reason = state
+        .local_keys
+        .derive_error
+        .clone()
+        .or_else(|| state.local_keys.unavailable_reason(active?))
+        .unwrap_or_else(|| default_reason.to_owned());
+
+    match seal_key {
+        SealKey::Lost(seal_key_error) => format!("{reason}, and {seal_key_error}"),
+        SealKey::Present(_) | SealKey::Absent(_) => reason,
+    }
+}
+
+/// Formats version numbers as `v1, v2`.
+fn format_versions(numbers: &[u32]) -> String {
+    let names: Vec<_> = numbers.iter().map(|number| format!("v{number}")).collect();
+    names.join(", ")
 }

@@ -1,6 +1,8 @@
+//! Tests for the sequence of EncryptionConfigurations, and fixtures for the other rollout tests.
+
 use super::*;
 use crate::encryption_config::hash;
-use crate::encryption_config::tests::{SOCKET, text};
+use crate::encryption_config::tests::{SOCKET, yaml_from_shorthand};
 
 pub(in crate::rollout) const ALL_REMOVALS: Removals =
     Removals { old_plugins: true, identity: true };
@@ -8,8 +10,8 @@ pub(in crate::rollout) const ALL_REMOVALS: Removals =
 const ENABLE: Goal<'static> =
     Goal { direction: Direction::Enable, resource: "secrets", socket: SOCKET, provider_name: None };
 
-/// A file with one entry for Secrets, whose providers are letters: `i` is `identity`, `v` the daemon, `k` another
-/// plugin, and `a` a static key.
+/// Builds a file with a single entry for Secrets. Each letter stands for a provider: `i` for
+/// `identity`, `v` for the daemon, `k` for another KMS plugin, and `a` for a static key.
 pub(in crate::rollout) fn file(letters: &str) -> String {
     let provider = |letter| match letter {
         'i' => "PLAIN",
@@ -17,10 +19,13 @@ pub(in crate::rollout) fn file(letters: &str) -> String {
         'k' => "OTHER",
         _ => "AES",
     };
-    text(&format!("secrets: {}", letters.chars().map(provider).collect::<Vec<_>>().join(", ")))
+    yaml_from_shorthand(&format!(
+        "secrets: {}",
+        letters.chars().map(provider).collect::<Vec<_>>().join(", ")
+    ))
 }
 
-/// The reverse of [`file`].
+/// The inverse of [`file`].
 pub(in crate::rollout) fn letters(text: &str) -> String {
     let config = EncryptionConfig::parse(text).unwrap();
     let letter = |provider: &Provider| match provider.kms_name() {
@@ -32,30 +37,31 @@ pub(in crate::rollout) fn letters(text: &str) -> String {
     config.entries[0].providers.iter().map(letter).collect()
 }
 
-pub(in crate::rollout) fn sequence(text: &str, direction: Direction) -> Sequence {
-    Sequence::new(text, Goal { direction, ..ENABLE }).unwrap()
+pub(in crate::rollout) fn compute_plan(text: &str, direction: Direction) -> RolloutPlan {
+    RolloutPlan::new(text, Goal { direction, ..ENABLE }).unwrap()
 }
 
-fn error(text: &str, removals: Removals) -> Option<SequenceError> {
-    Sequence::new(text, ENABLE).and_then(|files| files.check(removals)).err()
+fn plan_error(text: &str, removals: Removals) -> Option<PlanError> {
+    RolloutPlan::new(text, ENABLE).and_then(|plan| plan.check(removals)).err()
 }
 
-/// The providers of each file, where every file is computed only from the one before it.
-fn chain(start: &str, direction: Direction, removals: Removals) -> String {
+/// Walks a whole rollout, computing each file from its predecessor alone, and returns the provider
+/// letters of every file.
+fn provider_history(start: &str, direction: Direction, removals: Removals) -> String {
     let mut current = file(start);
-    let mut all = vec![letters(&current)];
+    let mut history = vec![letters(&current)];
     loop {
-        let files = sequence(&current, direction);
-        if files.current >= files.last(removals) {
-            return all.join(" ");
+        let plan = compute_plan(&current, direction);
+        if plan.current_stage >= plan.last_stage(removals) {
+            return history.join(" ");
         }
-        current = files.text(files.current + 1).unwrap();
-        all.push(letters(&current));
+        current = plan.text_at(plan.current_stage + 1).unwrap();
+        history.push(letters(&current));
     }
 }
 
 #[test]
-fn providers_keep_their_order_and_static_keys_stay() {
+fn preserves_provider_order_and_static_keys() {
     for (start, direction, expected) in [
         ("i", Direction::Enable, "i iv vi v"),
         ("ai", Direction::Enable, "ai aiv vai va"),
@@ -63,94 +69,104 @@ fn providers_keep_their_order_and_static_keys_stay() {
         ("vai", Direction::Disable, "vai vai iva ia"),
         ("vk", Direction::Disable, "vk vki ivk ik i"),
     ] {
-        assert_eq!(chain(start, direction, ALL_REMOVALS), expected);
+        assert_eq!(provider_history(start, direction, ALL_REMOVALS), expected);
     }
 }
 
 #[test]
 fn enable_neither_adds_nor_removes_identity_by_default() {
-    assert_eq!(chain("a", Direction::Enable, Removals::default()), "a av va");
-    assert_eq!(chain("ki", Direction::Enable, Removals::default()), "ki kiv vki");
+    assert_eq!(provider_history("a", Direction::Enable, Removals::default()), "a av va");
+    assert_eq!(provider_history("ki", Direction::Enable, Removals::default()), "ki kiv vki");
 }
 
 #[test]
-fn a_file_that_needs_no_change_is_not_rewritten() {
-    assert_eq!(chain("vi", Direction::Enable, Removals::default()), "vi");
-    assert_eq!(chain("v", Direction::Enable, ALL_REMOVALS), "v");
+fn a_file_that_needs_no_change_is_left_alone() {
+    assert_eq!(provider_history("vi", Direction::Enable, Removals::default()), "vi");
+    assert_eq!(provider_history("v", Direction::Enable, ALL_REMOVALS), "v");
 }
 
 #[test]
-fn each_file_lists_the_earlier_ones() {
+fn a_generated_file_identifies_its_predecessors() {
     let start = file("k");
-    let files = sequence(&start, Direction::Enable);
-    let later = sequence(&files.text(WRITE).unwrap(), Direction::Enable);
-    assert_eq!((files.current, later.current), (START, WRITE));
-    assert_eq!(later.ids, files.ids);
-    assert_eq!(later.position(&hash(&start)), Some(START));
-    assert_eq!(later.position(&hash(&files.with_temporary_identity().unwrap())), Some(START));
+    let plan = compute_plan(&start, Direction::Enable);
+    let later = compute_plan(&plan.text_at(WRITE_STAGE).unwrap(), Direction::Enable);
+    assert_eq!((plan.current_stage, later.current_stage), (START_STAGE, WRITE_STAGE));
+    assert_eq!(later.ids, plan.ids);
+    assert_eq!(later.stage_of(&hash(&start)), Some(START_STAGE));
+    assert_eq!(later.stage_of(&hash(&plan.with_temporary_identity().unwrap())), Some(START_STAGE));
 }
 
 #[test]
-fn another_goal_or_an_edit_is_a_new_start() {
+fn a_different_goal_or_an_edit_starts_a_new_plan() {
     let disable = Goal { direction: Direction::Disable, ..ENABLE };
-    let text = sequence(&file("vi"), Direction::Disable).text(WRITE).unwrap();
-    assert_eq!(Sequence::new(&text, disable).unwrap().current, WRITE);
+    let text = compute_plan(&file("vi"), Direction::Disable).text_at(WRITE_STAGE).unwrap();
+    assert_eq!(RolloutPlan::new(&text, disable).unwrap().current_stage, WRITE_STAGE);
     for (text, goal) in [
+        // Two different goals, followed by two edits of the file.
         (text.clone(), ENABLE),
         (text.clone(), Goal { resource: "configmaps", ..disable }),
         (format!("{text}# a comment\n"), disable),
         (text.replace("- \"secrets\"", "- \"secrets\"\n      - \"pods\""), disable),
     ] {
-        assert_eq!(Sequence::new(&text, goal).unwrap().current, START, "{text}");
+        assert_eq!(RolloutPlan::new(&text, goal).unwrap().current_stage, START_STAGE, "{text}");
     }
 }
 
 #[test]
 fn a_new_resource_gets_its_own_entry() {
-    let files = Sequence::new(&file("vi"), Goal { resource: "configmaps", ..ENABLE }).unwrap();
-    let last = files.text(WRITE).unwrap();
+    let plan = RolloutPlan::new(&file("vi"), Goal { resource: "configmaps", ..ENABLE }).unwrap();
+    let last = plan.text_at(WRITE_STAGE).unwrap();
     let expected = Entry {
         resources: vec!["configmaps".to_owned()],
         providers: vec![Provider::kms_v2("vault-v2-configmaps", SOCKET), Provider::identity()],
     };
     assert_eq!(EncryptionConfig::parse(&last).unwrap().entries[1], expected);
-    assert_eq!(sequence(&last, Direction::Enable).resources, ["secrets", "configmaps"]);
+    assert_eq!(compute_plan(&last, Direction::Enable).resources, ["secrets", "configmaps"]);
 }
 
 #[test]
 fn a_core_resource_may_end_with_a_dot() {
-    let last = sequence(&text("secrets.: AES"), Direction::Enable).text(WRITE).unwrap();
+    let last = compute_plan(&yaml_from_shorthand("secrets.: AES"), Direction::Enable)
+        .text_at(WRITE_STAGE)
+        .unwrap();
     assert_eq!(letters(&last), "va");
 }
 
 #[test]
 fn a_provider_keeps_its_name() {
-    let files = sequence(&file("iv").replace("vault-v2", "corp"), Direction::Enable);
-    assert_eq!(files.provider_name, "corp");
-    assert!(!files.text(WRITE).unwrap().contains("vault-v2"));
+    let plan = compute_plan(&file("iv").replace("vault-v2", "corp"), Direction::Enable);
+    assert_eq!(plan.provider_name, "corp");
+    assert!(!plan.text_at(WRITE_STAGE).unwrap().contains("vault-v2"));
 }
 
 #[test]
-fn ambiguous_files_are_refused() {
-    use SequenceError::*;
+fn ambiguous_files_are_rejected() {
+    use PlanError::*;
     let prefix = |prefix: &str| DuplicatePrefix(format!("k8s:enc:{prefix}"));
     for (text, expected) in [
+        // The same static key twice.
         (file("aai"), prefix("aescbc:v1:key1")),
+        // Another plugin already has the daemon's default provider name.
         (file("ki").replace("name: other", "name: vault-v2"), prefix("kms:v2:vault-v2")),
-        (text("secrets: V2 | configmaps: V2"), DuplicateName("vault-v2".into())),
-        (text("'*.*': AES"), Wildcard),
+        // Two entries use the same KMS provider name.
+        (yaml_from_shorthand("secrets: V2 | configmaps: V2"), DuplicateName("vault-v2".into())),
+        (yaml_from_shorthand("'*.*': AES"), Wildcard),
     ] {
-        assert_eq!(error(&text, Removals::default()), Some(expected));
+        assert_eq!(plan_error(&text, Removals::default()), Some(expected));
     }
-    let only_identity = Removals { identity: true, old_plugins: false };
-    assert_eq!(error(&file("vki"), only_identity), Some(IdentityBeforePlugins));
-    assert_eq!(error(&text("'*.*': V2"), Removals::default()), None, "a repair changes no entry");
+    let remove_only_identity = Removals { identity: true, old_plugins: false };
+    assert_eq!(plan_error(&file("vki"), remove_only_identity), Some(IdentityBeforePlugins));
+    assert_eq!(
+        plan_error(&yaml_from_shorthand("'*.*': V2"), Removals::default()),
+        None,
+        "a repair changes no entry"
+    );
 }
 
-/// Nodes with different releases must compute the same bytes. kube-bench expects the first provider in the line after
-/// `providers:`.
+/// The output must be byte-identical across releases, because nodes compare files by hash. Also,
+/// kube-bench expects the first provider on the line after `providers:`.
 #[test]
-fn the_files_are_frozen() {
+fn generated_bytes_never_change() {
     let expected = r#"# Generated by `vault-kms-proxy enable --resource secrets --name vault-v2`.
 # Earlier files: 2da0c73f03c1b330/5e425f0eb2923bca eec14d7feaf8c701/f411abb1b5ab5e9d. Checksum: c592d9aa9ca648e3
 apiVersion: apiserver.config.k8s.io/v1
@@ -168,6 +184,9 @@ resources:
             - name: "key1"
               secret: "aHVudGVyMmh1bnRlcjJodQ=="
 "#;
-    assert_eq!(sequence(&file("a"), Direction::Enable).text(WRITE).unwrap(), expected);
-    assert_eq!(sequence(UNENCRYPTED, Direction::Enable).ids[WRITE].hash, "910ae72b153f7381");
+    assert_eq!(compute_plan(&file("a"), Direction::Enable).text_at(WRITE_STAGE).unwrap(), expected);
+    assert_eq!(
+        compute_plan(UNENCRYPTED, Direction::Enable).ids[WRITE_STAGE].hash,
+        "910ae72b153f7381"
+    );
 }

@@ -1,42 +1,52 @@
+//! Tests for the checks that reject a rollout or delay a step.
+
 use super::*;
 use crate::control_plane::apiservers::tests::server;
-use crate::rollout::files::tests::{file, sequence};
+use crate::rollout::files::tests::{compute_plan, file};
 use crate::rollout::rules::tests::view;
 
 const KEY_ID: &str = "kube:v1:aa";
 
+/// A kubeadm control plane node on which encryption has not been enabled yet.
 fn kubeadm_node() -> NodeFacts {
     NodeFacts {
         has_apiserver: true,
-        has_file_flag: Some(false),
+        has_encryption_config_flag: Some(false),
         has_manifest: true,
         ..NodeFacts::default()
     }
 }
 
-fn healthy(name: &str) -> ApiServer {
+fn healthy_server(name: &str) -> ApiServer {
     let key_hashes = [("vault-v2".to_owned(), hash(KEY_ID))].into();
     ApiServer { key_hashes, ..server(name, Some("file")) }
 }
 
-fn normal() -> Conditions {
+fn healthy_conditions() -> Conditions {
     Conditions { key_id: Some(KEY_ID.to_owned()), ..Conditions::default() }
 }
 
-/// What holds back a step of `enable` on cp1, if this is the `other` kube-apiserver.
-fn held(step: Step, other: ApiServer, conditions: &Conditions) -> Option<Blocker> {
-    let files = sequence(&file("i"), Direction::Enable);
-    hold(&step, &view(&files, &healthy("cp1"), &[other]), conditions)
+/// Returns the blocker for a step of `enable` on cp1, in a cluster with one `other` kube-apiserver.
+fn blocker_for(step: Step, other: ApiServer, conditions: &Conditions) -> Option<Blocker> {
+    let plan = compute_plan(&file("i"), Direction::Enable);
+    find_blocker(&step, &view(&plan, &healthy_server("cp1"), &[other]), conditions)
 }
 
 #[test]
-fn a_node_on_which_the_flags_would_not_work_is_refused() {
+fn rejects_a_node_where_the_flags_would_not_work() {
     let backup = PathBuf::from("kube-apiserver.yaml.bak");
     for (facts, expected) in [
         (kubeadm_node(), Ok(())),
         (NodeFacts::default(), Err(Refusal::NoApiServer)),
         (NodeFacts { has_manifest: false, ..kubeadm_node() }, Err(Refusal::NotKubeadm)),
-        (NodeFacts { has_manifest: false, has_file_flag: Some(true), ..kubeadm_node() }, Ok(())),
+        (
+            NodeFacts {
+                has_manifest: false,
+                has_encryption_config_flag: Some(true),
+                ..kubeadm_node()
+            },
+            Ok(()),
+        ),
         (
             NodeFacts { user_without_access: Some(998), ..kubeadm_node() },
             Err(Refusal::NonRoot(998)),
@@ -52,10 +62,12 @@ fn a_node_on_which_the_flags_would_not_work_is_refused() {
 }
 
 #[test]
-fn a_rollout_that_could_not_finish_is_refused() {
+fn rejects_a_rollout_that_cannot_finish() {
     let unknown = |name: &str| UnknownResource { name: name.to_owned(), suggestion: None };
-    let in_file =
-        |name| ClusterFacts { unknown_in_file: vec![unknown(name)], ..ClusterFacts::default() };
+    let facts_with_unknown_resource = |name| ClusterFacts {
+        unknown_resources_in_file: vec![unknown(name)],
+        ..ClusterFacts::default()
+    };
     let kubeadm_error = || KubeadmError("it is not valid YAML".into());
     for (facts, expected) in [
         (ClusterFacts { minor_version: Some(34), ..ClusterFacts::default() }, Ok(())),
@@ -64,12 +76,23 @@ fn a_rollout_that_could_not_finish_is_refused() {
             Err(Refusal::OldKubernetes),
         ),
         (
-            ClusterFacts { unknown_option: Some(unknown("secret")), ..ClusterFacts::default() },
-            Err(Refusal::UnknownOption(unknown("secret"))),
+            ClusterFacts {
+                unknown_resource_option: Some(unknown("secret")),
+                ..ClusterFacts::default()
+            },
+            Err(Refusal::UnknownResourceOption(unknown("secret"))),
         ),
-        (in_file("configmap"), Err(Refusal::UnknownInFile(unknown("configmap")))),
-        (in_file("widgets.example.com"), Ok(())),
-        (ClusterFacts { is_already_enabled: true, ..in_file("configmap") }, Ok(())),
+        // A misspelling of `configmaps`.
+        (
+            facts_with_unknown_resource("configmap"),
+            Err(Refusal::UnknownResourceInFile(unknown("configmap"))),
+        ),
+        // This may be a custom resource that is not installed yet.
+        (facts_with_unknown_resource("widgets.example.com"), Ok(())),
+        (
+            ClusterFacts { is_already_enabled: true, ..facts_with_unknown_resource("configmap") },
+            Ok(()),
+        ),
         (
             ClusterFacts { kubeadm_error: Some(kubeadm_error()), ..ClusterFacts::default() },
             Err(Refusal::Kubeadm(kubeadm_error())),
@@ -93,7 +116,7 @@ fn a_managed_control_plane_may_only_be_repaired_or_rolled_back() {
 }
 
 #[test]
-fn changes_that_an_installer_may_undo_come_with_a_warning() {
+fn warns_if_an_installer_may_undo_the_changes() {
     let installer = Installer::ClusterApi;
     for (direction, detected, adds_flags, expected) in [
         (Direction::Enable, None, true, Some(Warning::UnknownInstaller)),
@@ -107,75 +130,104 @@ fn changes_that_an_installer_may_undo_come_with_a_warning() {
         ),
         (Direction::Disable, None, false, None),
     ] {
-        assert_eq!(warning(direction, detected, adds_flags), expected);
+        assert_eq!(installer_warning(direction, detected, adds_flags), expected);
     }
 }
 
 #[test]
-fn a_healthy_cluster_holds_back_nothing() {
-    for step in [Step::Restart, Step::Repair, Step::Write(READ), Step::Write(WRITE), Step::Done] {
-        assert_eq!(held(step, healthy("cp2"), &normal()), None);
+fn a_healthy_cluster_blocks_no_step() {
+    for step in [
+        Step::Restart,
+        Step::Repair,
+        Step::AdvanceTo(READ_STAGE),
+        Step::AdvanceTo(WRITE_STAGE),
+        Step::Done,
+    ] {
+        assert_eq!(blocker_for(step, healthy_server("cp2"), &healthy_conditions()), None);
     }
 }
 
 #[test]
-fn a_restart_on_another_node_holds_back_all_but_reading_more() {
+fn a_restart_on_another_node_blocks_all_but_urgent_steps() {
     for (has_failed, blocker) in
         [(false, Blocker::Restarting("cp2".into())), (true, Blocker::RestartFailed("cp2".into()))]
     {
-        let turn = Turn { address: String::new(), node: "cp2".into(), has_failed };
-        let conditions = Conditions { other_turn: Some(turn), ..normal() };
-        for step in [Step::Restart, Step::Repair, Step::Write(WRITE)] {
-            assert_eq!(held(step, healthy("cp2"), &conditions), Some(blocker.clone()));
+        let holder = LeaseHolder { address: String::new(), node: "cp2".into(), has_failed };
+        let conditions = Conditions { other_lease_holder: Some(holder), ..healthy_conditions() };
+        for step in [Step::Restart, Step::Repair, Step::AdvanceTo(WRITE_STAGE)] {
+            assert_eq!(
+                blocker_for(step, healthy_server("cp2"), &conditions),
+                Some(blocker.clone())
+            );
         }
         for step in [Step::CatchUp, Step::AddTemporaryIdentity] {
-            assert_eq!(held(step, healthy("cp2"), &conditions), None);
+            assert_eq!(blocker_for(step, healthy_server("cp2"), &conditions), None);
         }
     }
 }
 
 #[test]
-fn only_a_repair_restarts_in_an_unhealthy_cluster() {
-    let unready = || ApiServer { failed_checks: Some("informer-sync".into()), ..healthy("cp2") };
-    let sick_etcd = Conditions { etcd_error: Some("no leader".into()), ..normal() };
-    for step in [Step::Restart, Step::Write(READ)] {
-        assert!(matches!(held(step.clone(), unready(), &normal()), Some(Blocker::NotReady { .. })));
+fn an_unhealthy_cluster_blocks_a_restart_but_not_a_repair() {
+    let unready =
+        || ApiServer { failed_checks: Some("informer-sync".into()), ..healthy_server("cp2") };
+    let unhealthy_etcd =
+        Conditions { etcd_error: Some("no leader".into()), ..healthy_conditions() };
+    for step in [Step::Restart, Step::AdvanceTo(READ_STAGE)] {
+        assert!(matches!(
+            blocker_for(step.clone(), unready(), &healthy_conditions()),
+            Some(Blocker::NotReady { .. })
+        ));
         assert_eq!(
-            held(step, healthy("cp2"), &sick_etcd),
+            blocker_for(step, healthy_server("cp2"), &unhealthy_etcd),
             Some(Blocker::Unavailable("no leader".into()))
         );
     }
-    assert_eq!(held(Step::Repair, unready(), &sick_etcd), None);
+    assert_eq!(blocker_for(Step::Repair, unready(), &unhealthy_etcd), None);
 }
 
 #[test]
-fn no_file_is_written_that_a_server_would_not_load() {
-    let no_reload = ApiServer { reloads: false, ..healthy("cp2") };
-    let sick_plugin = ApiServer { failed_checks: Some("kms-providers".into()), ..healthy("cp2") };
-    let hidden = Conditions { is_socket_hidden: true, ..normal() };
+fn does_not_write_a_file_that_a_server_would_not_load() {
+    let no_reload = ApiServer { auto_reloads: false, ..healthy_server("cp2") };
+    let unhealthy_plugin =
+        ApiServer { failed_checks: Some("kms-providers".into()), ..healthy_server("cp2") };
+    let unmounted_socket = Conditions { is_socket_unmounted: true, ..healthy_conditions() };
     for (other, conditions, blocker) in [
-        (no_reload, &normal(), Blocker::NoAutomaticReload("cp2".into())),
-        (sick_plugin, &normal(), Blocker::PluginUnhealthy("cp2".into())),
-        (healthy("cp2"), &hidden, Blocker::SocketNotMounted),
+        (no_reload, &healthy_conditions(), Blocker::NoAutomaticReload("cp2".into())),
+        (unhealthy_plugin, &healthy_conditions(), Blocker::PluginUnhealthy("cp2".into())),
+        (healthy_server("cp2"), &unmounted_socket, Blocker::SocketNotMounted),
     ] {
-        assert_eq!(held(Step::Write(WRITE), other, conditions), Some(blocker));
+        assert_eq!(blocker_for(Step::AdvanceTo(WRITE_STAGE), other, conditions), Some(blocker));
     }
 }
 
 #[test]
 fn no_node_encrypts_while_another_has_a_different_key() {
-    let conditions = Conditions { key_id: Some("kube:v1:bb".into()), ..normal() };
+    let conditions = Conditions { key_id: Some("kube:v1:bb".into()), ..healthy_conditions() };
     let blocker = Blocker::DifferentKey { node: "cp2".into(), key_id: "kube:v1:bb".into() };
-    assert_eq!(held(Step::Write(WRITE), healthy("cp2"), &conditions), Some(blocker));
-    assert!(held(Step::Write(WRITE), healthy("cp2"), &Conditions::default()).is_some());
+    assert_eq!(
+        blocker_for(Step::AdvanceTo(WRITE_STAGE), healthy_server("cp2"), &conditions),
+        Some(blocker)
+    );
+    // The step is also blocked if the local daemon reports no key ID.
+    assert!(
+        blocker_for(Step::AdvanceTo(WRITE_STAGE), healthy_server("cp2"), &Conditions::default())
+            .is_some()
+    );
 }
 
 #[test]
-fn a_process_that_lacks_a_flag_of_the_manifest_is_not_restarted() {
-    let words = |text: &str| CommandLine(text.split(' ').map(str::to_owned).collect());
-    let manifest = words("kube-apiserver --v=2 --bind-address=$(IP)");
-    assert!(!is_foreign_process(&manifest, &words("/bin/kube-apiserver --v=2 --bind-address=::")));
-    assert!(is_foreign_process(&manifest, &words("/bin/kube-apiserver --v=4")));
-    let conditions = Conditions { is_foreign_process: true, ..normal() };
-    assert_eq!(held(Step::Restart, healthy("cp2"), &conditions), Some(Blocker::NotFromManifest));
+fn does_not_restart_a_process_that_differs_from_the_manifest() {
+    let command_line = |text: &str| CommandLine(text.split(' ').map(str::to_owned).collect());
+    // kubelet expands `$(IP)`, so that flag is not compared.
+    let manifest = command_line("kube-apiserver --v=2 --bind-address=$(IP)");
+    assert!(!differs_from_manifest(
+        &manifest,
+        &command_line("/bin/kube-apiserver --v=2 --bind-address=::")
+    ));
+    assert!(differs_from_manifest(&manifest, &command_line("/bin/kube-apiserver --v=4")));
+    let conditions = Conditions { differs_from_manifest: true, ..healthy_conditions() };
+    assert_eq!(
+        blocker_for(Step::Restart, healthy_server("cp2"), &conditions),
+        Some(Blocker::NotFromManifest)
+    );
 }

@@ -1,3 +1,5 @@
+//! Tests for [`RewriteAuthority`], with valid, malformed and random HTTP/2 input.
+
 use std::task::Waker;
 
 use proptest::prelude::*;
@@ -11,51 +13,54 @@ use client::{Connection, Indexing, NameForm, Style, frame};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The most that may be buffered: a HEADERS frame and one read, in a buffer that doubles its size.
-const MAX_BUFFERED: usize = 2 * (MAX_FRAME + READ_SIZE);
+/// The most that [`RewriteAuthority`] may buffer: one HEADERS frame plus one read, doubled because
+/// the buffer grows by doubling.
+const MAX_BUFFERED: usize = 2 * (MAX_FRAME_LEN + READ_CHUNK_LEN);
 
+/// The size of the buffer that most tests read into.
 const BUFFER_SIZE: usize = 8 * 1024;
 
-/// A stream that returns `input` in pieces. Their sizes are `sizes`, repeated without end.
-struct Pieces {
+/// A stream that returns `input` in chunks. The chunk lengths cycle through `chunk_sizes`.
+struct ChunkedReader {
     input: Vec<u8>,
-    at: usize,
-    sizes: Vec<usize>,
+    position: usize,
+    chunk_sizes: Vec<usize>,
     reads: usize,
     /// Whether the stream stays open after the end of the input.
     stay_open: bool,
 }
 
-// === impl Pieces ===
+// === impl ChunkedReader ===
 
-impl Pieces {
-    fn new(input: Vec<u8>, sizes: &[usize]) -> Self {
-        Self { input, at: 0, sizes: sizes.to_vec(), reads: 0, stay_open: false }
+impl ChunkedReader {
+    fn new(input: Vec<u8>, chunk_sizes: &[usize]) -> Self {
+        Self { input, position: 0, chunk_sizes: chunk_sizes.to_vec(), reads: 0, stay_open: false }
     }
 }
 
-impl AsyncRead for Pieces {
+impl AsyncRead for ChunkedReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.at == self.input.len() {
+        if self.position == self.input.len() {
             return if self.stay_open { Poll::Pending } else { Poll::Ready(Ok(())) };
         }
-        let size = self.sizes[self.reads % self.sizes.len()];
+        let size = self.chunk_sizes[self.reads % self.chunk_sizes.len()];
         self.reads += 1;
-        let end = self.input.len().min(self.at + size.min(buf.remaining()));
-        buf.put_slice(&self.input[self.at..end]);
-        self.at = end;
+        let end = self.input.len().min(self.position + size.min(buf.remaining()));
+        buf.put_slice(&self.input[self.position..end]);
+        self.position = end;
         Poll::Ready(Ok(()))
     }
 }
 
 /// Reads everything through [`RewriteAuthority`], and checks the size of its buffer.
-fn read_all(input: &[u8], sizes: &[usize], buffer_size: usize) -> Vec<u8> {
-    let mut stream = RewriteAuthority::new(Pieces::new(input.to_vec(), sizes));
-    let (mut out, mut memory) = (Vec::new(), vec![0; buffer_size]);
+fn read_all(input: &[u8], chunk_sizes: &[usize], buffer_size: usize) -> Vec<u8> {
+    let mut stream = RewriteAuthority::new(ChunkedReader::new(input.to_vec(), chunk_sizes));
+    let mut out = Vec::new();
+    let mut memory = vec![0; buffer_size];
     loop {
         let mut buf = ReadBuf::new(&mut memory);
         let read =
@@ -77,10 +82,12 @@ fn request(authority: &[u8], style: Style) -> Vec<u8> {
 }
 
 #[test]
-fn rewrites_a_path_to_the_same_length() {
+fn rewrites_a_socket_path_without_changing_its_length() {
+    // HPACK for `:method: POST`, `:scheme: http`, `:authority: /run/x.sock` and `:path: /a`.
     let mut block = vec![0x83, 0x86, 0x41, 11];
     block.extend_from_slice(b"/run/x.sock\x44\x02/a");
     let mut input = PREFACE.to_vec();
+    // A HEADERS frame (type 1) with END_STREAM and END_HEADERS (0x5), on stream 1.
     input.extend(frame(1, 0x5, 1, &block));
     let out = read_all(&input, &[usize::MAX], BUFFER_SIZE);
     let expected = String::from_utf8_lossy(&input).replace("/run/x.sock", "-run-x.sock");
@@ -89,14 +96,15 @@ fn rewrites_a_path_to_the_same_length() {
 
 #[test]
 fn does_not_change_a_valid_authority() {
-    let good = ["localhost", "@name", "kms.example:443", "[::1]:8", "-run-x.sock"];
-    for authority in good {
+    let valid = ["localhost", "@name", "kms.example:443", "[::1]:8", "-run-x.sock"];
+    for authority in valid {
         for indexing in Indexing::ALL {
             for huffman in [false, true] {
-                let style = Style { indexing, name: NameForm::Indexed, huffman, whole: false };
+                let style =
+                    Style { indexing, name: NameForm::Indexed, huffman, index_whole_field: false };
                 let input = request(authority.as_bytes(), style);
-                for sizes in [&[usize::MAX][..], &[1], &[7, 2]] {
-                    assert_eq!(read_all(&input, sizes, BUFFER_SIZE), input, "{authority}");
+                for chunk_sizes in [&[usize::MAX][..], &[1], &[7, 2]] {
+                    assert_eq!(read_all(&input, chunk_sizes, BUFFER_SIZE), input, "{authority}");
                 }
             }
         }
@@ -104,7 +112,8 @@ fn does_not_change_a_valid_authority() {
 }
 
 #[test]
-fn the_server_gets_malformed_input() {
+fn passes_malformed_input_through() {
+    // HPACK for `:authority: /run/x.sock`. A well-formed HEADERS frame follows each malformed case.
     let authority = [&[0x41, 11][..], b"/run/x.sock"].concat();
     let tail = frame(1, 0x5, 3, &authority);
     for malformed in [
@@ -113,7 +122,7 @@ fn the_server_gets_malformed_input() {
         frame(1, 0x5, 1, &[&authority[..], &[0x20]].concat()), // resized after a field
         frame(1, 0x5, 1, &[&[0x3f, 0xe2, 0x1f][..], &authority].concat()), // resized to 4,097
         frame(1, 0x5, 1, &authority[..9]),                     // truncated
-        frame(1, 0x5, 1, &[0x41, 0x84, 0xff, 0xff, 0xff, 0xff]), // the end symbol
+        frame(1, 0x5, 1, &[0x41, 0x84, 0xff, 0xff, 0xff, 0xff]), // Huffman EOS symbol
         frame(1, 0xd, 1, &[&[200][..], &authority].concat()),  // more padding than payload
         frame(1, 0x25, 1, &[0; 4]),                            // no room for the priority
         [frame(1, 1, 1, &authority), frame(0, 0, 1, &[])].concat(), // not continued
@@ -122,23 +131,23 @@ fn the_server_gets_malformed_input() {
         frame(5, 4, 1, &authority),                            // PUSH_PROMISE from a client
     ] {
         let input = [PREFACE, &malformed, &tail].concat();
-        for sizes in [&[usize::MAX][..], &[1]] {
-            let out = read_all(&input, sizes, BUFFER_SIZE);
+        for chunk_sizes in [&[usize::MAX][..], &[1]] {
+            let out = read_all(&input, chunk_sizes, BUFFER_SIZE);
             let without_slashes = |bytes: &[u8]| bytes.escape_ascii().to_string().replace('/', "-");
             assert_eq!(without_slashes(&out), without_slashes(&input));
         }
     }
-    let other = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec();
-    assert_eq!(read_all(&other, &[3], BUFFER_SIZE), other);
+    let http1 = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec();
+    assert_eq!(read_all(&http1, &[3], BUFFER_SIZE), http1);
 }
 
 #[test]
-fn passes_truncated_input() {
+fn passes_truncated_input_through() {
     let style = Style {
         indexing: Indexing::Incremental,
         name: NameForm::Indexed,
         huffman: false,
-        whole: false,
+        index_whole_field: false,
     };
     let input = request(b"/run/x.sock", style);
     for end in 0..input.len() {
@@ -152,28 +161,28 @@ proptest! {
     #[test]
     fn random_input_neither_panics_nor_fills_the_buffers(
         bytes in proptest::collection::vec(any::<u8>(), 0..3_000),
-        sizes in proptest::collection::vec(1_usize..600, 1..5),
+        chunk_sizes in proptest::collection::vec(1_usize..600, 1..5),
     ) {
-        read_all(&bytes, &sizes, BUFFER_SIZE);
-        read_all(&[PREFACE, &bytes].concat(), &sizes, BUFFER_SIZE);
+        read_all(&bytes, &chunk_sizes, BUFFER_SIZE);
+        read_all(&[PREFACE, &bytes].concat(), &chunk_sizes, BUFFER_SIZE);
         let headers = [PREFACE, &frame(1, 0x5, 1, &bytes), &bytes].concat();
-        read_all(&headers, &sizes, BUFFER_SIZE);
+        read_all(&headers, &chunk_sizes, BUFFER_SIZE);
     }
 
     #[test]
-    fn the_result_does_not_depend_on_the_sizes_of_reads(
+    fn output_is_independent_of_read_sizes(
         traffic in client::traffic(),
-        damage in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
-        sizes in proptest::collection::vec(1_usize..600, 1..5),
+        corruptions in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
+        chunk_sizes in proptest::collection::vec(1_usize..600, 1..5),
         buffer_size in 1_usize..3_000,
     ) {
-        let mut input = client::write(&traffic);
-        for (place, byte) in damage {
-            let place = place.index(input.len());
-            input[place] = byte;
+        let mut input = client::encode_requests(&traffic);
+        for (position, byte) in corruptions {
+            let position = position.index(input.len());
+            input[position] = byte;
         }
         let whole = read_all(&input, &[usize::MAX], BUFFER_SIZE);
-        prop_assert_eq!(&read_all(&input, &sizes, buffer_size), &whole);
+        prop_assert_eq!(&read_all(&input, &chunk_sizes, buffer_size), &whole);
         prop_assert_eq!(&read_all(&input, &[1], 1), &whole);
     }
 }

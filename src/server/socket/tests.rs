@@ -1,3 +1,5 @@
+//! Tests for creating the Unix socket, replacing a stale one, and setting its permissions.
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
@@ -8,7 +10,8 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// A folder with correct permissions, a socket path in it, and the settings for this path.
+/// Returns a temporary directory that only its owner can write to, a socket path in that directory,
+/// and the settings for that path.
 fn temp_socket() -> (tempfile::TempDir, PathBuf, SocketSettings) {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -31,7 +34,7 @@ fn mode(path: &Path) -> u32 {
     fs::symlink_metadata(path).unwrap().mode() & 0o7777
 }
 
-async fn error(settings: &SocketSettings) -> String {
+async fn bind_error(settings: &SocketSettings) -> String {
     bind(settings).await.unwrap_err().to_string()
 }
 
@@ -58,7 +61,7 @@ async fn does_not_remove_the_socket_of_another_process() {
     let (_dir, path, settings) = temp_socket();
     let bound = bind(&settings).await.unwrap();
     fs::remove_file(&path).unwrap();
-    let _theirs = StdListener::bind(&path).unwrap();
+    let _other_listener = StdListener::bind(&path).unwrap();
     drop(bound);
     StdStream::connect(&path).unwrap();
 }
@@ -75,15 +78,15 @@ async fn replaces_a_stale_socket() {
 #[tokio::test(start_paused = true)]
 async fn rejects_a_socket_that_is_in_use() {
     let (_dir, path, settings) = temp_socket();
-    let theirs = StdListener::bind(&path).unwrap();
+    let other_listener = StdListener::bind(&path).unwrap();
     assert_eq!(
-        error(&settings).await,
+        bind_error(&settings).await,
         format!(
-            "another process answers at {}; stop it (`ss -xlp` names it) or change socket.path",
+            "another process is listening on {}; stop it (`ss -xlp` shows which one) or change socket.path",
             path.display()
         )
     );
-    theirs.accept().unwrap();
+    other_listener.accept().unwrap();
     StdStream::connect(&path).unwrap();
 }
 
@@ -96,6 +99,7 @@ async fn a_socket_with_a_full_backlog_is_in_use() {
     let server = socket().unwrap();
     rustix::net::bind(&server, &address).unwrap();
     listen(&server, 0).unwrap();
+    // Connect without accepting until the backlog is full.
     let mut waiting = Vec::new();
     loop {
         let client = socket().unwrap();
@@ -104,7 +108,7 @@ async fn a_socket_with_a_full_backlog_is_in_use() {
             Err(errno) => break assert_eq!(errno, rustix::io::Errno::AGAIN),
         }
     }
-    assert!(error(&settings).await.contains("another process answers"));
+    assert!(bind_error(&settings).await.contains("another process is listening"));
 }
 
 #[tokio::test]
@@ -113,37 +117,38 @@ async fn does_not_remove_other_file_types() {
     let expected =
         format!("{} exists and is not a socket; remove it or change socket.path", path.display());
     fs::write(&path, "precious").unwrap();
-    assert_eq!(error(&settings).await, expected);
+    assert_eq!(bind_error(&settings).await, expected);
     assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
     fs::remove_file(&path).unwrap();
 
     fs::create_dir(&path).unwrap();
-    assert_eq!(error(&settings).await, expected);
+    assert_eq!(bind_error(&settings).await, expected);
 }
 
 #[tokio::test]
-async fn rejects_a_folder_that_every_user_can_write_to() {
+async fn rejects_a_directory_that_every_user_can_write_to() {
     let (dir, path, mut settings) = temp_socket();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let advice = format!("run `chmod o-w {}`", dir.path().display());
-    assert!(error(&settings).await.contains(&advice));
+    assert!(bind_error(&settings).await.contains(&advice));
     assert!(!path.exists());
     settings.shared_directory = true;
     drop(bind(&settings).await.unwrap());
     settings.shared_directory = false;
+    // The sticky bit makes a world-writable directory safe.
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777)).unwrap();
     bind(&settings).await.unwrap();
 }
 
 #[tokio::test]
-async fn rejects_a_missing_folder() {
+async fn rejects_a_missing_directory() {
     let (dir, _, _) = temp_socket();
-    let folder = dir.path().join("no");
+    let directory = dir.path().join("no");
     assert_eq!(
-        error(&settings(&folder.join("kms.sock"))).await,
+        bind_error(&settings(&directory.join("kms.sock"))).await,
         format!(
-            "cannot use the folder {}: No such file or directory (os error 2)",
-            folder.display()
+            "cannot use the directory {}: No such file or directory (os error 2)",
+            directory.display()
         )
     );
 }
@@ -153,7 +158,9 @@ async fn waits_until_another_daemon_releases_the_socket() {
     let (_dir, path, settings) = temp_socket();
     let first = bind(&settings).await.unwrap();
     let begin = Instant::now();
-    assert!(bind(&settings).await.unwrap_err().to_string().contains("another process answers"));
+    assert!(
+        bind(&settings).await.unwrap_err().to_string().contains("another process is listening")
+    );
     assert!(begin.elapsed() >= RELEASE_TIMEOUT);
 
     let next = tokio::spawn(async move { bind(&settings).await });
@@ -181,21 +188,21 @@ async fn rejects_an_unknown_owner_or_group() {
     let (_dir, path, mut settings) = temp_socket();
     settings.group = Some("no-such-group".to_owned());
     assert_eq!(
-        error(&settings).await,
-        "socket.group: `no-such-group` is not in /etc/group; write a numeric ID"
+        bind_error(&settings).await,
+        "socket.group: `no-such-group` is not in /etc/group; use a numeric ID"
     );
     settings.group = None;
     settings.owner = Some("no-such-user".to_owned());
-    assert!(error(&settings).await.contains("`no-such-user`"));
+    assert!(bind_error(&settings).await.contains("`no-such-user`"));
     assert!(!path.exists());
 }
 
 #[test]
-fn a_link_in_place_of_the_socket_is_not_followed() {
+fn a_symlink_at_the_socket_path_is_not_followed() {
     let directory = tempfile::tempdir().unwrap();
     let victim = tempfile::NamedTempFile::new().unwrap();
     let socket = directory.path().join("kms.sock");
     std::os::unix::fs::symlink(victim.path(), &socket).unwrap();
-    set_access(&socket, None, None, 0o660).unwrap_err();
+    set_owner_and_mode(&socket, None, None, 0o660).unwrap_err();
     assert_eq!(victim.path().metadata().unwrap().mode() & 0o777, 0o600);
 }

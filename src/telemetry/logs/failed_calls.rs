@@ -1,4 +1,4 @@
-//! Logs failed calls, but not each of them, so that thousands of them do not fill the log.
+//! Rate-limited logging of failed calls, so that an outage does not flood the log.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,57 +6,70 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The time between two log lines.
-const PERIOD: Duration = Duration::from_secs(30);
+/// The minimum time between log lines.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Logs the first failed call at once. Further ones are counted, and logged together.
+/// Logs the first failed call immediately, and then at most one summary per `LOG_INTERVAL`.
 #[derive(Debug)]
-pub struct FailedCalls {
-    is_error: bool,
+pub struct FailureLog {
+    severity: Severity,
     /// The time of the last log line, and the number of failed calls since then.
-    last: Mutex<Option<(Instant, u64)>>,
+    last_logged: Mutex<Option<(Instant, u64)>>,
 }
 
-/// Formats a duration in whole seconds, such as `1m 20s`, or in milliseconds if it is below a
-/// second.
-pub fn rounded(duration: Duration) -> impl fmt::Display {
-    let duration = match duration.as_secs() {
+/// The level at which a [`FailureLog`] logs.
+#[derive(Clone, Copy, Debug)]
+enum Severity {
+    Warning,
+    Error,
+}
+
+/// Formats a duration rounded to whole seconds, such as `1m 20s`. A duration of less than a second
+/// is formatted in milliseconds.
+pub fn human_duration(duration: Duration) -> impl fmt::Display {
+    let rounded = match duration.as_secs() {
         0 => Duration::from_millis(duration.subsec_millis().into()),
         _ => Duration::from_secs((duration + Duration::from_millis(500)).as_secs()),
     };
-    humantime::format_duration(duration)
+    humantime::format_duration(rounded)
 }
 
-// === impl FailedCalls ===
+// === impl FailureLog ===
 
-impl FailedCalls {
-    /// Logs errors if `is_error` is set, and warnings otherwise.
-    pub const fn new(is_error: bool) -> Self {
-        Self { is_error, last: Mutex::new(None) }
+impl FailureLog {
+    /// Creates a logger that logs at WARN level.
+    pub const fn at_warn_level() -> Self {
+        Self { severity: Severity::Warning, last_logged: Mutex::new(None) }
     }
 
-    /// Logs or counts a call that failed with `error`.
-    pub fn add(&self, error: &str) {
-        let mut last = self.last.lock();
-        if let Some((time, count)) = &mut *last
-            && time.elapsed() < PERIOD
+    /// Creates a logger that logs at ERROR level.
+    pub const fn at_error_level() -> Self {
+        Self { severity: Severity::Error, last_logged: Mutex::new(None) }
+    }
+
+    /// Logs a call that failed with `error`. If a line was logged recently, only counts the call
+    /// for the next summary.
+    pub fn record(&self, error: &str) {
+        let mut last_logged = self.last_logged.lock();
+        if let Some((time, count)) = &mut *last_logged
+            && time.elapsed() < LOG_INTERVAL
         {
             *count += 1;
             return;
         }
-        let before = last.replace((Instant::now(), 0));
-        drop(last);
-        let what = match before {
+        let previous = last_logged.replace((Instant::now(), 0));
+        drop(last_logged);
+
+        let summary = match previous {
             Some((time, count)) if count > 0 => {
                 format!("{} calls failed in the last {} s", count + 1, time.elapsed().as_secs())
             }
             _ => "A call failed".to_owned(),
         };
         let error = error.trim_end_matches('.');
-        if self.is_error {
-            tracing::error!("{what}: {error}.");
-        } else {
-            tracing::warn!("{what}: {error}.");
+        match self.severity {
+            Severity::Warning => tracing::warn!("{summary}: {error}."),
+            Severity::Error => tracing::error!("{summary}: {error}."),
         }
     }
 }
@@ -65,7 +78,7 @@ impl FailedCalls {
 mod tests {
     use tokio::time::sleep;
 
-    use super::super::testing::Lines;
+    use super::super::testing::CapturedLogs;
     use super::*;
 
     #[test]
@@ -78,24 +91,25 @@ mod tests {
             (3_600_000, "1h"),
             (86_399_900, "1day"),
         ] {
+            // The extra nanoseconds must not appear in the output.
             let duration = Duration::from_millis(milliseconds) + Duration::from_nanos(278_736);
-            assert_eq!(rounded(duration).to_string(), text);
+            assert_eq!(human_duration(duration).to_string(), text);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failed_calls_are_summarised() {
-        static FAILED: FailedCalls = FailedCalls::new(false);
-        let (lines, _guard) = Lines::collect();
-        for n in 0..215 {
-            FAILED.add(&format!("error {n}."));
+    async fn failed_calls_are_summarized() {
+        static FAILURES: FailureLog = FailureLog::at_warn_level();
+        let (logs, _guard) = CapturedLogs::capture();
+        for number in 0..215 {
+            FAILURES.record(&format!("error {number}."));
         }
-        assert_eq!(lines.take(), ["WARN A call failed: error 0."]);
+        assert_eq!(logs.take(), ["WARN A call failed: error 0."]);
         sleep(Duration::from_secs(31)).await;
-        FAILED.add("the last error");
-        assert_eq!(lines.take(), ["WARN 215 calls failed in the last 31 s: the last error."]);
+        FAILURES.record("the last error");
+        assert_eq!(logs.take(), ["WARN 215 calls failed in the last 31 s: the last error."]);
         sleep(Duration::from_secs(200)).await;
-        FAILED.add("another outage");
-        assert_eq!(lines.take(), ["WARN A call failed: another outage."]);
+        FAILURES.record("another outage");
+        assert_eq!(logs.take(), ["WARN A call failed: another outage."]);
     }
 }

@@ -1,15 +1,15 @@
-//! Log lines in unit tests.
+//! Captures log output in unit tests.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 
 use tracing::subscriber::DefaultGuard;
 
-/// Collects the log lines of this thread, without time and target.
+/// The lines that the current thread has logged, without timestamps or targets.
 #[derive(Clone, Default)]
-pub(crate) struct Lines(Arc<Mutex<Vec<String>>>);
+pub(crate) struct CapturedLogs(Arc<Mutex<Vec<String>>>);
 
-impl Write for Lines {
+impl Write for CapturedLogs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = std::str::from_utf8(line).unwrap().trim().to_owned();
         self.0.lock().unwrap().push(text);
@@ -21,20 +21,21 @@ impl Write for Lines {
     }
 }
 
-impl Lines {
-    pub(crate) fn collect() -> (Self, DefaultGuard) {
-        let lines = Self::default();
-        let writer = lines.clone();
+impl CapturedLogs {
+    /// Captures log lines until the returned guard is dropped.
+    pub(crate) fn capture() -> (Self, DefaultGuard) {
+        let logs = Self::default();
+        let writer = logs.clone();
         let subscriber = tracing_subscriber::fmt()
             .without_time()
             .with_target(false)
             .with_ansi(false)
             .with_writer(move || writer.clone())
             .finish();
-        (lines, tracing::subscriber::set_default(subscriber))
+        (logs, tracing::subscriber::set_default(subscriber))
     }
 
-    /// The lines since the last call.
+    /// Returns the lines captured since the previous call.
     pub(crate) fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.0.lock().unwrap())
     }

@@ -1,3 +1,5 @@
+//! Tests for log formatting, filtering and the non-blocking queue.
+
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, PoisonError};
 
@@ -5,24 +7,24 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use super::*;
 
-/// An output in memory.
+/// A writer that stores its output in memory.
 #[derive(Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct MemoryWriter(Arc<Mutex<Vec<u8>>>);
 
-/// An output that blocks until the sender of `go` sends or is dropped.
-struct Blocked {
-    go: Receiver<()>,
-    written: Written,
+/// A writer that blocks until `unblock` receives a message or its sender is dropped.
+struct BlockedWriter {
+    unblock: Receiver<()>,
+    output: MemoryWriter,
 }
 
-impl Written {
+impl MemoryWriter {
     fn text(&self) -> String {
         let bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         String::from_utf8(bytes.clone()).unwrap()
     }
 }
 
-impl Write for Written {
+impl Write for MemoryWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
         Ok(bytes.len())
@@ -33,10 +35,10 @@ impl Write for Written {
     }
 }
 
-impl Write for Blocked {
+impl Write for BlockedWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let _ = self.go.recv();
-        self.written.write(bytes)
+        let _ = self.unblock.recv();
+        self.output.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -44,30 +46,31 @@ impl Write for Blocked {
     }
 }
 
-fn blocked() -> (Blocked, Sender<()>, Written) {
-    let (sender, go) = channel();
-    let written = Written::default();
-    (Blocked { go, written: written.clone() }, sender, written)
+/// Returns a blocked writer, the sender that unblocks it, and its output.
+fn blocked_writer() -> (BlockedWriter, Sender<()>, MemoryWriter) {
+    let (sender, unblock) = channel();
+    let output = MemoryWriter::default();
+    (BlockedWriter { unblock, output: output.clone() }, sender, output)
 }
 
 fn settings(filter: &str, format: LogFormat) -> LogSettings {
     LogSettings { filter: filter.to_owned(), format }
 }
 
-/// Runs `work` with the log filter `filter`, and returns its log.
-async fn logged(filter: &str, format: LogFormat, work: impl FnOnce(&LogControl)) -> String {
-    let written = Written::default();
+/// Runs `work` with the log filter `filter`, and returns the log output.
+async fn capture_log(filter: &str, format: LogFormat, work: impl FnOnce(&LogControl)) -> String {
+    let output = MemoryWriter::default();
     let settings = settings(filter, format);
-    let (layer, control) = layer(&settings, written.clone()).unwrap();
+    let (layer, control) = layer(&settings, output.clone()).unwrap();
     let subscriber = tracing_subscriber::registry().with(layer);
     tracing::subscriber::with_default(subscriber, || work(&control));
-    control.lines.flush(Deadline::after(Duration::from_secs(5))).await;
-    written.text()
+    control.queue.flush(Deadline::after(Duration::from_secs(5))).await;
+    output.text()
 }
 
 #[tokio::test]
 async fn a_text_line_has_time_level_target_message_and_fields() {
-    let text = logged("info", LogFormat::Text, |_| {
+    let text = capture_log("info", LogFormat::Text, |_| {
         tracing::info!(generation = 3, error = "no such host", empty = "", "Reloaded.");
     })
     .await;
@@ -81,9 +84,10 @@ async fn a_text_line_has_time_level_target_message_and_fields() {
 
 #[tokio::test]
 async fn control_characters_are_escaped() {
+    // A line break and an ANSI escape sequence, which could forge or disguise a log line.
     let evil = "a\nERROR forged\u{1b}[31m";
     for format in [LogFormat::Text, LogFormat::Json] {
-        let text = logged("info", format, |_| {
+        let text = capture_log("info", format, |_| {
             tracing::info!(evil, debug = ?evil, display = %evil, "{evil}");
         })
         .await;
@@ -93,8 +97,8 @@ async fn control_characters_are_escaped() {
 }
 
 #[tokio::test]
-async fn json_keeps_types() {
-    let text = logged("info", LogFormat::Json, |_| {
+async fn json_output_preserves_field_types() {
+    let text = capture_log("info", LogFormat::Json, |_| {
         tracing::warn!(attempts = 2, ok = false, "Slow.");
     })
     .await;
@@ -106,8 +110,8 @@ async fn json_keeps_types() {
 }
 
 #[tokio::test]
-async fn the_filter_can_change_and_a_bad_one_is_rejected() {
-    let text = logged("info", LogFormat::Text, |control| {
+async fn filter_reload_accepts_valid_and_rejects_invalid_filters() {
+    let text = capture_log("info", LogFormat::Text, |control| {
         tracing::debug!("Unseen.");
         control.apply(&settings("debug", LogFormat::Text)).unwrap();
         tracing::debug!("Seen.");
@@ -120,17 +124,17 @@ async fn the_filter_can_change_and_a_bad_one_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_level_without_a_crate_applies_only_to_this_crate() {
+async fn a_level_without_a_target_applies_only_to_this_crate() {
     let log = |_: &LogControl| {
         tracing::debug!("ours");
         tracing::debug!(target: "h2::frame", "frames");
         tracing::warn!(target: "hyper", "foreign warning");
         tracing::error!(target: "opentelemetry_sdk", "export failed");
     };
-    let text = logged("debug", LogFormat::Text, log).await;
+    let text = capture_log("debug", LogFormat::Text, log).await;
     assert!(text.contains("ours") && text.contains("foreign warning"), "{text}");
     assert!(!text.contains("frames") && !text.contains("export failed"), "{text}");
-    let text = logged("error,h2=debug,opentelemetry=error", LogFormat::Text, log).await;
+    let text = capture_log("error,h2=debug,opentelemetry=error", LogFormat::Text, log).await;
     assert!(!text.contains("ours"), "{text}");
     assert!(text.contains("frames") && text.contains("export failed"), "{text}");
 }
@@ -147,28 +151,28 @@ fn invalid_filters_are_rejected() {
 
 #[tokio::test]
 async fn a_blocked_stderr_does_not_block_callers() {
-    let (out, go, written) = blocked();
-    let mut lines = LineQueue::start(out).unwrap();
-    // With a queue that blocks, this would never end.
-    for n in 0..20_000 {
-        lines.write_all(format!("{n}").as_bytes()).unwrap();
+    let (writer, unblock, output) = blocked_writer();
+    let mut queue = LineQueue::start(writer).unwrap();
+    // With a queue that blocks, this loop would never finish.
+    for number in 0..20_000 {
+        queue.write_all(format!("{number}").as_bytes()).unwrap();
     }
-    drop(go);
-    lines.flush(Deadline::after(Duration::from_secs(10))).await;
-    lines.write_all(b"last").unwrap();
-    lines.flush(Deadline::after(Duration::from_secs(10))).await;
-    let text = written.text();
-    let numbers: Vec<u32> = text.lines().filter_map(|l| l.parse().ok()).collect();
+    drop(unblock);
+    queue.flush(Deadline::after(Duration::from_secs(10))).await;
+    queue.write_all(b"last").unwrap();
+    queue.flush(Deadline::after(Duration::from_secs(10))).await;
+    let text = output.text();
+    let numbers: Vec<u32> = text.lines().filter_map(|line| line.parse().ok()).collect();
     assert!(numbers.is_sorted() && (4_096..20_000).contains(&numbers.len()), "{}", numbers.len());
     assert!(text.contains("last\n"), "{text}");
 }
 
 #[tokio::test]
-async fn a_flush_ends_at_its_deadline_when_stderr_is_blocked() {
-    let (out, go, _) = blocked();
-    let mut lines = LineQueue::start(out).unwrap();
-    lines.write_all(b"blocked").unwrap();
-    let flush = lines.flush(Deadline::after(Duration::from_millis(50)));
+async fn flush_times_out_when_stderr_is_blocked() {
+    let (writer, unblock, _) = blocked_writer();
+    let mut queue = LineQueue::start(writer).unwrap();
+    queue.write_all(b"blocked").unwrap();
+    let flush = queue.flush(Deadline::after(Duration::from_millis(50)));
     tokio::time::timeout(Duration::from_secs(5), flush).await.unwrap();
-    drop(go);
+    drop(unblock);
 }

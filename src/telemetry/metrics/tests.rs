@@ -1,20 +1,22 @@
+//! Tests for the metric definitions and their rendering. Also generates `docs/metrics.md`.
+
 use std::collections::HashSet;
 
 use super::*;
 
-/// The name in Prometheus text format.
-fn prometheus_name(metric: &Description) -> String {
+/// Returns the metric's name in the Prometheus text format.
+fn prometheus_name(metric: &Definition) -> String {
     let unit = if metric.unit == "s" { "_seconds" } else { "" };
     let total = if metric.kind == Kind::Counter { "_total" } else { "" };
     format!("{}{unit}{total}", metric.name.replace('.', "_"))
 }
 
-/// The content of `docs/metrics.md`.
-fn documentation() -> String {
+/// Generates the contents of `docs/metrics.md`.
+fn generate_documentation() -> String {
     let mut text = include_str!("introduction.md").to_owned();
     for metric in METRICS {
-        let Description { name, unit, description, kind, labels, .. } = metric;
-        let labels = labels.iter().map(|l| format!("`{l}`")).collect::<Vec<_>>().join(", ");
+        let Definition { name, unit, description, kind, labels, .. } = metric;
+        let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
         let prometheus = prometheus_name(metric);
         let kind = match kind {
             Kind::Counter => "counter",
@@ -33,7 +35,7 @@ fn documentation() -> String {
 fn names_units_and_descriptions_are_valid() {
     let mut names = HashSet::new();
     for metric in METRICS {
-        let Description { name, unit, description, labels, .. } = metric;
+        let Definition { name, unit, description, labels, .. } = metric;
         assert!(names.insert(prometheus_name(metric)), "{name} is used twice");
         let is_valid = |text: &str| {
             text.split('.').all(|part| {
@@ -51,31 +53,33 @@ fn names_units_and_descriptions_are_valid() {
 #[test]
 fn every_metric_appears_under_its_prometheus_name() {
     let instruments = Instruments::new();
-    for row in METRICS {
-        let labels: Vec<_> = row.labels.iter().map(|l| KeyValue::new(*l, "x\"y")).collect();
-        match row.kind {
-            Kind::Counter => instruments.add(row.metric, 3, &labels),
+    for definition in METRICS {
+        // The quotation mark checks that label values are escaped.
+        let labels: Vec<_> =
+            definition.labels.iter().map(|label| KeyValue::new(*label, "x\"y")).collect();
+        match definition.kind {
+            Kind::Counter => instruments.add(definition.metric, 3, &labels),
             Kind::UpDownCounter => {
-                instruments.add(row.metric, 3, &labels);
-                instruments.add(row.metric, -1, &labels);
+                instruments.add(definition.metric, 3, &labels);
+                instruments.add(definition.metric, -1, &labels);
             }
-            Kind::Histogram(_) => instruments.record(row.metric, 0.3, &labels),
-            Kind::Gauge => instruments.record(row.metric, 7.0, &labels),
+            Kind::Histogram(_) => instruments.record(definition.metric, 0.3, &labels),
+            Kind::Gauge => instruments.record(definition.metric, 7.0, &labels),
         }
     }
     let text = instruments.render(|_| true);
-    for row in METRICS {
-        let name = prometheus_name(row);
-        assert!(text.contains(&format!("# HELP {name} {}\n", row.description)), "{text}");
-        let value = match row.kind {
+    for definition in METRICS {
+        let name = prometheus_name(definition);
+        assert!(text.contains(&format!("# HELP {name} {}\n", definition.description)), "{text}");
+        let value = match definition.kind {
             Kind::Counter => " 3",
             Kind::UpDownCounter => " 2",
             Kind::Gauge => " 7",
             Kind::Histogram(_) => " 1",
         };
-        let suffix = if matches!(row.kind, Kind::Histogram(_)) { "_count" } else { "" };
-        let found = text.lines().any(|l| {
-            l.strip_prefix(&format!("{name}{suffix}"))
+        let suffix = if matches!(definition.kind, Kind::Histogram(_)) { "_count" } else { "" };
+        let found = text.lines().any(|line| {
+            line.strip_prefix(&format!("{name}{suffix}"))
                 .is_some_and(|rest| rest.starts_with(['{', ' ']) && rest.ends_with(value))
         });
         assert!(found, "{name}: {text}");
@@ -90,41 +94,41 @@ fn durations_have_buckets_from_100_us_to_5_s() {
     instruments.record(Metric::CallDuration, 0.00009, &[]);
     instruments.record(Metric::CallDuration, 4.9, &[]);
     let text = instruments.render(|_| true);
-    let bucket = |le: &str, n: u32| {
-        format!("vault_kms_proxy_call_duration_seconds_bucket{{le=\"{le}\"}} {n}\n")
+    let bucket = |le: &str, count: u32| {
+        format!("vault_kms_proxy_call_duration_seconds_bucket{{le=\"{le}\"}} {count}\n")
     };
-    for (le, n) in [("0.0001", 1), ("2.5", 1), ("5", 2), ("+Inf", 2)] {
-        assert!(text.contains(&bucket(le, n)), "{le} {n}: {text}");
+    for (le, count) in [("0.0001", 1), ("2.5", 1), ("5", 2), ("+Inf", 2)] {
+        assert!(text.contains(&bucket(le, count)), "{le} {count}: {text}");
     }
 }
 
 #[test]
-fn series_of_removed_parts_are_left_out() {
+fn series_of_removed_components_are_omitted() {
     let instruments = Instruments::new();
     let labels = |endpoint| [KeyValue::new("endpoint", endpoint), KeyValue::new("cluster", "a")];
     instruments.record(Metric::CircuitOpen, 1.0, &labels("https://old"));
     instruments.record(Metric::CircuitOpen, 0.0, &labels("https://new"));
     instruments.record(Metric::KeyLost, 0.0, &[KeyValue::new("kek", "old")]);
     instruments.add(Metric::Reloads, 1, &[KeyValue::new("result", "ok")]);
-    let text = instruments.render(|part| part == "cluster=a,endpoint=https://new");
+    let text = instruments.render(|component| component == "cluster=a,endpoint=https://new");
     let series: Vec<_> = text.lines().filter(|line| line.starts_with("vault_")).collect();
     let expected = [
         r#"vault_kms_proxy_endpoint_circuit_open{cluster="a",endpoint="https://new"} 0"#,
         r#"vault_kms_proxy_reloads_total{result="ok"} 1"#,
     ];
     assert_eq!(series, expected, "{text}");
-    assert!(!text.contains("kek_lost"), "a type without series: {text}");
+    assert!(!text.contains("kek_lost"), "an empty metric family was rendered: {text}");
 }
 
 #[test]
 fn docs_metrics_md_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, documentation()).unwrap();
+        std::fs::write(path, generate_documentation()).unwrap();
     }
-    let written = std::fs::read_to_string(path).unwrap_or_default();
+    let on_disk = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
-        written == documentation(),
+        on_disk == generate_documentation(),
         "docs/metrics.md is out of date; \
          run UPDATE_DOCS=1 cargo test --lib telemetry::metrics"
     );

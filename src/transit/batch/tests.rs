@@ -1,3 +1,5 @@
+//! Tests request batching against a scripted Vault, in virtual time.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -6,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::{GRACE, MAX_IN_FLIGHT, PAUSE, SILENT};
+use super::{BATCH_BACKOFF, DEADLINE_GRACE, MAX_IN_FLIGHT, STALL_TIMEOUT};
 use crate::clock::Deadline;
 use crate::config::settings::{ClusterName, KekName, KekSettings};
 use crate::secret::Plaintext;
@@ -14,17 +16,22 @@ use crate::transit::{
     HttpTransitKey, Node, Refusal, TransitError, TransitKey as _, VaultCiphertext,
 };
 use crate::vault::Verb;
-use crate::vault::testing::{Reply, Scripted, Seen, rooted, soon};
+use crate::vault::testing::{
+    ReceivedRequest, Reply, ScriptedVault, cluster_with_root_token, default_deadline,
+};
 
-mod any;
+mod properties;
 
 /// The newest version of the scripted Vault's key.
 const LATEST: u32 = 3;
 
 const AUTHENTICATION_FAILED: &str = "cipher: message authentication failed";
 
-fn key(script: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> (HttpTransitKey, Arc<Scripted>) {
-    let (cluster, scripted) = rooted(script);
+/// Creates a client for a Transit key in a Vault whose responses come from `script`.
+fn key(
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (HttpTransitKey, Arc<ScriptedVault>) {
+    let (cluster, scripted) = cluster_with_root_token(script);
     let kek = KekSettings {
         name: KekName::try_new("kube").unwrap(),
         transit_key: "kube".to_owned(),
@@ -37,32 +44,33 @@ fn key(script: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> (HttpTransitK
     (HttpTransitKey::new(cluster, &kek), scripted)
 }
 
-/// A different seed for each number.
-fn seed(number: usize) -> Plaintext {
-    Plaintext::new(format!("the seed of thirty-two bytes {number:03}").into_bytes())
+/// Returns a different plaintext for each number. It has the size of a data encryption key.
+fn test_plaintext(number: usize) -> Plaintext {
+    Plaintext::new(format!("plaintext, thirty-two bytes, {number:03}").into_bytes())
 }
 
-fn sealed(plaintext: &Plaintext, version: u32) -> VaultCiphertext {
-    VaultCiphertext::parse(&seal(plaintext.expose(), version)).unwrap()
+fn fake_ciphertext(plaintext: &Plaintext, version: u32) -> VaultCiphertext {
+    VaultCiphertext::parse(&fake_encrypt(plaintext.expose(), version)).unwrap()
 }
 
-/// A ciphertext that another key encrypted.
-fn wrong(number: usize) -> VaultCiphertext {
+/// A ciphertext that was encrypted with a Transit key other than the scripted Vault's.
+fn foreign_ciphertext(number: usize) -> VaultCiphertext {
     let mut bytes = vec![7; 12];
     bytes.extend(number.to_be_bytes());
     bytes.extend([9; 16]);
     VaultCiphertext::try_new(1, &STANDARD.encode(bytes)).unwrap()
 }
 
-/// A fake encryption that the scripted Vault can reverse.
-fn seal(plaintext: &[u8], version: u32) -> String {
+/// A fake encryption that the scripted Vault can reverse. As with AES-GCM, the ciphertext has a
+/// 12-byte nonce and a 16-byte authentication tag.
+fn fake_encrypt(plaintext: &[u8], version: u32) -> String {
     let mut bytes = vec![7; 12];
-    bytes.extend(plaintext.iter().map(|b| b ^ 0x55));
+    bytes.extend(plaintext.iter().map(|byte| byte ^ 0x55));
     bytes.extend([1; 16]);
     format!("vault:v{version}:{}", STANDARD.encode(bytes))
 }
 
-fn open(ciphertext: &str, latest: u32) -> Result<Vec<u8>, &'static str> {
+fn fake_decrypt(ciphertext: &str, latest: u32) -> Result<Vec<u8>, &'static str> {
     let ciphertext = VaultCiphertext::parse(ciphertext).ok_or("invalid ciphertext: no prefix")?;
     if ciphertext.version() > latest {
         return Err("invalid ciphertext: version is too new");
@@ -72,64 +80,70 @@ fn open(ciphertext: &str, latest: u32) -> Result<Vec<u8>, &'static str> {
     if tag != [1; 16] {
         return Err(AUTHENTICATION_FAILED);
     }
-    Ok(rest[12..].iter().map(|b| b ^ 0x55).collect())
+    Ok(rest[12..].iter().map(|byte| byte ^ 0x55).collect())
 }
 
 /// Transit's result for one item.
-fn one(verb: Verb, item: &Value, latest: u32) -> Value {
+fn item_result(verb: Verb, item: &Value, latest: u32) -> Value {
     match verb {
         Verb::Encrypt => {
             let plaintext = STANDARD.decode(item["plaintext"].as_str().unwrap()).unwrap();
-            let version = item["key_version"].as_u64().map_or(latest, |v| v as u32);
-            json!({ "ciphertext": seal(&plaintext, version), "key_version": version })
+            let version = item["key_version"].as_u64().map_or(latest, |version| version as u32);
+            json!({ "ciphertext": fake_encrypt(&plaintext, version), "key_version": version })
         }
-        _ => match open(item["ciphertext"].as_str().unwrap(), latest) {
+        _ => match fake_decrypt(item["ciphertext"].as_str().unwrap(), latest) {
             Ok(plaintext) => json!({ "plaintext": STANDARD.encode(plaintext) }),
             Err(error) => json!({ "error": error }),
         },
     }
 }
 
-fn items(seen: &Seen) -> Vec<Value> {
-    let body: Value = serde_json::from_str(&seen.body).unwrap();
+/// Returns the items of a batch request, or nothing if the request is not a batch.
+fn items(request: &ReceivedRequest) -> Vec<Value> {
+    let body: Value = serde_json::from_str(&request.body).unwrap();
     body["batch_input"].as_array().cloned().unwrap_or_default()
 }
 
-fn is_batch(seen: &Seen) -> bool {
-    seen.body.starts_with(r#"{"batch_input""#)
+fn is_batch(request: &ReceivedRequest) -> bool {
+    request.body.starts_with(r#"{"batch_input""#)
 }
 
-/// Answers like a Transit engine whose key has versions up to `latest`.
-fn serve(seen: &Seen, latest: u32) -> Reply {
-    if !is_batch(seen) {
-        let data = one(seen.verb, &serde_json::from_str(&seen.body).unwrap(), latest);
+/// Responds like a Transit engine whose key has versions up to `latest`.
+fn serve(request: &ReceivedRequest, latest: u32) -> Reply {
+    if !is_batch(request) {
+        let data = item_result(request.verb, &serde_json::from_str(&request.body).unwrap(), latest);
         return match data["error"].as_str() {
             Some(error) => Reply::Http(400, json!({ "errors": [error] }).to_string()),
             None => Reply::Http(200, json!({ "data": data }).to_string()),
         };
     }
-    batch(seen, |item| one(seen.verb, item, latest))
+    batch(request, |item| item_result(request.verb, item, latest))
 }
 
-/// The answer to a batch. `each` returns the result of one item.
-fn batch(seen: &Seen, each: impl Fn(&Value) -> Value) -> Reply {
+/// Builds a batch response. `each` returns the result of one item.
+fn batch(request: &ReceivedRequest, each: impl Fn(&Value) -> Value) -> Reply {
     let result = |item: &Value| {
         let mut result = each(item);
         result["reference"] = item["reference"].clone();
         result
     };
-    results(items(seen).iter().map(result).collect())
+    batch_reply(items(request).iter().map(result).collect())
 }
 
-fn results(results: Vec<Value>) -> Reply {
+fn batch_reply(results: Vec<Value>) -> Reply {
     let has_error = results.iter().any(|result| !result["error"].is_null());
     let body = json!({ "data": { "batch_results": results } });
     Reply::Http(if has_error { 400 } else { 200 }, body.to_string())
 }
 
 /// The number of items in each request of this verb. 0 means that the request was not a batch.
-fn sizes(scripted: &Scripted, verb: Verb) -> Vec<usize> {
-    scripted.seen().iter().filter(|seen| seen.verb == verb).map(|seen| items(seen).len()).collect()
+fn batch_sizes(scripted: &ScriptedVault, verb: Verb) -> Vec<usize> {
+    scripted
+        .requests()
+        .iter()
+        .filter(|request| request.verb == verb)
+        .map(|request| items(request).len())
+        .collect()
 }
 
 /// Decrypts all `ciphertexts` at the same time.
@@ -137,287 +151,334 @@ async fn decrypt_all(
     key: &HttpTransitKey,
     ciphertexts: &[VaultCiphertext],
 ) -> Vec<Result<Plaintext, TransitError>> {
-    join_all(ciphertexts.iter().map(|ciphertext| key.decrypt(ciphertext, Node::Any, soon()))).await
+    join_all(
+        ciphertexts.iter().map(|ciphertext| key.decrypt(ciphertext, Node::Any, default_deadline())),
+    )
+    .await
 }
 
+/// Returns the ciphertexts of the first `count` test plaintexts.
 fn ciphertexts(count: usize) -> Vec<VaultCiphertext> {
-    (0..count).map(|n| sealed(&seed(n), 1)).collect()
+    (0..count).map(|n| fake_ciphertext(&test_plaintext(n), 1)).collect()
 }
 
-/// Asserts that each caller got its own seed.
-fn assert_own(answers: &[Result<Plaintext, TransitError>]) {
-    for (n, answer) in answers.iter().enumerate() {
-        assert_eq!(*answer.as_ref().unwrap(), seed(n), "{n}");
+/// Asserts that each caller got its own plaintext.
+fn assert_own_plaintexts(outcomes: &[Result<Plaintext, TransitError>]) {
+    for (n, outcome) in outcomes.iter().enumerate() {
+        assert_eq!(*outcome.as_ref().unwrap(), test_plaintext(n), "{n}");
     }
 }
 
-fn errors(status: u16, error: &str) -> Reply {
+fn error_reply(status: u16, error: &str) -> Reply {
     Reply::Http(status, json!({ "errors": [error] }).to_string())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_request_does_not_wait() {
-    let (key, scripted) = key(|seen| serve(seen, LATEST));
+async fn a_single_request_is_sent_immediately() {
+    let (key, scripted) = key(|request| serve(request, LATEST));
     for n in 0..5 {
-        let ciphertext = key.encrypt(&seed(n), Some(2), soon()).await.unwrap();
-        assert_eq!(key.decrypt(&ciphertext, Node::Any, soon()).await.unwrap(), seed(n));
+        let ciphertext =
+            key.encrypt(&test_plaintext(n), Some(2), default_deadline()).await.unwrap();
+        assert_eq!(
+            key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap(),
+            test_plaintext(n)
+        );
     }
-    assert_eq!(sizes(&scripted, Verb::Encrypt), [0; 5]);
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [0; 5]);
+    assert_eq!(batch_sizes(&scripted, Verb::Encrypt), [0; 5]);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [0; 5]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_at_the_same_time_are_sent_together() {
-    let (key, scripted) = key(|seen| serve(seen, LATEST));
-    assert_own(&decrypt_all(&key, &ciphertexts(64)).await);
-    assert_own(&decrypt_all(&key, &ciphertexts(3)).await);
-    assert_own(&decrypt_all(&key, &ciphertexts(400)).await);
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [64, 3, 190, 190, 20]);
+async fn concurrent_requests_are_batched() {
+    let (key, scripted) = key(|request| serve(request, LATEST));
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(64)).await);
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(3)).await);
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(400)).await);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [64, 3, 190, 190, 20]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn encrypts_and_decrypts_do_not_wait_for_each_other() {
-    let (key, scripted) = key(|seen| match seen.verb {
+    let (key, scripted) = key(|request| match request.verb {
         Verb::Encrypt => Reply::Never,
-        _ => serve(seen, LATEST),
+        _ => serve(request, LATEST),
     });
     let key = Arc::new(key);
     for n in 0..4 {
         let key = Arc::clone(&key);
-        tokio::spawn(async move { key.encrypt(&seed(n), Some(2), soon()).await });
+        tokio::spawn(
+            async move { key.encrypt(&test_plaintext(n), Some(2), default_deadline()).await },
+        );
     }
     tokio::task::yield_now().await;
-    assert_own(&decrypt_all(&key, &ciphertexts(8)).await);
-    assert_eq!(sizes(&scripted, Verb::Encrypt), [4]);
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(8)).await);
+    assert_eq!(batch_sizes(&scripted, Verb::Encrypt), [4]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_encrypt_has_its_own_key_version() {
-    let (key, scripted) = key(|seen| serve(seen, LATEST));
+    let (key, scripted) = key(|request| serve(request, LATEST));
     let encrypt = |n: usize| {
-        let (key, pin) = (&key, [Some(1), Some(2), None][n % 3]);
-        async move { key.encrypt(&seed(n), pin, soon()).await }
+        let key = &key;
+        let version = [Some(1), Some(2), None][n % 3];
+        async move { key.encrypt(&test_plaintext(n), version, default_deadline()).await }
     };
-    let made = join_all((0..30).map(encrypt)).await;
-    for (n, made) in made.into_iter().enumerate() {
-        let made = made.unwrap();
-        assert_eq!(made.version(), [1, 2, LATEST][n % 3], "{n}");
-        assert_eq!(open(&made.to_vault(), LATEST).unwrap(), seed(n).expose(), "{n}");
+    let outcomes = join_all((0..30).map(encrypt)).await;
+    for (n, outcome) in outcomes.into_iter().enumerate() {
+        let ciphertext = outcome.unwrap();
+        assert_eq!(ciphertext.version(), [1, 2, LATEST][n % 3], "{n}");
+        assert_eq!(
+            fake_decrypt(&ciphertext.to_vault(), LATEST).unwrap(),
+            test_plaintext(n).expose(),
+            "{n}"
+        );
     }
-    assert_eq!(sizes(&scripted, Verb::Encrypt), [30]);
+    assert_eq!(batch_sizes(&scripted, Verb::Encrypt), [30]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_with_wrong_references_is_thrown_away() {
+async fn a_response_with_wrong_references_is_discarded() {
     /// Changes the results of a batch.
     type Change = fn(&mut Vec<Value>);
     let changes: [(&str, Change); 4] = [
         ("one is missing", |all| drop(all.pop())),
-        ("one comes twice", |all| all[1]["reference"] = all[0]["reference"].clone()),
+        ("one is duplicated", |all| all[1]["reference"] = all[0]["reference"].clone()),
         ("one is unknown", |all| all[1]["reference"] = json!("0-0-1")),
         ("one too many", |all| all.push(all[0].clone())),
     ];
     for (what, change) in changes {
-        let (key, scripted) = key(move |seen| {
-            if !is_batch(seen) {
-                return serve(seen, LATEST);
+        let (key, scripted) = key(move |request| {
+            if !is_batch(request) {
+                return serve(request, LATEST);
             }
-            // Answer each item with the plaintext of its neighbour.
-            let all = items(seen);
-            let mut answers: Vec<_> = all.iter().map(|item| one(seen.verb, item, LATEST)).collect();
-            answers.rotate_left(1);
-            for (answer, item) in answers.iter_mut().zip(&all) {
-                answer["reference"] = item["reference"].clone();
+            // Give each item the plaintext of its neighbor.
+            let all = items(request);
+            let mut outcomes: Vec<_> =
+                all.iter().map(|item| item_result(request.verb, item, LATEST)).collect();
+            outcomes.rotate_left(1);
+            for (outcome, item) in outcomes.iter_mut().zip(&all) {
+                outcome["reference"] = item["reference"].clone();
             }
-            change(&mut answers);
-            results(answers)
+            change(&mut outcomes);
+            batch_reply(outcomes)
         });
-        assert_own(&decrypt_all(&key, &ciphertexts(20)).await);
-        assert_eq!(sizes(&scripted, Verb::Decrypt), [vec![20], vec![0; 20]].concat(), "{what}");
+        assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(20)).await);
+        assert_eq!(
+            batch_sizes(&scripted, Verb::Decrypt),
+            [vec![20], vec![0; 20]].concat(),
+            "{what}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_bad_item_does_not_harm_its_neighbours() {
-    let (key, scripted) = key(|seen| serve(seen, LATEST));
+async fn one_bad_item_does_not_affect_the_others() {
+    let (key, scripted) = key(|request| serve(request, LATEST));
     let mut sent = ciphertexts(200);
-    sent[100] = wrong(1);
-    for (n, answer) in decrypt_all(&key, &sent).await.into_iter().enumerate() {
-        match answer {
-            Ok(plaintext) => assert_eq!(plaintext, seed(n)),
+    sent[100] = foreign_ciphertext(1);
+    for (n, outcome) in decrypt_all(&key, &sent).await.into_iter().enumerate() {
+        match outcome {
+            Ok(plaintext) => assert_eq!(plaintext, test_plaintext(n)),
             Err(error) => assert_eq!((n, error.refusal()), (100, Some(&Refusal::WrongKey))),
         }
     }
-    let mut sizes = sizes(&scripted, Verb::Decrypt);
+    let mut sizes = batch_sizes(&scripted, Verb::Decrypt);
     sizes.sort_unstable();
-    assert_eq!(sizes, [0, 10, 190], "the bad one is sent again alone");
+    assert_eq!(sizes, [0, 10, 190], "the bad item is retried individually");
 }
 
-/// Vault before 1.10 does this.
+/// Vault before 1.10 fails the whole batch if one item was encrypted with another Transit key.
 #[tokio::test(start_paused = true)]
-async fn an_item_of_another_key_may_fail_the_whole_batch() {
-    let (key, scripted) = key(|seen| match serve(seen, LATEST) {
+async fn a_batch_that_fails_on_a_foreign_ciphertext_is_retried_individually() {
+    let (key, scripted) = key(|request| match serve(request, LATEST) {
         Reply::Http(400, body) if body.contains("authentication failed") => {
-            errors(500, "1 error occurred:\n\t* cipher: message authentication failed")
+            error_reply(500, "1 error occurred:\n\t* cipher: message authentication failed")
         }
         reply => reply,
     });
     let mut sent = ciphertexts(20);
-    sent[3] = wrong(1);
+    sent[3] = foreign_ciphertext(1);
     for _ in 0..2 {
-        for (n, answer) in decrypt_all(&key, &sent).await.into_iter().enumerate() {
-            assert_eq!(answer.is_ok(), n != 3, "{answer:?}");
+        for (n, outcome) in decrypt_all(&key, &sent).await.into_iter().enumerate() {
+            assert_eq!(outcome.is_ok(), n != 3, "{outcome:?}");
         }
     }
     let expected = [vec![20], vec![0; 20]].concat().repeat(2);
-    assert_eq!(sizes(&scripted, Verb::Decrypt), expected, "the next batch is sent as well");
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), expected, "the next batch is sent as well");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_batches_gets_up_to_16_single_requests() {
-    for refusal in [
-        errors(500, "failed to parse batch input: something"),
-        errors(500, "internal error"),
-        errors(400, "missing ciphertext to decrypt"),
+async fn rejected_batches_fall_back_to_16_concurrent_requests() {
+    for rejection in [
+        error_reply(500, "failed to parse batch input: something"),
+        error_reply(500, "internal error"),
+        error_reply(400, "missing ciphertext to decrypt"),
         Reply::Http(403, crate::vault::testing::POLICY_403.to_owned()),
-        errors(400, "refused JSON input due to high complexity"),
+        error_reply(400, "refused JSON input due to high complexity"),
         Reply::Http(413, "<html>".to_owned()),
     ] {
-        let what = format!("{refusal:?}");
-        let (key, scripted) = key(move |seen| match is_batch(seen) {
-            true => refusal.clone(),
-            false => serve(seen, LATEST),
+        let what = format!("{rejection:?}");
+        let (key, scripted) = key(move |request| match is_batch(request) {
+            true => rejection.clone(),
+            false => serve(request, LATEST),
         });
-        assert_own(&decrypt_all(&key, &ciphertexts(20)).await);
-        let (before, began) = (scripted.count(Verb::Decrypt), tokio::time::Instant::now());
-        assert_own(&decrypt_all(&key, &ciphertexts(160)).await);
-        assert_eq!(sizes(&scripted, Verb::Decrypt)[before..], [0; 160], "{what}");
-        assert_eq!(began.elapsed(), Duration::from_millis(10), "{what}");
-        tokio::time::advance(PAUSE).await;
+        assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(20)).await);
+        let before = scripted.count(Verb::Decrypt);
+        let start = tokio::time::Instant::now();
+        assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(160)).await);
+        assert_eq!(batch_sizes(&scripted, Verb::Decrypt)[before..], [0; 160], "{what}");
+        // 160 requests, 16 at a time, at 1 ms each.
+        assert_eq!(start.elapsed(), Duration::from_millis(10), "{what}");
+        tokio::time::advance(BATCH_BACKOFF).await;
         decrypt_all(&key, &ciphertexts(20)).await;
-        assert_eq!(sizes(&scripted, Verb::Decrypt)[before + 160], 20, "batches are tried again");
+        assert_eq!(
+            batch_sizes(&scripted, Verb::Decrypt)[before + 160],
+            20,
+            "batches are tried again"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_caller_learns_of_an_outage() {
+async fn an_outage_is_reported_to_every_caller() {
     let (key, scripted) = key(|_| Reply::Unreachable);
-    for answer in decrypt_all(&key, &ciphertexts(20)).await {
-        let error = answer.unwrap_err();
+    for outcome in decrypt_all(&key, &ciphertexts(20)).await {
+        let error = outcome.unwrap_err();
         assert!(error.is_outage());
         assert!(error.to_string().contains("https://b0:8200: connection refused"), "{error}");
     }
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [20]);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [20]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_caller_keeps_its_own_deadline() {
     let (key, scripted) =
-        key(|seen| if is_batch(seen) { Reply::Never } else { serve(seen, LATEST) });
-    let (sent, key, began) = (ciphertexts(6), &key, tokio::time::Instant::now());
+        key(|request| if is_batch(request) { Reply::Never } else { serve(request, LATEST) });
+    let key = &key;
+    let sent = ciphertexts(6);
+    let start = tokio::time::Instant::now();
     let decrypt = |n: u64| {
         let ciphertext = &sent[n as usize];
         async move {
             let deadline = Deadline::after(Duration::from_millis(200 * n + 100));
             let error = key.decrypt(ciphertext, Node::Any, deadline).await.unwrap_err();
             assert!(error.is_outage(), "{error}");
-            assert_eq!(began.elapsed(), Duration::from_millis(200 * n + 100) + GRACE, "{n}");
+            assert_eq!(
+                start.elapsed(),
+                Duration::from_millis(200 * n + 100) + DEADLINE_GRACE,
+                "{n}"
+            );
         }
     };
     join_all((0..6).map(decrypt)).await;
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [6]);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [6]);
 }
 
-/// Starts a Decrypt of the seed `number`, and waits until Vault has the request.
-async fn begin(key: &Arc<HttpTransitKey>, scripted: &Scripted, number: usize) {
-    let (key, before) = (Arc::clone(key), scripted.count(Verb::Decrypt));
-    tokio::spawn(async move { key.decrypt(&sealed(&seed(number), 1), Node::Any, soon()).await });
+/// Starts a Decrypt call for the test plaintext with index `number`, and waits until Vault has
+/// received the request.
+async fn start_decrypt(key: &Arc<HttpTransitKey>, scripted: &ScriptedVault, number: usize) {
+    let key = Arc::clone(key);
+    let before = scripted.count(Verb::Decrypt);
+    tokio::spawn(async move {
+        key.decrypt(&fake_ciphertext(&test_plaintext(number), 1), Node::Any, default_deadline())
+            .await
+    });
     while scripted.count(Verb::Decrypt) == before {
         tokio::time::sleep(Duration::from_micros(100)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_requests_do_not_hold_up_others() {
-    let silent = seal(seed(900).expose(), 1);
-    let (key, scripted) = key(move |seen| match seen.body.contains(&silent) {
+async fn stalled_requests_do_not_block_others() {
+    let stalled = fake_encrypt(test_plaintext(900).expose(), 1);
+    let (key, scripted) = key(move |request| match request.body.contains(&stalled) {
         true => Reply::Never,
-        false => serve(seen, LATEST),
+        false => serve(request, LATEST),
     });
     let key = Arc::new(key);
-    begin(&key, &scripted, 900).await;
-    begin(&key, &scripted, 900).await;
+    start_decrypt(&key, &scripted, 900).await;
+    start_decrypt(&key, &scripted, 900).await;
     for _ in 0..3 {
-        let began = tokio::time::Instant::now();
-        assert_own(&decrypt_all(&key, &ciphertexts(30)).await);
-        let took = began.elapsed();
-        assert!(took <= SILENT + Duration::from_millis(2), "{took:?}");
+        let start = tokio::time::Instant::now();
+        assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(30)).await);
+        let elapsed = start.elapsed();
+        assert!(elapsed <= STALL_TIMEOUT + Duration::from_millis(2), "{elapsed:?}");
     }
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [0, 0, 30, 30, 30]);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [0, 0, 30, 30, 30]);
 }
 
-/// Starts a Decrypt every millisecond, for `millis`.
+/// Starts a Decrypt call every millisecond for `millis` milliseconds.
 async fn keep_calling(key: &Arc<HttpTransitKey>, millis: usize) {
     for n in 0..millis {
         let key = Arc::clone(key);
-        tokio::spawn(async move { key.decrypt(&sealed(&seed(n), 1), Node::Any, soon()).await });
+        tokio::spawn(async move {
+            key.decrypt(&fake_ciphertext(&test_plaintext(n), 1), Node::Any, default_deadline())
+                .await
+        });
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_vault_gets_few_requests() {
+async fn requests_to_an_unresponsive_vault_are_limited() {
     let (key, scripted) = key(|_| Reply::Never);
     keep_calling(&Arc::new(key), 2_900).await;
     assert_eq!(scripted.count(Verb::Decrypt), MAX_IN_FLIGHT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_succeed_soon_after_vault_was_silent() {
-    let began = tokio::time::Instant::now();
-    let (key, _) = key(move |seen| match began.elapsed() < Duration::from_secs(1) {
+async fn calls_succeed_soon_after_vault_recovers() {
+    let start = tokio::time::Instant::now();
+    let (key, _) = key(move |request| match start.elapsed() < Duration::from_secs(1) {
         true => Reply::Never,
-        false => serve(seen, LATEST),
+        false => serve(request, LATEST),
     });
     let key = Arc::new(key);
     keep_calling(&key, 1_000).await;
-    assert_own(&decrypt_all(&key, &ciphertexts(1)).await);
-    let took = began.elapsed() - Duration::from_secs(1);
-    assert!(took < Duration::from_millis(300), "{took:?}");
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(1)).await);
+    let elapsed = start.elapsed() - Duration::from_secs(1);
+    assert!(elapsed < Duration::from_millis(300), "{elapsed:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn items_of_callers_that_are_gone_are_not_sent() {
-    let (key, scripted) = key(|seen| serve(seen, LATEST));
+async fn canceled_items_are_not_sent() {
+    let (key, scripted) = key(|request| serve(request, LATEST));
     let key = Arc::new(key);
-    begin(&key, &scripted, 0).await;
-    begin(&key, &scripted, 0).await;
+    // Put two requests in flight, so that the following items are queued.
+    start_decrypt(&key, &scripted, 0).await;
+    start_decrypt(&key, &scripted, 0).await;
     let decrypt = |n: usize| {
         let key = Arc::clone(&key);
-        tokio::spawn(async move { key.decrypt(&sealed(&seed(n), 1), Node::Any, soon()).await })
+        tokio::spawn(async move {
+            key.decrypt(&fake_ciphertext(&test_plaintext(n), 1), Node::Any, default_deadline())
+                .await
+        })
     };
     let tasks: Vec<_> = (0..64).map(decrypt).collect();
     tokio::task::yield_now().await;
     tasks.iter().step_by(2).for_each(|task| task.abort());
     for (n, task) in tasks.into_iter().enumerate() {
         match task.await {
-            Ok(answer) => assert_eq!(answer.unwrap(), seed(n)),
+            Ok(outcome) => assert_eq!(outcome.unwrap(), test_plaintext(n)),
             Err(error) => assert!(error.is_cancelled()),
         }
     }
-    assert_eq!(sizes(&scripted, Verb::Decrypt), [0, 0, 32]);
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [0, 0, 32]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_rejects_more() {
+async fn a_full_queue_rejects_new_items() {
     let (key, _) = key(|_| Reply::Never);
     let key = &key;
-    let encrypt =
-        |n| tokio_test::task::spawn(async move { key.encrypt(&seed(n), Some(1), soon()).await });
+    let encrypt = |n| {
+        tokio_test::task::spawn(async move {
+            key.encrypt(&test_plaintext(n), Some(1), default_deadline()).await
+        })
+    };
     let mut calls: Vec<_> = (0..8_192).map(encrypt).collect();
     for call in &mut calls {
         assert!(call.poll().is_pending());
     }
-    let error = key.encrypt(&seed(1), Some(1), soon()).await.unwrap_err();
-    assert!(error.to_string().contains("8192 calls wait for it already"), "{error}");
+    let error = key.encrypt(&test_plaintext(1), Some(1), default_deadline()).await.unwrap_err();
+    assert!(error.to_string().contains("8192 calls are already queued"), "{error}");
 }

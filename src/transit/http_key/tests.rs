@@ -1,7 +1,12 @@
+//! Tests the requests and errors of [`HttpTransitKey`] against a scripted Vault.
+
 use super::*;
 use crate::config::settings::{ClusterName, KekName};
 use crate::transit::{Refusal, TransitCause};
-use crate::vault::testing::{self, POLICY_403, ROOT, Reply, Scripted, Seen, ok, rooted, soon};
+use crate::vault::testing::{
+    self, POLICY_403, ROOT_TOKEN, ReceivedRequest, Reply, ScriptedVault, cluster_with_root_token,
+    default_deadline, ok,
+};
 
 fn kek(namespace: Option<&str>) -> KekSettings {
     KekSettings {
@@ -15,16 +20,19 @@ fn kek(namespace: Option<&str>) -> KekSettings {
     }
 }
 
-fn key(script: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> (HttpTransitKey, Arc<Scripted>) {
-    let (cluster, scripted) = rooted(script);
+/// Creates a client for a Transit key in a Vault whose responses come from `script`.
+fn key(
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (HttpTransitKey, Arc<ScriptedVault>) {
+    let (cluster, scripted) = cluster_with_root_token(script);
     (HttpTransitKey::new(cluster, &kek(Some("ops"))), scripted)
 }
 
-fn seed() -> Plaintext {
+fn test_plaintext() -> Plaintext {
     Plaintext::new(b"secret seed of thirty two bytes!".to_vec())
 }
 
-/// An answer with a ciphertext of version 3 whose payload has `length` bytes.
+/// A response with a ciphertext of version 3 whose payload has `length` bytes.
 fn encrypted(length: usize) -> Reply {
     use base64::Engine as _;
     let payload = base64::engine::general_purpose::STANDARD.encode(vec![7; length]);
@@ -38,37 +46,38 @@ fn metadata(key_type: &str) -> Reply {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_login_is_known_before_anything_that_waits_for_it_has_failed() {
+async fn a_rejected_login_is_reported_before_any_call_fails() {
     let (cluster, _) = testing::cluster(testing::app_role(), |_| {
         Reply::Http(400, r#"{"errors":["invalid role or secret ID"]}"#.to_owned())
     });
     let key = HttpTransitKey::new(cluster, &kek(None));
-    assert_eq!(key.trouble(), None);
+    assert_eq!(key.known_problem(), None);
     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    let trouble = key.trouble().unwrap();
-    assert!(trouble.contains("cluster bao: no token: AppRole login refused"), "{trouble}");
-    let (cluster, _) = rooted(|_| ok(r#"{"data":{}}"#));
-    cluster.ready(soon()).await.unwrap();
-    assert_eq!(HttpTransitKey::new(cluster, &kek(None)).trouble(), None);
+    let problem = key.known_problem().unwrap();
+    assert!(problem.contains("cluster bao: no token: AppRole login refused"), "{problem}");
+    let (cluster, _) = cluster_with_root_token(|_| ok(r#"{"data":{}}"#));
+    cluster.ready(default_deadline()).await.unwrap();
+    assert_eq!(HttpTransitKey::new(cluster, &kek(None)).known_problem(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_verb_goes_to_its_path_with_token_and_namespace() {
-    let (key, scripted) = key(|seen| match seen.verb {
+    let (key, scripted) = key(|request| match request.verb {
         Verb::Encrypt => encrypted(60),
         Verb::Decrypt => ok(r#"{"data":{"plaintext":"cGluZw=="}}"#),
         Verb::ReadKey => metadata("aes256-gcm96"),
         _ => ok(r#"{"data":{"team a/transit/encrypt/kube":["update"]}}"#),
     });
-    let ciphertext = key.encrypt(&seed(), Some(3), soon()).await.unwrap();
+    let ciphertext = key.encrypt(&test_plaintext(), Some(3), default_deadline()).await.unwrap();
     assert_eq!(ciphertext.version(), 3);
-    let plaintext = key.decrypt(&ciphertext, Node::Any, soon()).await.unwrap();
+    let plaintext = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap();
     assert_eq!(plaintext.expose(), b"ping");
-    assert_eq!(key.read(Node::Any, soon()).await.unwrap().latest_version, 3);
-    assert_eq!(key.encrypt_capabilities(soon()).await.unwrap(), ["update"]);
+    assert_eq!(key.read(Node::Any, default_deadline()).await.unwrap().latest_version, 3);
+    assert_eq!(key.encrypt_capabilities(default_deadline()).await.unwrap(), ["update"]);
 
-    let seen = scripted.seen();
-    let paths: Vec<_> = seen.iter().map(|s| format!("{} {}", s.method, s.path)).collect();
+    let request = scripted.requests();
+    let paths: Vec<_> =
+        request.iter().map(|request| format!("{} {}", request.method, request.path)).collect();
     assert_eq!(
         paths,
         [
@@ -79,33 +88,33 @@ async fn each_verb_goes_to_its_path_with_token_and_namespace() {
             "POST /v1/sys/capabilities-self",
         ]
     );
-    for request in seen {
-        assert_eq!(request.token.as_deref(), Some(ROOT), "{}", request.path);
+    for request in request {
+        assert_eq!(request.token.as_deref(), Some(ROOT_TOKEN), "{}", request.path);
         assert_eq!(request.namespace.as_deref(), Some("ops"), "{}", request.path);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_answer_is_unacceptable_and_names_who_gave_it() {
-    let (key, _) = key(|seen| match seen.verb {
+async fn an_invalid_response_is_an_error_that_names_the_endpoint() {
+    let (key, _) = key(|request| match request.verb {
         Verb::Encrypt => encrypted(60),
         _ => ok(r#"{"data":{"plaintext":""}}"#),
     });
-    let error = key.encrypt(&seed(), Some(4), soon()).await.unwrap_err();
+    let error = key.encrypt(&test_plaintext(), Some(4), default_deadline()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "key `team a/transit/kube`: https://b0:8200 answered a ciphertext of key version 3 \
-         although version 4 was asked for; the answer was thrown away"
+        "key `team a/transit/kube`: https://b0:8200 returned a ciphertext of key version 3 \
+         although version 4 was requested; the response was discarded"
     );
     let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();
-    let error = key.decrypt(&ciphertext, Node::Any, soon()).await.unwrap_err();
+    let error = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap_err();
     assert!(error.to_string().contains("an empty plaintext"), "{error}");
     assert!(error.refusal().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_final_and_an_outage_is_not() {
-    let (key, _) = key(|seen| match seen.verb {
+async fn errors_distinguish_rejections_from_outages() {
+    let (key, _) = key(|request| match request.verb {
         Verb::Decrypt => {
             Reply::Http(400, r#"{"errors":["cipher: message authentication failed"]}"#.to_owned())
         }
@@ -114,39 +123,41 @@ async fn a_refusal_is_final_and_an_outage_is_not() {
         _ => Reply::Unreachable,
     });
     let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();
-    let decrypt = key.decrypt(&ciphertext, Node::Any, soon()).await.unwrap_err();
+    let decrypt = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap_err();
     assert_eq!(decrypt.refusal(), Some(&Refusal::WrongKey));
-    let encrypt = key.encrypt(&seed(), Some(3), soon()).await.unwrap_err();
+    let encrypt = key.encrypt(&test_plaintext(), Some(3), default_deadline()).await.unwrap_err();
     assert_eq!(encrypt.refusal(), Some(&Refusal::PolicyDenied));
-    let read = key.read(Node::Any, soon()).await.unwrap_err();
+    let read = key.read(Node::Any, default_deadline()).await.unwrap_err();
     assert_eq!(read.refusal(), Some(&Refusal::KeyNotFound));
-    let outage = key.encrypt_capabilities(soon()).await.unwrap_err();
+    let outage = key.encrypt_capabilities(default_deadline()).await.unwrap_err();
     assert!(matches!(outage.cause, TransitCause::Unavailable(_)), "{outage}");
     assert!(outage.refusal().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn vaults_time_comes_with_the_keys_metadata() {
-    let (key, _) =
-        key(|_| Reply::Dated(200, r#"{"data":{}}"#.to_owned(), "Thu, 16 May 2024 00:00:02 GMT"));
+async fn vault_time_is_read_from_the_date_header() {
+    let (key, _) = key(|_| {
+        Reply::HttpWithDate(200, r#"{"data":{}}"#.to_owned(), "Thu, 16 May 2024 00:00:02 GMT")
+    });
     assert_eq!(key.vault_now(), None);
-    key.read(Node::Any, soon()).await.unwrap_err();
+    key.read(Node::Any, default_deadline()).await.unwrap_err();
     tokio::time::advance(std::time::Duration::from_secs(3)).await;
     assert_eq!(key.vault_now(), Some(UnixSeconds(1_715_817_605)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_error_shows_what_was_sent() {
+async fn errors_do_not_leak_secrets() {
+    // The base64 encoding of `test_plaintext()`.
     let sent = "c2VjcmV0IHNlZWQgb2YgdGhpcnR5IHR3byBieXRlcyE=";
     for status in [400, 403, 404, 429, 500, 503] {
         // A Vault that echoes everything it was sent.
-        let (key, _) = key(move |seen| {
-            let echo = format!("bad: {} with token {:?}", seen.body, seen.token);
+        let (key, _) = key(move |request| {
+            let echo = format!("bad: {} with token {:?}", request.body, request.token);
             Reply::Http(status, serde_json::json!({ "errors": [echo] }).to_string())
         });
-        let error = key.encrypt(&seed(), Some(3), soon()).await.unwrap_err();
+        let error = key.encrypt(&test_plaintext(), Some(3), default_deadline()).await.unwrap_err();
         for shown in [error.to_string(), format!("{error:?}")] {
-            for secret in [sent, "c2VjcmV0", "secret seed", ROOT] {
+            for secret in [sent, "c2VjcmV0", "secret seed", ROOT_TOKEN] {
                 assert!(!shown.contains(secret), "HTTP {status}: {shown}");
             }
         }

@@ -1,19 +1,22 @@
+//! Tests the JSON of Transit requests and responses.
+
 use super::*;
 
-/// The answer to an Encrypt, with a ciphertext of `length` bytes.
-fn encrypted(version: u32, length: usize, rest: &str) -> String {
+/// An encrypt response with a ciphertext of `length` bytes. `extra_fields` is appended to the
+/// `data` object.
+fn encrypted(version: u32, length: usize, extra_fields: &str) -> String {
     let payload = STANDARD.encode(vec![7; length]);
-    format!(r#"{{"data":{{"ciphertext":"vault:v{version}:{payload}"{rest}}}}}"#)
+    format!(r#"{{"data":{{"ciphertext":"vault:v{version}:{payload}"{extra_fields}}}}}"#)
 }
 
-/// The `data` of an answer. `Null` if it is not JSON.
+/// The `data` of a response. `Null` if it is not JSON.
 fn data(body: &str) -> Value {
     let mut body: Value = serde_json::from_str(body).unwrap_or_default();
     body["data"].take()
 }
 
 #[test]
-fn an_encrypt_answer_is_taken_when_its_version_is_right() {
+fn accepts_a_ciphertext_with_the_requested_version() {
     for version in ["", r#","key_version":3"#] {
         let body = encrypted(3, 60, version);
         assert_eq!(ciphertext(&data(&body), Some(3)).unwrap().version(), 3);
@@ -22,7 +25,7 @@ fn an_encrypt_answer_is_taken_when_its_version_is_right() {
 }
 
 #[test]
-fn an_encrypt_answer_that_is_wrong_in_any_way_is_thrown_away() {
+fn rejects_invalid_encrypt_responses() {
     let rows: &[(&str, String, &str)] = &[
         ("another version", encrypted(2, 60, ""), "key version 2 although version 3"),
         ("no ciphertext", r#"{"data":{}}"#.to_owned(), "no ciphertext"),
@@ -32,18 +35,19 @@ fn an_encrypt_answer_that_is_wrong_in_any_way_is_thrown_away() {
         ("empty", r#"{"data":{"ciphertext":""}}"#.to_owned(), "not of the form"),
         ("the plaintext", r#"{"data":{"ciphertext":"c2VlZA=="}}"#.to_owned(), "not of the form"),
         ("not JSON", "<html>".to_owned(), "no ciphertext"),
-        ("cut short", r#"{"data":{"ciphertext":"vault:v3"#.to_owned(), "no ciphertext"),
+        ("truncated", r#"{"data":{"ciphertext":"vault:v3"#.to_owned(), "no ciphertext"),
         ("nothing", String::new(), "no ciphertext"),
     ];
-    for (name, body, says) in rows {
-        let wrong = ciphertext(&data(body), Some(3)).expect_err(name);
-        assert!(wrong.contains(says), "{name}: {wrong}");
-        assert!(!wrong.contains("c2VlZA"), "{name}: {wrong}");
+    for (name, body, expected) in rows {
+        let error = ciphertext(&data(body), Some(3)).expect_err(name);
+        assert!(error.contains(expected), "{name}: {error}");
+        // The error must not quote the response.
+        assert!(!error.contains("c2VlZA"), "{name}: {error}");
     }
 }
 
 #[test]
-fn a_decrypt_answer_is_its_plaintext() {
+fn parses_a_decrypt_response() {
     let body = r#"{"request_id":"x","data":{"plaintext":"cGluZw=="}}"#;
     assert_eq!(plaintext(&data(body)).unwrap().expose(), b"ping");
     let escaped = r#"{"data":{"plaintext":"cGluZw\u003d\u003d"}}"#;
@@ -51,8 +55,8 @@ fn a_decrypt_answer_is_its_plaintext() {
 }
 
 #[test]
-fn a_decrypt_answer_without_plaintext_is_thrown_away() {
-    for (name, body, says) in [
+fn rejects_invalid_decrypt_responses() {
+    for (name, body, expected) in [
         ("empty", r#"{"data":{"plaintext":""}}"#, "an empty plaintext"),
         ("missing", r#"{"data":{}}"#, "no plaintext"),
         ("null", r#"{"data":{"plaintext":null}}"#, "no plaintext"),
@@ -60,14 +64,15 @@ fn a_decrypt_answer_without_plaintext_is_thrown_away() {
         ("no base64", r#"{"data":{"plaintext":"secret seed"}}"#, "not base64"),
         ("binary", "\u{0}\u{1}", "no plaintext"),
     ] {
-        let wrong = plaintext(&data(body)).expect_err(name);
-        assert!(wrong.contains(says), "{name}: {wrong}");
-        assert!(!wrong.contains("cGlu") && !wrong.contains("seed"), "{name}: {wrong}");
+        let error = plaintext(&data(body)).expect_err(name);
+        assert!(error.contains(expected), "{name}: {error}");
+        // The error must not quote the response.
+        assert!(!error.contains("cGlu") && !error.contains("seed"), "{name}: {error}");
     }
 }
 
 #[test]
-fn key_metadata_of_a_symmetric_key_is_read() {
+fn parses_the_metadata_of_a_symmetric_key() {
     let body = r#"{"data":{"allow_plaintext_backup":false,"auto_rotate_period":0,
         "deletion_allowed":false,"derived":false,"exportable":false,"imported_key":false,
         "keys":{"2":1715803200,"3":1715889600},"latest_version":3,"min_available_version":0,
@@ -84,7 +89,7 @@ fn key_metadata_of_a_symmetric_key_is_read() {
 }
 
 #[test]
-fn key_metadata_of_an_asymmetric_key_is_read_too() {
+fn parses_the_metadata_of_an_asymmetric_key() {
     let body = r#"{"data":{"keys":{"1":{"creation_time":"2024-05-16T00:00:00.5Z","name":"P-256",
         "public_key":"..."}},"latest_version":1,"type":"ecdsa-p256"}}"#;
     let key = key_metadata(&data(body)).unwrap();
@@ -92,7 +97,8 @@ fn key_metadata_of_an_asymmetric_key_is_read_too() {
     assert_eq!(key.key_type, "ecdsa-p256");
 }
 
-/// The hash of a name takes the place of the creation time in key_ids, so it is frozen.
+/// In key IDs, the hash of the version's name takes the place of the creation time, so the hash
+/// must never change.
 #[test]
 fn a_version_in_an_hsm_is_identified_by_its_name() {
     let body = r#"{"data":{"keys":{"1":"hsm:kube"},"latest_version":1,"type":"external-key"}}"#;
@@ -101,7 +107,7 @@ fn a_version_in_an_hsm_is_identified_by_its_name() {
 }
 
 #[test]
-fn key_metadata_that_makes_no_sense_is_thrown_away() {
+fn rejects_invalid_key_metadata() {
     for (name, body) in [
         ("no keys", r#"{"data":{"latest_version":1}}"#),
         ("empty keys", r#"{"data":{"keys":{},"latest_version":1}}"#),
@@ -117,7 +123,7 @@ fn key_metadata_that_makes_no_sense_is_thrown_away() {
 }
 
 #[test]
-fn capabilities_are_those_of_the_path() {
+fn parses_the_capabilities_for_a_path() {
     let path = "team/transit/encrypt/kube";
     for body in [
         r#"{"data":{"capabilities":["update"],"team/transit/encrypt/kube":["update"]}}"#,
@@ -130,14 +136,15 @@ fn capabilities_are_those_of_the_path() {
     }
 }
 
-/// The references of the batches in these tests begin with this.
+/// The prefix of the batch references in these tests.
 const BATCH_TAG: &str = "7-1";
 
-fn result(tag: &str, place: usize) -> String {
-    format!(r#"{{"plaintext":"AAEC","reference":"{}"}}"#, reference(tag, place))
+/// The decrypt result for the item at `index` in the batch with this `tag`.
+fn result(tag: &str, index: usize) -> String {
+    format!(r#"{{"plaintext":"AAEC","reference":"{}"}}"#, reference(tag, index))
 }
 
-fn answered(results: &[String]) -> Value {
+fn batch_response(results: &[String]) -> Value {
     data(&format!(r#"{{"data":{{"batch_results":[{}]}}}}"#, results.join(",")))
 }
 
@@ -155,42 +162,45 @@ fn each_item_carries_its_own_reference() {
 
 #[test]
 fn results_are_accepted_only_in_the_order_of_their_references() {
-    let with = |place: usize, plain: &str| {
-        let reference = reference(BATCH_TAG, place);
+    let result_with = |index: usize, plain: &str| {
+        let reference = reference(BATCH_TAG, index);
         format!(r#"{{"plaintext":"{plain}","reference":"{reference}"}}"#)
     };
-    let body = answered(&[with(0, "AA=="), with(1, "AQ=="), with(2, "Ag==")]);
-    let found = batch_results(&body, BATCH_TAG, 3).unwrap();
-    let plain: Vec<_> = found.iter().map(|f| plaintext(f).unwrap().expose().to_vec()).collect();
+    let body =
+        batch_response(&[result_with(0, "AA=="), result_with(1, "AQ=="), result_with(2, "Ag==")]);
+    let parsed = batch_results(&body, BATCH_TAG, 3).unwrap();
+    let plain: Vec<_> =
+        parsed.iter().map(|result| plaintext(result).unwrap().expose().to_vec()).collect();
     assert_eq!(plain, [[0], [1], [2]]);
-    let body = answered(&[with(2, "Ag=="), with(0, "AA=="), with(1, "AQ==")]);
+    let body =
+        batch_response(&[result_with(2, "Ag=="), result_with(0, "AA=="), result_with(1, "AQ==")]);
     assert!(batch_results(&body, BATCH_TAG, 3).is_err());
 }
 
 #[test]
-fn without_any_reference_the_order_counts() {
+fn results_without_references_are_matched_by_order() {
     let results = [r#"{"plaintext":"AA=="}"#.to_owned(), r#"{"plaintext":"AQ=="}"#.to_owned()];
-    let body = answered(&results);
-    let found = batch_results(&body, BATCH_TAG, 2).unwrap();
-    assert_eq!(plaintext(&found[1]).unwrap().expose(), [1]);
+    let body = batch_response(&results);
+    let parsed = batch_results(&body, BATCH_TAG, 2).unwrap();
+    assert_eq!(plaintext(&parsed[1]).unwrap().expose(), [1]);
 }
 
 #[test]
-fn an_answer_whose_references_are_not_those_that_were_sent_is_no_answer() {
-    let r = |place| result(BATCH_TAG, place);
-    let stranger = result("7-2", 1);
+fn rejects_results_with_mismatched_references() {
+    let item = |index| result(BATCH_TAG, index);
+    let foreign = result("7-2", 1);
     let without = r#"{"plaintext":"AAEC"}"#.to_owned();
     let padded = format!(r#"{{"plaintext":"AAEC","reference":"{BATCH_TAG}-01"}}"#);
     for (what, results) in [
-        ("one is missing", vec![r(0)]),
-        ("one too many", vec![r(0), r(1), r(2)]),
-        ("one comes twice", vec![r(0), r(0)]),
-        ("one is another batch's", vec![r(0), stranger]),
-        ("one has none", vec![r(0), without]),
-        ("one is written in another way", vec![r(0), padded]),
+        ("one is missing", vec![item(0)]),
+        ("one too many", vec![item(0), item(1), item(2)]),
+        ("one is duplicated", vec![item(0), item(0)]),
+        ("one belongs to another batch", vec![item(0), foreign]),
+        ("one has none", vec![item(0), without]),
+        ("one is zero-padded", vec![item(0), padded]),
         ("nothing", vec![]),
     ] {
-        assert!(batch_results(&answered(&results), BATCH_TAG, 2).is_err(), "{what}");
+        assert!(batch_results(&batch_response(&results), BATCH_TAG, 2).is_err(), "{what}");
     }
     for body in ["", "{}", r#"{"data":{}}"#, r#"{"data":{"plaintext":"AAEC"}}"#, "<html>"] {
         assert!(batch_results(&data(body), BATCH_TAG, 2).is_err(), "{body}");
@@ -198,9 +208,10 @@ fn an_answer_whose_references_are_not_those_that_were_sent_is_no_answer() {
 }
 
 #[test]
-fn an_escaped_plaintext_is_read_like_any_other() {
+fn parses_a_plaintext_with_json_escapes() {
     let reference = reference(BATCH_TAG, 0);
-    let body = answered(&[format!(r#"{{"plaintext":"\u0041AEC","reference":"{reference}"}}"#)]);
-    let found = batch_results(&body, BATCH_TAG, 1).unwrap();
-    assert_eq!(plaintext(&found[0]).unwrap().expose(), [0, 1, 2]);
+    let body =
+        batch_response(&[format!(r#"{{"plaintext":"\u0041AEC","reference":"{reference}"}}"#)]);
+    let parsed = batch_results(&body, BATCH_TAG, 1).unwrap();
+    assert_eq!(plaintext(&parsed[0]).unwrap().expose(), [0, 1, 2]);
 }

@@ -1,4 +1,4 @@
-//! Requests about tokens: login, lookup, renewal and revocation.
+//! Sends the requests that manage tokens: login, lookup, renewal and revocation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,26 +11,31 @@ use tower::ServiceExt as _;
 use super::Lease;
 use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
-use crate::vault::auth::AuthError;
-use crate::vault::{Answer, Call, CallError, CallErrorKind, Dispatch, Node, Refusal, Verb};
+use crate::vault::auth_method::AuthError;
+use crate::vault::{Call, CallError, CallErrorKind, ClusterService, Node, Refusal, Response, Verb};
 
 /// How long a login, lookup or renewal may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a revocation or a test may take.
+/// How long a revocation, a secret ID lookup or a policy check may take.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The path at which a token looks itself up.
 pub const LOOKUP_SELF: &str = "/v1/auth/token/lookup-self";
 
-type Secret = Arc<SecretString>;
+/// The secret string of a Vault token.
+type TokenValue = Arc<SecretString>;
 
+/// A client for Vault's auth API. Each method takes the token to use, if it needs one.
 #[derive(Clone)]
 pub(in crate::vault) struct Client {
     pub(super) settings: Arc<ClusterSettings>,
-    pub(super) dispatch: Dispatch,
+    /// Sends a request to the Vault cluster with failover, but without adding a token.
+    pub(super) failover: ClusterService,
 }
 
-/// The name of the role in the metadata of a token. Each auth method uses its own field.
+/// Returns the role name from a token's metadata. The name of the field differs between auth
+/// methods.
 pub fn role_name(metadata: &Value) -> Option<String> {
     let fields = ["role_name", "role", "cert_name"];
     fields.iter().find_map(|field| metadata[field].as_str()).map(str::to_owned)
@@ -39,83 +44,98 @@ pub fn role_name(metadata: &Value) -> Option<String> {
 // === impl Client ===
 
 impl Client {
-    /// Logs in. Returns the token, its lease, and the name of the role that Vault has chosen.
+    /// Logs in. Returns the token, its lease, and the name of the role that Vault chose.
     pub(super) async fn log_in(
         &self,
         path: &str,
         body: Bytes,
-    ) -> Result<(Secret, Lease, Option<String>), AuthError> {
-        let answer = self.send(self.call(Verb::Login, path, Some(body), None)).await;
-        let answer = answer.map_err(|error| AuthError::of_login(&self.settings.auth, error))?;
-        let auth = &answer.body["auth"];
+    ) -> Result<(TokenValue, Lease, Option<String>), AuthError> {
+        let response = self
+            .send(self.build_call(Verb::Login, path, Some(body), None))
+            .await
+            .map_err(|error| AuthError::from_login_error(&self.settings.auth, error))?;
+
+        let auth = &response.body["auth"];
         let token = auth["client_token"].as_str().filter(|token| !token.is_empty());
-        let (Some(token), Some(mut lease)) = (token, Lease::read(auth)) else {
+        let (Some(token), Some(mut lease)) = (token, Lease::parse(auth)) else {
             return Err(AuthError::Other(format!(
-                "{} answered the login without a token; if Vault requires MFA for it, exempt the \
-                 auth mount",
-                answer.endpoint
+                "{} responded to the login without a token; if Vault requires MFA for this login, \
+                 exempt the auth mount",
+                response.endpoint
             )));
         };
+
         let token = Arc::new(SecretString::from(token));
-        // Vault before 1.10 reports the number of uses only in a lookup.
+        // Vault before 1.10 reports the number of uses only in a lookup, so look up the new token.
         if lease.uses.is_none()
-            && let Ok(Some(found)) = self.look_up(&token).await
+            && let Ok(Some(looked_up)) = self.look_up_token(&token).await
         {
-            lease.uses = found.uses;
+            lease.uses = looked_up.uses;
         }
         Ok((token, lease, role_name(&auth["metadata"])))
     }
 
-    /// Asks Vault about a token. Returns `None` if the token is valid, but may not look itself up.
-    pub(super) async fn look_up(&self, token: &Secret) -> Result<Option<Lease>, AuthError> {
-        match self.send(self.lookup(token)).await {
-            Ok(answer) => Ok(Lease::read(&answer.body["data"])),
+    /// Looks up a token. Returns `None` if the token is valid, but is not allowed to look itself
+    /// up.
+    pub(super) async fn look_up_token(
+        &self,
+        token: &TokenValue,
+    ) -> Result<Option<Lease>, AuthError> {
+        match self.send(self.lookup_request(token)).await {
+            Ok(response) => Ok(Lease::parse(&response.body["data"])),
             Err(error) => match error.kind {
-                CallErrorKind::TokenRejected => Err(AuthError::dead_token(&self.settings.auth)),
+                CallErrorKind::TokenRejected => Err(AuthError::invalid_token(&self.settings.auth)),
                 CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. } => Ok(None),
                 _ => Err(AuthError::Unavailable(error)),
             },
         }
     }
 
-    /// The request with which `token` looks itself up.
-    pub(in crate::vault) fn lookup(&self, token: &Secret) -> Call {
-        self.call(Verb::LookupSelf, LOOKUP_SELF, None, Some(token))
+    /// Builds the request with which `token` looks itself up.
+    pub(in crate::vault) fn lookup_request(&self, token: &TokenValue) -> Call {
+        self.build_call(Verb::LookupSelf, LOOKUP_SELF, None, Some(token))
     }
 
-    /// Renews a token. The new lease is not renewable if the token is near its maximum TTL.
-    pub(super) async fn renew(&self, token: &Secret, lease: Lease) -> Result<Lease, CallError> {
+    /// Renews a token. If the token is near its maximum TTL, the returned lease is marked as not
+    /// renewable, so that the token gets replaced.
+    pub(super) async fn renew(&self, token: &TokenValue, lease: Lease) -> Result<Lease, CallError> {
         let body = format!("{{\"increment\":{}}}", lease.original_ttl.as_secs()).into();
         let path = "/v1/auth/token/renew-self";
-        let answer = self.send(self.call(Verb::RenewSelf, path, Some(body), Some(token))).await?;
+        let response =
+            self.send(self.build_call(Verb::RenewSelf, path, Some(body), Some(token))).await?;
+
         let unchanged = Lease { renewable: false, ..lease };
-        let renewed = Lease::read(&answer.body["auth"]).unwrap_or(unchanged);
+        let renewed = Lease::parse(&response.body["auth"]).unwrap_or(unchanged);
         // A slightly shorter TTL is normal: Vault rounds down, and some time has passed.
         let is_capped = renewed.ttl.is_some_and(|ttl| ttl < lease.original_ttl * 9 / 10);
         let renewable = renewed.renewable && !is_capped;
         Ok(Lease { renewable, original_ttl: lease.original_ttl, ..renewed })
     }
 
-    /// Revokes a token. If this fails, the token expires later.
-    pub(in crate::vault) async fn revoke(self, token: Secret) {
+    /// Revokes a token. Errors are ignored, because the token will expire anyway.
+    pub(in crate::vault) async fn revoke(self, token: TokenValue) {
         let path = "/v1/auth/token/revoke-self";
-        let _ = self.send(self.call(Verb::Read, path, Some("{}".into()), Some(&token))).await;
+        let _ = self.send(self.build_call(Verb::Read, path, Some("{}".into()), Some(&token))).await;
     }
 
-    /// Looks up the secret ID in the `body` of a login. A standby may not know a new one.
+    /// Looks up the secret ID in `body`, the body of a login request. The lookup goes to the active
+    /// node, because a new secret ID may not have replicated to the standbys yet.
     pub(super) async fn look_up_secret_id(
         &self,
         path: &str,
         body: Bytes,
-        token: &Secret,
-    ) -> Result<Answer, CallError> {
-        let call = self.call(Verb::Read, path, Some(body), Some(token));
+        token: &TokenValue,
+    ) -> Result<Response, CallError> {
+        let call = self.build_call(Verb::Read, path, Some(body), Some(token));
         self.send(Call { node: Node::Active, ..call }).await
     }
 
-    /// Whether the policies of `token` allow a request. Without its data, Vault then calls it invalid.
-    pub(super) async fn allows(&self, token: &Secret, call: &Call) -> Option<bool> {
-        let (token, deadline) = (Some(Arc::clone(token)), Deadline::after(SHORT_TIMEOUT));
+    /// Whether the policies of `token` allow `call`, or `None` if Vault gave no clear response.
+    /// `call` has no payload, so Vault may reject it as invalid. Vault checks the policies first,
+    /// so that rejection also counts as allowed.
+    pub(super) async fn is_allowed(&self, token: &TokenValue, call: &Call) -> Option<bool> {
+        let token = Some(Arc::clone(token));
+        let deadline = Deadline::after(SHORT_TIMEOUT);
         match self.send(Call { token, deadline, ..call.clone() }).await {
             Err(error) if error.is_denial() => Some(false),
             Ok(_) | Err(CallError { kind: CallErrorKind::Refused { .. }, .. }) => Some(true),
@@ -123,13 +143,19 @@ impl Client {
         }
     }
 
-    fn call(&self, verb: Verb, path: &str, body: Option<Bytes>, token: Option<&Secret>) -> Call {
+    fn build_call(
+        &self,
+        verb: Verb,
+        path: &str,
+        body: Option<Bytes>,
+        token: Option<&TokenValue>,
+    ) -> Call {
         let deadline = Deadline::after(if verb == Verb::Read { SHORT_TIMEOUT } else { TIMEOUT });
         let namespace = self.settings.auth_namespace.clone();
         Call { namespace, body, token: token.cloned(), ..Call::new(verb, path, deadline) }
     }
 
-    async fn send(&self, call: Call) -> Result<Answer, CallError> {
-        self.dispatch.clone().oneshot(call).await
+    async fn send(&self, call: Call) -> Result<Response, CallError> {
+        self.failover.clone().oneshot(call).await
     }
 }

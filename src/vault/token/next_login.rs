@@ -1,308 +1,395 @@
-//! Watches the next login while a token is in use: tests whether it would work, and tries it early if another token
-//! could help.
+//! While a token is in use, this module tests whether the next login would work. It also logs in
+//! early, before the token expires, if requests are failing and a new token might fix that.
 //!
-//! There are two reasons for an early login. In both cases, the current token stays in use until the new one works.
+//! There are two reasons to log in early. In both cases, the current token stays in use until the
+//! new one is known to work.
 //!
-//! - **A policy denies a request.** A token keeps the policies that its role had at the login, so a corrected role needs
-//!   a new token. This login is speculative, so it must not use up a secret ID.
-//! - **The token's lookup is [forbidden](super::Forbidden).** A proxy may be hiding that the token was revoked. These
-//!   logins must stay below Vault's lockout threshold.
+//! - **A policy denies a request.** A token keeps the policies that its role had at login, so a
+//!   corrected role takes effect only with a new token. This login is *speculative*: the role may
+//!   not have been corrected. It is therefore attempted only if the credentials have no use limit
+//!   (an AppRole secret ID may have one).
+//! - **The token lookup (`lookup-self`) is [forbidden](super::ForbiddenLookup).** This means that
+//!   it returns an ambiguous 403, without a known Vault error message. Either the token is invalid
+//!   and a proxy in front of Vault has replaced the message, or that proxy is blocking the request.
+//!   These logins are rate-limited, so that failures stay below Vault's lockout threshold.
 
 use std::time::Duration;
 
 use futures_util::future;
 use http::StatusCode;
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use super::keeper::{AFTER_WRONG_SECRET, Digest, FILE_INTERVAL, Login};
-use super::{NextLogin, SPACING, Token, TokenState, Tokens};
+use super::lifecycle::{Digest, FILE_POLL_INTERVAL, Login, WRONG_SECRET_DELAY};
+use super::{MIN_INTERVAL, NextLogin, Token, TokenManager, TokenState};
 use crate::clock::{backoff, jitter};
-use crate::vault::auth::{self, AuthError, Credentials};
-use crate::vault::{Call, CallErrorKind, Refusal};
+use crate::vault::auth_method::{self, AuthError, Credentials};
+use crate::vault::{Call, CallError, CallErrorKind, Refusal};
 
-/// How often the next login is tested, besides after each login or change.
+/// How often the next login is tested. It is also tested after each login, and when the credentials
+/// change.
 const TEST_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The delay between a login and the first early one. It doubles up to [`LONGEST_DELAY`].
-const FIRST_DELAY: Duration = Duration::from_secs(10);
-const LONGEST_DELAY: Duration = Duration::from_secs(300);
+/// The minimum time between a login and an early login. It doubles with each early login, up to
+/// [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
-/// After this many rejected logins, the next ones follow only after [`AFTER_WRONG_SECRET`]. A proxy can make a wrong
-/// secret look like any other rejection, and by default Vault locks the role after five.
+/// After this many rejected logins, each further login waits for [`WRONG_SECRET_DELAY`]. A proxy in
+/// front of Vault can make a wrong secret ID or password look like any other rejection, and by
+/// default Vault locks the role after five such failures.
 const MAX_REJECTIONS: u32 = 3;
 
-/// How long logins go on after the last denied request. A rejected reload does not repeat its request.
-const DENIAL_LASTS: Duration = Duration::from_secs(1_200);
+/// How long early logins continue after the last denied request. A limit is needed because the
+/// request may never be sent again, for example if it was sent to test a new configuration that the
+/// daemon then rejected.
+const DENIAL_TTL: Duration = Duration::from_secs(1_200);
 
-const NO_FURTHER_LOGIN: &str = ". Another login could use up the secret ID, so the daemon tries none; \
-    restart it if calls still fail after you have corrected the cause";
+/// Appended to the error if an early login did not help, and the secret ID may have a use limit.
+const NO_RETRY_ADVICE: &str = ". Another login could use up the secret ID, so the daemon will not \
+    try again; restart it if calls still fail after you have corrected the cause";
 
-/// The early logins during the life of one token.
+/// Tracks the early logins made during the lifetime of one token, and limits their rate.
 #[derive(Debug)]
 struct EarlyLogins {
-    /// The credentials to which the following fields refer.
-    digest: Digest,
-    /// Whether Vault has confirmed that a login uses up nothing.
+    /// A hash of the credentials that the other fields apply to.
+    credentials_digest: Digest,
+    /// Whether Vault confirmed that the credentials can be used any number of times.
     has_unlimited_uses: bool,
-    /// Whether Vault has said that the secret is wrong.
-    is_wrong: bool,
-    /// Logins that were rejected, or were forbidden by a proxy.
+    /// Whether Vault reported that the secret ID or password is wrong.
+    has_wrong_credentials: bool,
+    /// The number of logins that Vault rejected or a proxy blocked.
     rejections: u32,
-    /// Whether a login has succeeded, but its token was no better.
-    was_useless: bool,
-    /// When the token was last found to be forbidden.
+    /// Whether a login succeeded, but its token failed in the same way as the current token.
+    had_ineffective_login: bool,
+    /// When the token lookup was last known to be forbidden.
     forbidden_at: Option<Instant>,
-    /// The number of logins, which determines the backoff.
-    count: u32,
-    /// When the previous login ended.
-    last: Instant,
+    /// The number of early logins, which determines the backoff.
+    attempts: u32,
+    /// The time of the previous login.
+    last_login_at: Instant,
 }
 
-// === impl Tokens ===
+// === impl TokenManager ===
 
-impl Tokens {
-    /// Watches the login that follows `login`. Returns only when an early login has brought a better token.
-    pub(super) async fn watch_login(&self, login: &Login) -> Login {
-        // A token from the configuration has no login. One with limited uses must not be spent on tests.
-        if login.token.issued.is_none() || self.state.borrow().use_limit.is_some() {
+impl TokenManager {
+    /// Periodically tests the login that will follow `login`, and logs in early if needed. Returns
+    /// only when an early login has produced a token that works where the current token fails.
+    pub(super) async fn watch_next_login(&self, login: &Login) -> Login {
+        // A token without `issued_at` comes from the configuration or a file, so there is no login
+        // to test. If the token has a use limit (`use_limit_warning`), each test would consume a
+        // use.
+        if login.token.issued_at.is_none() || self.state.borrow().use_limit_warning.is_some() {
             return future::pending().await;
         }
-        let mut logins = EarlyLogins::new(login.digest, login.began);
-        let mut test_at = Instant::now();
+
+        let mut early_logins = EarlyLogins::new(login.digest, login.started_at);
+        let mut next_test = Instant::now();
         loop {
             let (credentials, digest) = self.credentials().await;
             let state = self.state.borrow().clone();
-            let is_forbidden = state.forbidden.is_some();
-            if digest != logins.digest {
-                logins = EarlyLogins::new(digest, logins.last);
-                test_at = Instant::now();
+            let is_forbidden = state.forbidden_lookup.is_some();
+
+            // Earlier results do not apply to new credentials.
+            if digest != early_logins.credentials_digest {
+                early_logins = EarlyLogins::new(digest, early_logins.last_login_at);
+                next_test = Instant::now();
             }
             if is_forbidden {
-                logins.record_forbidden();
+                early_logins.record_forbidden();
             }
 
-            let is_urgent = state.next_login == NextLogin::Unknown
-                && self.denied.load().is_some()
-                && !is_forbidden;
-            if test_at <= Instant::now() || is_urgent {
-                let is_unused = digest != login.digest;
-                let result = self.test_login(login, credentials, is_unused, state.next_login).await;
-                logins.record_test(&result);
-                self.state.send_modify(|now| now.next_login = result);
-                test_at = Instant::now() + jitter::around(TEST_INTERVAL);
-            } else if self.needs_early_login(&login.token, &state, &logins).await
-                && let Some(better) = self.log_in_early(credentials, &mut logins).await
+            if self.is_test_due(next_test, &state) {
+                let credentials_changed = digest != login.digest;
+                let result = self
+                    .test_next_login(login, credentials, credentials_changed, state.next_login)
+                    .await;
+                early_logins.record_test(&result);
+                self.state.send_modify(|state| state.next_login = result);
+                next_test = Instant::now() + jitter::around(TEST_INTERVAL);
+            } else if self.needs_early_login(&login.token, &state, &early_logins).await
+                && let Some(early_login) = self.log_in_early(credentials, &mut early_logins).await
             {
-                return better;
+                return early_login;
             }
 
-            let becomes_forbidden = self.until(|now| now.forbidden.is_some() && !is_forbidden);
-            let _ = timeout(FILE_INTERVAL, becomes_forbidden).await;
+            self.wait_for_next_poll(is_forbidden).await;
         }
     }
 
-    /// Whether there is a reason for an early login, and one is allowed now. If a denial lasts but no speculative login
-    /// is allowed, publishes that an operator must restart the daemon.
+    /// Whether to test the next login now. If a request was denied and no test has produced a
+    /// result yet, the test is due immediately, because the test's result decides whether a
+    /// speculative login is allowed.
+    fn is_test_due(&self, next_test: Instant, state: &TokenState) -> bool {
+        let is_urgent = state.next_login == NextLogin::Unknown
+            && self.denied_request.load().is_some()
+            && state.forbidden_lookup.is_none();
+        next_test <= Instant::now() || is_urgent
+    }
+
+    /// Waits for [`FILE_POLL_INTERVAL`], or until the token lookup becomes forbidden.
+    async fn wait_for_next_poll(&self, was_forbidden: bool) {
+        let becomes_forbidden =
+            self.wait_for(|state| state.forbidden_lookup.is_some() && !was_forbidden);
+        let _ = timeout(FILE_POLL_INTERVAL, becomes_forbidden).await;
+    }
+
+    /// Whether there is a reason to log in early, and a login is allowed now. If a request is still
+    /// denied but a speculative login is not allowed, sets [`TokenState::needs_restart`].
     async fn needs_early_login(
         &self,
         token: &Token,
         state: &TokenState,
-        logins: &EarlyLogins,
+        early_logins: &EarlyLogins,
     ) -> bool {
-        if state.forbidden.is_some() {
-            return logins.is_due() && logins.may_replace_forbidden_token();
+        if state.forbidden_lookup.is_some() {
+            return early_logins.is_due() && early_logins.may_replace_forbidden_token();
         }
-        if logins.may_speculate() && !state.needs_restart {
-            return logins.is_due() && self.is_still_denied(token).await;
+        if early_logins.may_log_in_speculatively() && !state.needs_restart {
+            return early_logins.is_due() && self.is_still_denied(token).await;
         }
-        let needs_restart = !logins.may_speculate()
-            && auth::has_secret_id(self.auth())
+
+        let needs_restart = !early_logins.may_log_in_speculatively()
+            && auth_method::has_secret_id(self.auth())
             && self.is_still_denied(token).await;
-        self.state.send_if_modified(|now| {
-            std::mem::replace(&mut now.needs_restart, needs_restart) != needs_restart
+        self.state.send_if_modified(|state| {
+            let has_changed = state.needs_restart != needs_restart;
+            state.needs_restart = needs_restart;
+            has_changed
         });
         false
     }
 
-    /// Logs in. Returns the login if its token is better than the current one, and revokes the token otherwise.
+    /// Logs in, and returns the login if its token succeeds where the current token fails.
+    /// Otherwise, revokes the new token.
     async fn log_in_early(
         &self,
         credentials: Result<Credentials, AuthError>,
-        logins: &mut EarlyLogins,
+        early_logins: &mut EarlyLogins,
     ) -> Option<Login> {
-        let denied = self.denied.load_full();
-        let result = self.log_in(credentials, logins.digest).await;
-        logins.record_login(result.as_ref().err());
+        let denied = self.denied_request.load_full();
+        let result = self.log_in(credentials, early_logins.credentials_digest).await;
+        early_logins.record_login(result.as_ref().err());
+
         let error = match result {
-            Ok(login) if self.is_better(&login.token, denied.as_deref()).await => {
+            Ok(login) if self.fixes_current_failure(&login.token, denied.as_deref()).await => {
                 return Some(login);
             }
             Ok(login) => {
                 self.client.clone().revoke(login.token.value).await;
-                let stop = if logins.has_unlimited_uses { "" } else { NO_FURTHER_LOGIN };
-                format!("requests with the new token are denied too{stop}")
+                let advice = if early_logins.has_unlimited_uses { "" } else { NO_RETRY_ADVICE };
+                format!("requests with the new token are denied too{advice}")
             }
             Err(error) => error.to_string(),
         };
+
         let cluster = &self.endpoints.cluster;
-        info!(%cluster, ?denied, error, "Another login has not helped against a denial.");
-        self.state.send_modify(|now| {
-            if let Some(forbidden) = &mut now.forbidden {
+        info!(%cluster, ?denied, error, "Logging in again did not resolve the problem.");
+        self.state.send_modify(|state| {
+            if let Some(forbidden) = &mut state.forbidden_lookup {
                 forbidden.login_error = Some(error);
             }
         });
         None
     }
 
-    /// Whether `token` can send a request that the current token cannot: its lookup, or the `denied` one.
-    async fn is_better(&self, token: &Token, denied: Option<&Call>) -> bool {
-        // The login may have spent a use of the secret ID, so only a clear rejection discards its token.
-        while self.state.borrow().forbidden.is_some() {
-            let is_rejected = match self.client.look_up(&token.value).await {
+    /// Whether the request that fails with the current token (the token lookup, or `denied`)
+    /// succeeds with `token`.
+    async fn fixes_current_failure(&self, token: &Token, denied: Option<&Call>) -> bool {
+        // The login may have consumed a use of the secret ID, so discard the new token only after a
+        // clear rejection.
+        while self.state.borrow().forbidden_lookup.is_some() {
+            let is_rejected = match self.client.look_up_token(&token.value).await {
                 Ok(_) => return true,
-                Err(AuthError::Unavailable(error)) => error.forbidden().is_some(),
+                // An ambiguous 403 is reported as `Unavailable`, because it may come from a proxy.
+                Err(AuthError::Unavailable(error)) => error.first_ambiguous_403().is_some(),
                 Err(_) => true,
             };
-            // A standby may not know a new token yet.
+            // A new token may not have replicated to the standbys yet.
             if is_rejected && !token.is_new() {
                 break;
             }
-            sleep(SPACING).await;
+            sleep(MIN_INTERVAL).await;
         }
+
         match denied {
-            Some(denied) => self.client.allows(&token.value, denied).await == Some(true),
+            Some(denied) => self.client.is_allowed(&token.value, denied).await == Some(true),
             None => false,
         }
     }
 
-    /// Whether `token` is still not allowed to send the last denied request. If it is, forgets that request.
+    /// Whether the last denied request is recent and is still denied for `token`. If not, clears
+    /// that request.
     async fn is_still_denied(&self, token: &Token) -> bool {
-        let Some(denied) = self.denied.load_full() else { return false };
-        let lasts = denied.deadline.instant().elapsed() < DENIAL_LASTS
-            && self.client.allows(&token.value, &denied).await == Some(false);
-        if !lasts {
-            self.denied.compare_and_swap(&denied, None); // a newer one stays
+        let Some(denied) = self.denied_request.load_full() else { return false };
+        let is_still_denied = denied.deadline.instant().elapsed() < DENIAL_TTL
+            && self.client.is_allowed(&token.value, &denied).await == Some(false);
+        if !is_still_denied {
+            // Keep any request that was denied in the meantime.
+            self.denied_request.compare_and_swap(&denied, None);
         }
-        lasts
+        is_still_denied
     }
 
-    /// Finds out whether a login with `credentials` would work. `before` is the last result. This sends
-    /// no login: it could use up the secret ID, and failed ones would lock the role.
-    async fn test_login(
+    /// Predicts whether a login with `credentials` would work, by looking up the secret ID. An
+    /// actual login could use up the secret ID, and failed logins would lock the role.
+    ///
+    /// `credentials_changed` is true if `credentials` has changed since `login`. `previous` is the
+    /// result of the last test.
+    async fn test_next_login(
         &self,
         login: &Login,
         credentials: Result<Credentials, AuthError>,
-        is_unused: bool,
-        before: NextLogin,
+        credentials_changed: bool,
+        previous: NextLogin,
     ) -> NextLogin {
-        let untested = |why: &str| format!("next login not tested: {why}");
         let body = match credentials {
             Err(error) => return NextLogin::Fails(error.to_string()),
-            Ok(Credentials::Login { body, .. }) if auth::has_secret_id(self.auth()) => body,
+            Ok(Credentials::Login { body, .. }) if auth_method::has_secret_id(self.auth()) => body,
             Ok(_) => return NextLogin::Works, // only secret IDs can be tested
         };
-        let Some(path) = auth::secret_id_lookup(self.auth(), login.role.as_deref()) else {
-            return NextLogin::Untested(untested("Vault did not name the AppRole"));
+        let Some(path) = auth_method::secret_id_lookup_path(self.auth(), login.role.as_deref())
+        else {
+            return NextLogin::Untested(not_tested("Vault did not report the name of the AppRole"));
         };
-        let used_up = NextLogin::Limited(untested("the last one used up the secret ID"));
+
         match self.client.look_up_secret_id(&path, body, &login.token.value).await {
-            Ok(answer) if answer.status == StatusCode::OK => {
-                let data = &answer.body["data"];
-                match auth::secret_id_limit(data) {
-                    Some(limit) if data["secret_id_num_uses"] != 0 => NextLogin::Limited(limit),
-                    Some(limit) => NextLogin::Expiring(limit),
-                    None => NextLogin::Works,
-                }
+            Ok(response) if response.status == StatusCode::OK => {
+                NextLogin::from_secret_id(&response.body["data"])
             }
-            // It was for a single login, so another program probably writes the next one.
-            Ok(_) if !is_unused && (before == NextLogin::Unknown || before == used_up) => used_up,
-            Ok(_) => NextLogin::Fails(
-                "the secret ID has expired, was destroyed or is used up; write a new one into \
-                 secretIDFile. If it belongs to another AppRole than the current token, restart the daemon"
-                    .to_owned(),
-            ),
-            Err(error) => match &error.kind {
-                // The role was deleted.
-                CallErrorKind::Refused { refusal: Refusal::BadRequest(why), .. } => {
-                    NextLogin::Fails(why.clone())
-                }
-                CallErrorKind::Refused { .. } => {
-                    NextLogin::Untested(untested("the policy does not allow it"))
-                }
-                _ if error.forbidden().is_some() => {
-                    NextLogin::Untested(untested("the policy or a proxy does not allow it"))
-                }
-                _ => before, // the active node has not answered
-            },
+            Ok(_) => NextLogin::from_missing_secret_id(credentials_changed, &previous),
+            Err(error) => NextLogin::from_failed_lookup(&error, previous),
         }
     }
+}
+
+// === impl NextLogin ===
+
+impl NextLogin {
+    /// Interprets the `data` of a successful secret ID lookup.
+    fn from_secret_id(data: &Value) -> Self {
+        match auth_method::describe_secret_id_limits(data) {
+            Some(limits) if data["secret_id_num_uses"] != 0 => Self::Limited(limits),
+            Some(limits) => Self::Expiring(limits),
+            None => Self::Works,
+        }
+    }
+
+    /// Interprets a secret ID lookup that found nothing.
+    fn from_missing_secret_id(credentials_changed: bool, previous: &Self) -> Self {
+        // A secret ID that disappeared right after the login was valid for a single use. This is
+        // not an error, because whatever provisions `secretIDFile` probably writes a new secret ID
+        // for each login.
+        let used_up = Self::Limited(not_tested("the last login used up the secret ID"));
+        if !credentials_changed && (*previous == Self::Unknown || *previous == used_up) {
+            return used_up;
+        }
+        Self::Fails(
+            "the secret ID has expired, was destroyed or is used up; write a new one to \
+             secretIDFile. If the new secret ID is for a different AppRole than the current token, \
+             also restart the daemon"
+                .to_owned(),
+        )
+    }
+
+    /// Interprets a secret ID lookup that failed with `error`.
+    fn from_failed_lookup(error: &CallError, previous: Self) -> Self {
+        match &error.kind {
+            // The role was deleted.
+            CallErrorKind::Refused { refusal: Refusal::BadRequest(message), .. } => {
+                Self::Fails(message.clone())
+            }
+            CallErrorKind::Refused { .. } => {
+                Self::Untested(not_tested("secret ID lookup denied by policy"))
+            }
+            // An ambiguous 403, which may come from Vault or from a proxy in front of it.
+            _ if error.first_ambiguous_403().is_some() => {
+                Self::Untested(not_tested("secret ID lookup blocked by policy or proxy"))
+            }
+            // The active node did not respond, so keep the previous result.
+            _ => previous,
+        }
+    }
+}
+
+/// Formats the warning that the next login could not be tested.
+fn not_tested(reason: &str) -> String {
+    format!("next login not tested: {reason}")
 }
 
 // === impl EarlyLogins ===
 
 impl EarlyLogins {
-    /// `last` is the time of the previous login.
-    fn new(digest: Digest, last: Instant) -> Self {
+    fn new(credentials_digest: Digest, last_login_at: Instant) -> Self {
         Self {
-            digest,
+            credentials_digest,
             has_unlimited_uses: false,
-            is_wrong: false,
+            has_wrong_credentials: false,
             rejections: 0,
-            was_useless: false,
+            had_ineffective_login: false,
             forbidden_at: None,
-            count: 0,
-            last,
+            attempts: 0,
+            last_login_at,
         }
     }
 
+    /// Whether the backoff since the previous login has elapsed.
     fn is_due(&self) -> bool {
-        let delay = if self.is_wrong || self.rejections >= MAX_REJECTIONS {
-            AFTER_WRONG_SECRET
+        let delay = if self.has_wrong_credentials || self.rejections >= MAX_REJECTIONS {
+            WRONG_SECRET_DELAY
         } else {
-            backoff(FIRST_DELAY, self.count + 1, LONGEST_DELAY)
+            backoff(INITIAL_BACKOFF, self.attempts + 1, MAX_BACKOFF)
         };
-        self.last.elapsed() >= delay
+        self.last_login_at.elapsed() >= delay
     }
 
-    fn may_speculate(&self) -> bool {
-        self.has_unlimited_uses && !self.is_wrong
+    /// Whether it is safe to log in without knowing whether the role has been corrected.
+    fn may_log_in_speculatively(&self) -> bool {
+        self.has_unlimited_uses && !self.has_wrong_credentials
     }
 
-    /// Replacing a token that no longer works is worth one use of the secret ID, but not all of them.
+    /// Whether to log in because the token lookup is forbidden. If the secret ID may have limited
+    /// uses, only one successful login is allowed, so that the remaining uses are preserved.
     fn may_replace_forbidden_token(&self) -> bool {
-        self.has_unlimited_uses || !self.was_useless
+        self.has_unlimited_uses || !self.had_ineffective_login
     }
 
-    /// Records that the token is forbidden now. After a long time without that, this is a new incident, and the
-    /// logins of the previous one no longer count.
+    /// Records that the token lookup is currently forbidden. Resets the counters if no lookup was
+    /// forbidden for [`DENIAL_TTL`] and no login was attempted for [`WRONG_SECRET_DELAY`], because
+    /// the earlier logins then belong to a separate incident.
     fn record_forbidden(&mut self) {
         let previous = self.forbidden_at.replace(Instant::now());
-        let is_new_incident = previous.is_none_or(|at| at.elapsed() >= DENIAL_LASTS);
-        if is_new_incident && self.last.elapsed() >= AFTER_WRONG_SECRET {
-            self.count = 0;
+        let is_new_incident = previous.is_none_or(|previous| previous.elapsed() >= DENIAL_TTL);
+        if is_new_incident && self.last_login_at.elapsed() >= WRONG_SECRET_DELAY {
+            self.attempts = 0;
             self.rejections = 0;
-            self.was_useless = false;
+            self.had_ineffective_login = false;
         }
     }
 
+    /// Records what a test of the next login showed about the use limit of the credentials.
     fn record_test(&mut self, result: &NextLogin) {
         match result {
             NextLogin::Works | NextLogin::Expiring(_) => self.has_unlimited_uses = true,
             NextLogin::Limited(_) | NextLogin::Fails(_) => self.has_unlimited_uses = false,
-            // The limit of a secret ID never changes, so an earlier result stays true.
+            // Whether a secret ID has a use limit never changes, so an earlier result remains
+            // valid.
             NextLogin::Unknown | NextLogin::Untested(_) => {}
         }
     }
 
-    /// Records a login, and its error if it has failed.
+    /// Records an early login, with its error if it failed.
     fn record_login(&mut self, error: Option<&AuthError>) {
-        self.count += 1;
-        self.last = Instant::now();
+        self.attempts += 1;
+        self.last_login_at = Instant::now();
         match error {
-            None => self.was_useless = true, // otherwise its token takes over, and this record ends
-            Some(AuthError::WrongSecret { .. }) => self.is_wrong = true,
-            Some(AuthError::Unavailable(error)) if error.forbidden().is_none() => {}
+            // Assume that the login did not help. If it did, the new token takes over and this
+            // record is dropped.
+            None => self.had_ineffective_login = true,
+            Some(AuthError::WrongSecret { .. }) => self.has_wrong_credentials = true,
+            // An outage is not a rejection, but an ambiguous 403 is.
+            Some(AuthError::Unavailable(error)) if error.first_ambiguous_403().is_none() => {}
             Some(_) => self.rejections += 1,
         }
     }

@@ -4,7 +4,7 @@ use std::process::{Output, Stdio};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lab::{Cluster, Context as _, Daemon, Etcd, Kubernetes, PATIENCE, encryption_config};
+use lab::{Cluster, Context as _, Daemon, Etcd, Kubernetes, WAIT_TIMEOUT, encryption_config};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 
@@ -37,7 +37,7 @@ async fn check(outage_protection: bool) -> lab::Result {
         (config, _) = crate::outage::protect(vault.admin(), config, "1h").await?;
     }
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let etcd = Etcd::start().await?;
     let encryption = encryption_config("secrets: V2 | configmaps: V1", daemon.socket());
     let kubernetes = Kubernetes::start(&etcd, 1, &encryption).await?;

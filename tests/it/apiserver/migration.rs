@@ -1,16 +1,16 @@
-//! Migrations of a whole control plane, with real kube-apiservers, etcd and OpenBao, under load. [`lab::moves`]
+//! Migrations of a whole control plane, with real kube-apiservers, etcd and OpenBao, under load. [`lab::migration`]
 //! checks the conditions after each step.
 
 use std::path::Path;
 
-use lab::moves::Kind;
+use lab::migration::Kind;
 
 use crate::DAEMON;
 
 const PAGE: &str = include_str!("../../../docs/migration.md");
 
 async fn check(kind: Kind) -> lab::Result {
-    let output = kind.walk(Path::new(DAEMON)).await?;
+    let output = kind.run(Path::new(DAEMON)).await?;
     println!("{output}");
     let heading = match kind {
         Kind::Version => "\n## Rotate a key\n",
@@ -18,7 +18,7 @@ async fn check(kind: Kind) -> lab::Result {
         Kind::Vault | Kind::Plugin => return Ok(()),
     };
     let (_, section) = PAGE.split_once(heading).expect("the page has this section");
-    let differs = output.differs_from(section.split("\n## ").next().unwrap_or(section));
+    let differs = output.first_mismatch(section.split("\n## ").next().unwrap_or(section));
     assert_eq!(differs, None, "docs/migration.md shows a line that was not printed");
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! `reencrypt`, with real kube-apiservers: after a rotation of the Transit key, it rewrites every object, and no
-//! change is lost.
+//! `reencrypt`, with real kube-apiservers: after a rotation of the Transit key, it re-encrypts
+//! every object, and no change is lost.
 //!
-//! Starting a cluster takes long, so each test does several things with one. Each of them ends with a
-//! cluster in which all objects have the current key.
+//! Starting a cluster is slow, so each test runs several scenarios on one cluster. Each scenario
+//! leaves all objects encrypted with the current key.
 
 use std::process::Stdio;
 
-use lab::{ENCRYPTED, PATIENCE, Testbed, eventually};
+use lab::{ENCRYPTED_RESOURCES, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -54,7 +54,7 @@ async fn rewrite_all(bed: &Testbed) -> lab::Result {
 
 /// The entries of an EncryptionConfiguration that treats all resources in the same way.
 fn all(providers: &str) -> String {
-    format!("{ENCRYPTED}: {providers}")
+    format!("{ENCRYPTED_RESOURCES}: {providers}")
 }
 
 /// Rotates the key. All kube-apiservers use the new version at once.
@@ -68,18 +68,18 @@ async fn rotate(bed: &Testbed) -> lab::Result {
 async fn no_object_needs_the_old_version_afterwards() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;
-        a_scan_shows_what_is_old(&bed).await?;
+        a_scan_shows_outdated_objects(&bed).await?;
         a_kubeconfig_with_a_token_is_rejected(&bed).await?;
         a_killed_run_can_be_started_again(&bed).await?;
         no_change_by_other_clients_is_lost(&bed).await?;
-        a_refused_object_is_listed(&bed).await?;
-        a_secret_without_namespace_is_named(&bed).await?;
-        a_new_version_is_awaited(&bed).await
+        a_rejected_object_is_listed(&bed).await?;
+        a_secret_without_a_namespace_is_reported(&bed).await?;
+        reencrypt_waits_for_a_new_key_version(&bed).await
     })
     .await
 }
 
-async fn a_scan_shows_what_is_old(bed: &Testbed) -> lab::Result {
+async fn a_scan_shows_outdated_objects(bed: &Testbed) -> lab::Result {
     let mut scan = bed.command("scan");
     scan.arg("--file").arg(bed.kubernetes.encryption_file(0));
     let (code, text) = run(&mut scan).await?;
@@ -94,7 +94,7 @@ async fn a_kubeconfig_with_a_token_is_rejected(bed: &Testbed) -> lab::Result {
     let text = std::fs::read_to_string(bed.kubernetes.kubeconfig())?;
     let mut kubeconfig: Value = serde_json::from_str(&text)?;
     kubeconfig["users"][0]["user"] = json!({ "token": "hunter2" });
-    let file = bed.etcd.folder().join("token.yaml");
+    let file = bed.etcd.directory().join("token.yaml");
     std::fs::write(&file, kubeconfig.to_string())?;
     let (code, text) = run(reencrypt(bed).env("KUBECONFIG", &file)).await?;
     assert_eq!(code, 1, "{text}");
@@ -105,7 +105,7 @@ async fn a_kubeconfig_with_a_token_is_rejected(bed: &Testbed) -> lab::Result {
 async fn a_killed_run_can_be_started_again(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let mut killed = reencrypt(bed).arg("--rate=20").stdout(Stdio::null()).spawn()?;
-    eventually("some objects are rewritten", PATIENCE, || async {
+    eventually("some objects are rewritten", WAIT_TIMEOUT, || async {
         Ok((bed.outdated().await?.len() <= 35).then_some(()))
     })
     .await?;
@@ -129,7 +129,7 @@ async fn no_change_by_other_clients_is_lost(bed: &Testbed) -> lab::Result {
     let (result, changes) = bed.change_during(OBJECTS, work).await;
     result?;
     println!("{changes:?}");
-    assert!(changes.made > 0 && changes.errors.is_empty(), "{changes:?}");
+    assert!(changes.succeeded > 0 && changes.errors.is_empty(), "{changes:?}");
 
     let latest = bed.bao.admin().key("kube").await?.latest_version;
     bed.bao.admin().set_min_decryption_version("kube", latest).await?;
@@ -179,7 +179,7 @@ async fn add_policy(
 }
 
 /// Somebody has removed the namespace from etcd.
-async fn a_secret_without_namespace_is_named(bed: &Testbed) -> lab::Result {
+async fn a_secret_without_a_namespace_is_reported(bed: &Testbed) -> lab::Result {
     let namespace = json!({ "kind": "Namespace", "metadata": { "name": "gone" } });
     bed.kubernetes.call(0, "POST", "/api/v1/namespaces", &namespace).await?;
     let secret = json!({ "kind": "Secret", "metadata": { "name": "orphan" } });
@@ -195,13 +195,13 @@ async fn a_secret_without_namespace_is_named(bed: &Testbed) -> lab::Result {
 }
 
 /// A policy denies every change of a Secret and of the first ConfigMap.
-async fn a_refused_object_is_listed(bed: &Testbed) -> lab::Result {
+async fn a_rejected_object_is_listed(bed: &Testbed) -> lab::Result {
     let names = json!(["object-00000", "object-00001"]);
     let policy = add_policy(bed, "UPDATE", names, "false", "not today").await?;
     let kubernetes = &bed.kubernetes;
     let path = format!("{SECRETS}/object-00000");
     for n in 0..kubernetes.count() {
-        eventually("the policy is in force", PATIENCE, || async {
+        eventually("the policy is in force", WAIT_TIMEOUT, || async {
             let change = json!({ "metadata": { "labels": { "a": "b" } } });
             let (code, _) =
                 kubernetes.send(n, "PATCH", &format!("{path}?dryRun=All"), &change).await?;
@@ -224,7 +224,7 @@ async fn a_refused_object_is_listed(bed: &Testbed) -> lab::Result {
     assert!(text.contains(&refused[1]) && text.contains("not today"), "{text}");
 
     kubernetes.call(0, "DELETE", &policy, &Value::Null).await?;
-    eventually("the policy is gone", PATIENCE, || async {
+    eventually("the policy is gone", WAIT_TIMEOUT, || async {
         let (code, _) = run(&mut reencrypt(bed)).await?;
         Ok((code == 0).then_some(()))
     })
@@ -232,11 +232,11 @@ async fn a_refused_object_is_listed(bed: &Testbed) -> lab::Result {
 }
 
 /// The key was rotated just before.
-async fn a_new_version_is_awaited(bed: &Testbed) -> lab::Result {
+async fn reencrypt_waits_for_a_new_key_version(bed: &Testbed) -> lab::Result {
     let plugin = bed.daemon.kms().v2();
     let key_id = plugin.status().await?.key_id;
     bed.bao.admin().rotate("kube").await?;
-    eventually("the daemon knows the new version", PATIENCE, || async {
+    eventually("the daemon knows the new version", WAIT_TIMEOUT, || async {
         let (_, status) = bed.daemon.admin_get("/statusz").await?;
         let is_new = plugin.status().await?.key_id != key_id;
         Ok((is_new || !status.contains("\"nextVersion\": null")).then_some(()))

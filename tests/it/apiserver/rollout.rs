@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lab::{
-    Context, Daemon, DevNode, ENCRYPTED, Etcd, OtherPlugin, PATIENCE, Testbed, encryption_config,
+    Context, Daemon, DevNode, ENCRYPTED_RESOURCES, Etcd, OtherPlugin, Testbed, WAIT_TIMEOUT,
+    encryption_config,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -46,7 +47,7 @@ async fn roll_out(bed: &Testbed, arguments: &str) -> lab::Result {
         let (code, text) = result?;
         assert!(code == 0 && !text.contains("Action required"), "{text}");
     }
-    assert!(changes.made > 0 && changes.errors.is_empty(), "{changes:?}");
+    assert!(changes.succeeded > 0 && changes.errors.is_empty(), "{changes:?}");
     Ok(())
 }
 
@@ -64,12 +65,12 @@ fn file(bed: &Testbed) -> lab::Result<String> {
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Result {
     lab::with_kubernetes(async || {
-        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: AES, PLAIN")).await?;
+        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED_RESOURCES}: AES, PLAIN")).await?;
         bed.create(OBJECTS).await?;
 
         let before = std::fs::read(bed.kubernetes.encryption_file(0))?;
         let (code, text) = run(&bed, 0, "enable").await?;
-        assert!(code == 3 && text.contains("let this node read"), "{text}");
+        assert!(code == 3 && text.contains("configure this node to read"), "{text}");
         assert_eq!(std::fs::read(bed.kubernetes.encryption_file(0))?, before);
 
         // On one node alone, it cannot finish.
@@ -77,7 +78,7 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         let last_line = text.lines().last().unwrap_or_default();
         assert!(code == 2 && last_line.starts_with("Not finished"), "{text}");
         assert!(last_line.ends_with("at the same time on: node-0, node-1"), "{text}");
-        bed.daemon.wait_readyz("only half enabled", PATIENCE).await?;
+        bed.daemon.wait_readyz("only half enabled", WAIT_TIMEOUT).await?;
 
         roll_out(&bed, "enable --apply --remove-old-plugins").await?;
         assert_eq!(bed.outdated().await?, Vec::<String>::new());
@@ -101,9 +102,9 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn three_nodes_leave_kms_v1_although_a_rollout_is_killed() -> lab::Result {
+async fn three_nodes_migrate_from_kms_v1_despite_a_killed_rollout() -> lab::Result {
     lab::with_kubernetes(async || {
-        let bed = Testbed::start(DAEMON, 3, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
+        let bed = Testbed::start(DAEMON, 3, &format!("{ENCRYPTED_RESOURCES}: V1, PLAIN")).await?;
         bed.create(OBJECTS).await?;
 
         // On the first node, it is killed after one line of its output, then after two, and so on.
@@ -166,7 +167,7 @@ async fn lease(bed: &Testbed, n: usize) -> lab::Result<String> {
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
     lab::with_kubernetes(async || {
-        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED}: V1, PLAIN")).await?;
+        let bed = Testbed::start(DAEMON, 2, &format!("{ENCRYPTED_RESOURCES}: V1, PLAIN")).await?;
         bed.create(8).await?;
         for name in ["node-0", "node-1"] {
             let labels = json!({ "node-role.kubernetes.io/control-plane": "" });
@@ -175,7 +176,7 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
         }
         bed.kubernetes.stop(1);
         bed.kubernetes.wait_listed(1).await?;
-        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 does not respond").await?;
+        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 is not responding").await?;
 
         // After an hour, its Lease is gone. Its Node still shows that it may return with its old file.
         bed.kubernetes.call(0, "DELETE", &lease(&bed, 1).await?, &Value::Null).await?;
@@ -189,7 +190,7 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
             lease(&bed, 1).await.map(Some)
         })
         .await?;
-        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 does not respond").await?;
+        refuses(&bed, ENABLE, 2, "kube-apiserver on node-1 is not responding").await?;
         assert_eq!(run(&bed, 1, ENABLE).await?.0, 0);
         bed.kubernetes.wait_listed(2).await
     })
@@ -198,7 +199,7 @@ async fn a_node_that_returns_after_hours_is_repaired() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
+async fn a_rollout_survives_a_restart_and_clock_skew() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
         let lease = lease(&bed, 1).await?;
@@ -227,7 +228,7 @@ async fn a_restart_and_a_late_clock_do_not_end_a_rollout() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn different_or_ambiguous_files_are_refused() -> lab::Result {
+async fn mismatched_or_ambiguous_configurations_are_rejected() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: AES, AES, PLAIN").await?;
         refuses(&bed, ENABLE, 1, "cannot tell their objects apart").await?;
@@ -257,7 +258,7 @@ async fn different_or_ambiguous_files_are_refused() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
+async fn resources_can_be_added_with_events_in_a_separate_etcd() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets, events: PLAIN").await?;
         // This one stays in the first etcd.
@@ -282,10 +283,10 @@ async fn resources_are_added_and_events_may_be_elsewhere() -> lab::Result {
 /// The file itself is mounted, as with RKE2. kube-apiserver would not see a new one in its place.
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
+async fn another_plugin_is_replaced_in_a_mounted_file() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
-        let socket = bed.etcd.folder().join("other.sock");
+        let socket = bed.etcd.directory().join("other.sock");
         let other = OtherPlugin::start(bed.bao.admin(), "kube", &socket)?;
         let kms =
             format!("{{apiVersion: v2, name: other, endpoint: 'unix://{}'}}", socket.display());
@@ -316,7 +317,7 @@ async fn another_plugin_is_replaced_in_a_file_that_is_mounted() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn a_program_that_restores_the_old_file_is_named() -> lab::Result {
+async fn a_reverted_encryption_configuration_is_reported() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 1, "secrets: PLAIN").await?;
         let path = bed.kubernetes.encryption_file(0);
@@ -349,7 +350,7 @@ async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
         let other_vault = DevNode::start().await?;
         other_vault.create_keys(&["kube"]).await?;
         let other_daemon = Daemon::start(DAEMON, other_vault.config(&["kube"]).await?).await?;
-        other_daemon.wait_ready(PATIENCE).await?;
+        other_daemon.wait_ready(WAIT_TIMEOUT).await?;
         bed.kubernetes.mount_on_node(1, other_daemon.socket(), bed.daemon.socket()).await?;
 
         // The first step only adds the provider for reading. The second node gets the same file.
@@ -358,10 +359,13 @@ async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
         let mut lines = BufReader::new(rollout.stdout.take().context("no output")?).lines();
         let objection = "the daemon on node-1 does not report";
         loop {
-            let line = tokio::time::timeout(PATIENCE, lines.next_line()).await??;
+            let line = tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await??;
             let line = line.context("the rollout ended without objecting")?;
             println!("{line}");
-            assert!(!line.contains("let this node write"), "the first node starts to encrypt");
+            assert!(
+                !line.contains("configure this node to write"),
+                "the first node starts to encrypt"
+            );
             if line.contains(objection) {
                 break;
             }
@@ -374,7 +378,7 @@ async fn nodes_with_different_keys_do_not_start_to_encrypt() -> lab::Result {
         // The command also objects while a node reports no key at all, so wait until it reports the other key.
         let other_key_id = other_daemon.kms().v2().status().await?.key_id;
         let other_key_hash = hex::encode(Sha256::digest(other_key_id));
-        lab::eventually("the second node reports its own key", PATIENCE, || async {
+        lab::eventually("the second node reports its own key", WAIT_TIMEOUT, || async {
             let metrics = bed.kubernetes.get(1, "/metrics").await?;
             Ok(metrics.as_str().is_some_and(|text| text.contains(&other_key_hash)).then_some(()))
         })

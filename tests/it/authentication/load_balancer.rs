@@ -1,6 +1,6 @@
 //! Logins through a load balancer, which hides whether the active node or a standby responds.
 
-use lab::{Cluster, Daemon, Gateway, PATIENCE};
+use lab::{Cluster, Daemon, Gateway, WAIT_TIMEOUT};
 
 use super::{ACCEPTED, LOGIN};
 use crate::DAEMON;
@@ -19,7 +19,7 @@ async fn a_lagging_standby_does_not_block_the_login_on_openbao() -> lab::Result 
     let config = cluster.config(&["kube"]).await?.addresses(&[gateway.address()]);
 
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_for_log(ACCEPTED, PATIENCE).await?;
+    daemon.wait_for_log(ACCEPTED, WAIT_TIMEOUT).await?;
     assert!(!daemon.log().contains("login refused"), "{}", daemon.log());
 
     // Control: without the daemon's request to forward it, the standby rejects the same login.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lab::{Callers, Cluster, Daemon, PATIENCE, eventually, policy_for};
+use lab::{Callers, Cluster, Daemon, WAIT_TIMEOUT, eventually, policy_for};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -29,35 +29,35 @@ async fn a_token_is_renewed_after_a_leader_election_on_openbao() -> lab::Result 
 
     let began = Instant::now();
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 2, &[]);
     // The renewal starts after two thirds of the TTL, plus or minus a tenth.
     while began.elapsed() < TTL / 2 {
-        callers.more(20, PATIENCE).await?;
+        callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
     }
     let leader = cluster.leader().await?;
     let mut standbys = cluster.nodes().iter().filter(|node| node.name() != leader.name());
     let standby = standbys.next().expect("there are three nodes");
     assert_eq!(cluster.count_requests(RENEW), 0, "the token was renewed too early for this test");
-    leader.stop()?;
-    standby.stop()?;
+    leader.freeze()?;
+    standby.freeze()?;
 
     // Two of three nodes stay frozen until a renewal has been tried, so no leader can be elected.
-    eventually("a renewal was tried without a leader", PATIENCE, || async {
+    eventually("a renewal was tried without a leader", WAIT_TIMEOUT, || async {
         let attempts = daemon.metric(ATTEMPTS, "verb=\"renew_self\"").await?;
         Ok((attempts > 0.0).then_some(()))
     })
     .await?;
     assert!(began.elapsed() < TTL, "the token expired before it could be renewed");
-    standby.cont()?;
+    standby.resume()?;
     // Continue for longer than the original TTL of the token.
     while began.elapsed() < TTL + Duration::from_secs(4) {
-        callers.more(20, PATIENCE).await?;
+        callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
     }
     let seen = callers.expect_no_failure().await?;
     let (renewals, logins) =
         (cluster.count_requests(RENEW), cluster.count_requests(LOGIN) - logins);
-    println!("{} calls, {renewals} renewals, {logins} logins", seen.good);
+    println!("{} calls, {renewals} renewals, {logins} logins", seen.successes);
     assert!(renewals > 0 && (1..=2).contains(&logins), "{renewals}, {logins}");
     assert_eq!(daemon.stop().await?, 0);
     Ok(())

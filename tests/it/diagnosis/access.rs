@@ -1,6 +1,6 @@
 //! Denied requests: what the daemon does about them, and what it advises.
 
-use lab::{Authority, Config, Daemon, DevNode, PATIENCE, Validity, policy_for};
+use lab::{Authority, Config, Daemon, DevNode, Validity, WAIT_TIMEOUT, policy_for};
 use serde_json::{Value, json};
 
 use super::{APPROLE_LOGIN, KEY, check, status_with, vault, wait_for_round_trip};
@@ -23,13 +23,13 @@ async fn with_policy(vault: &DevNode, config: Config, policy: &str) -> lab::Resu
 /// Returns `config` with a new AppRole called `kms`.
 async fn with_approle(vault: &DevNode, config: Config, options: Value) -> lab::Result<Config> {
     let role = vault.admin().create_approle("kms", options).await?;
-    let file = vault.folder().join("kms.secret-id");
+    let file = vault.directory().join("kms.secret-id");
     replace(&file, &role.secret_id)?;
     Ok(config.with("roleID", role.role_id).with("secretIDFile", file.display().to_string()))
 }
 
 #[tokio::test]
-async fn a_denial_does_not_use_up_a_secret_id_with_unknown_uses() -> lab::Result {
+async fn a_denial_does_not_exhaust_a_secret_id_with_an_unknown_use_limit() -> lab::Result {
     let (vault, config) = vault().await?;
     let admin = vault.admin();
     admin.write_policy("wrong", &policy_without(&["other"], &["secret-id"])).await?;
@@ -38,13 +38,13 @@ async fn a_denial_does_not_use_up_a_secret_id_with_unknown_uses() -> lab::Result
     let options = json!({ "token_policies": ["wrong"], "secret_id_num_uses": 3 });
     let limited = with_approle(&vault, config.clone(), options).await?;
     let daemon = Daemon::start(DAEMON, &limited).await?;
-    daemon.wait_readyz("policy does not allow it", PATIENCE).await?;
+    daemon.wait_readyz("policy does not allow it", WAIT_TIMEOUT).await?;
 
     // A daemon that starts later, and may log in speculatively, shows when such logins would have been due.
     let role = admin.create_approle("control", json!({ "token_policies": ["control"] })).await?;
     let control = config.without("secretIDFile").with("roleID", role.role_id);
     let control = Daemon::start(DAEMON, control.with("secretID", role.secret_id)).await?;
-    control.wait_for_log("Another login has not helped", PATIENCE).await?;
+    control.wait_for_log("Logging in again did not resolve", WAIT_TIMEOUT).await?;
     drop(control);
     assert_eq!(vault.count_requests(APPROLE_LOGIN), 1 + 2, "one by the daemon, two by the control");
     status_with(&daemon, "restart the daemon")
@@ -68,7 +68,7 @@ async fn check_names_the_certificate_role_that_vault_chose() -> lab::Result {
         let options = json!({ "certificate": authority.pem(), "token_policies": role });
         admin.write(&format!("auth/cert/certs/{role}"), options).await?;
     }
-    let files = authority.client("node", Validity::Now)?.write(vault.folder(), "client")?;
+    let files = authority.client("node", Validity::Now)?.write(vault.directory(), "client")?;
     let config = config
         .without("roleID")
         .without("secretIDFile")
@@ -78,9 +78,9 @@ async fn check_names_the_certificate_role_that_vault_chose() -> lab::Result {
     check(&config.clone().with("auth", json!({ "cert": {} }))).await?.expect(
         1,
         &[
-            "FAIL role billing may not use transit/kube",
+            "FAIL role billing is not allowed to use transit/kube",
             "Vault chose role billing because auth.cert.role is not set",
-            "Only if both are right, add to the policy",
+            "Only if both are correct, add these rules to the policy",
         ],
     );
     check(&config.with("auth", json!({ "cert": { "role": "prod-1" } }))).await?.expect(0, &[]);
@@ -92,9 +92,9 @@ async fn check_suspects_the_key_name_before_the_policy() -> lab::Result {
     let (vault, config) = vault().await?;
     vault.create_keys(&["prod-2"]).await?;
     let advice = [
-        "may not use transit/prod-2",
-        "Check that keyNames, transitPath and namespace name this cluster's key",
-        "Only if both are right, add to the policy: path \"transit/encrypt/prod-2\"",
+        "is not allowed to use transit/prod-2",
+        "Check that keyNames, transitPath and namespace refer to this cluster's key",
+        "Only if both are correct, add these rules to the policy: path \"transit/encrypt/prod-2\"",
     ];
     let config = config.keys(&["prod-2"]);
     check(&config).await?.expect(1, &["FAIL role kms-"]).expect(1, &advice);
@@ -107,17 +107,17 @@ async fn check_suspects_the_key_name_before_the_policy() -> lab::Result {
 }
 
 #[tokio::test]
-async fn check_does_not_demand_encryption_with_an_old_key() -> lab::Result {
+async fn check_does_not_require_encryption_with_an_old_key() -> lab::Result {
     let (vault, config) = vault().await?;
     vault.create_keys(&["old"]).await?;
     let policy = policy_without(&[KEY, "old"], &["encrypt/old"]);
     let config = with_policy(&vault, config, &policy).await?;
     check(&config.clone().keys(&[KEY, "old"]))
         .await?
-        .expect(0, &["warn the policy lets this key only decrypt"]);
+        .expect(0, &["warn the policy does not allow encryption with this key"]);
     check(&config.keys(&["old", KEY]))
         .await?
-        .expect(1, &["FAIL the token may not use transit/old"]);
+        .expect(1, &["FAIL the token is not allowed to use transit/old"]);
     Ok(())
 }
 
@@ -131,7 +131,9 @@ async fn check_warns_about_a_token_that_will_not_be_renewed() -> lab::Result {
 
     let options = json!({ "policies": ["only"], "renewable": false, "ttl": "2h" });
     let config = config.token(&vault.admin().create_token(options).await?);
-    check(&config).await?.expect(0, &["warn calls work until the token ends", "cannot be renewed"]);
+    check(&config)
+        .await?
+        .expect(0, &["warn calls work until the token expires", "cannot be renewed"]);
     Ok(())
 }
 
@@ -143,7 +145,7 @@ async fn check_tests_the_pinned_key_version() -> lab::Result {
         config.clone().with("keyNames", json!([{ "name": KEY, "activeVersion": version }]))
     };
     check(&pinned(9)).await?.expect(1, &["FAIL activeVersion is 9"]);
-    check(&pinned(1)).await?.expect(0, &["encrypted with v1"]);
+    check(&pinned(1)).await?.expect(0, &["decrypted a test value with v1"]);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use lab::{Daemon, PATIENCE};
+use lab::{Daemon, WAIT_TIMEOUT};
 use tokio::process::Command;
 
 use super::{Printed, round_trip, status_with, vault, with_admin_port};
@@ -23,13 +23,13 @@ fn with_hosts(hosts: &Path, arguments: &[&str]) -> Vec<OsString> {
 #[ignore = "needs IPv6 on loopback, and user namespaces"]
 async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
     let (vault, config) = vault().await?;
-    let hosts = vault.folder().join("hosts");
+    let hosts = vault.directory().join("hosts");
     std::fs::write(&hosts, "127.0.0.1 vault.test\n::1 vault.test\n")?;
     let address = vault.address().replace("127.0.0.1", "vault.test");
     let config = with_admin_port(config.addresses(&[&address]).with("tlsServerName", "localhost"))?;
     let serve = with_hosts(&hosts, &["serve", "--config", "{config}", "--socket", "{socket}"]);
     let daemon = Daemon::builder("unshare").args(serve).config(config).start().await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
     round_trip(&daemon).await?;
     let check = async || {
         let mut command = Command::new("unshare");
@@ -39,7 +39,7 @@ async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
     };
 
     // The daemon's own report must not make the check fail either, because `enable` runs it.
-    let status = status_with(&daemon, "(::1): has failed").await?;
+    let status = status_with(&daemon, "(::1): has been failing").await?;
     let advice = "Make Vault reachable over IPv6, or remove the AAAA record";
     check()
         .await?

@@ -1,6 +1,6 @@
 //! A Transit mount that was moved looks like a lost key, but needs another repair.
 
-use lab::{Daemon, DevNode, PATIENCE, RELOADED, eventually, policy_for_mount};
+use lab::{Daemon, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually, policy_for_mount};
 use serde_json::json;
 
 use super::{
@@ -14,12 +14,14 @@ const MOVED: &str = "the mount of the Transit key transit/kube was moved or disa
 async fn move_mount(vault: &DevNode, from: &str, to: &str) -> lab::Result {
     vault.admin().write("sys/remount", json!({ "from": from, "to": to })).await?;
     let moved = vault.admin().transit(to);
-    eventually("the mount has moved", PATIENCE, || async { moved.key(KEY).await.map(|_| Some(())) })
-        .await
+    eventually("the mount has moved", WAIT_TIMEOUT, || async {
+        moved.key(KEY).await.map(|_| Some(()))
+    })
+    .await
 }
 
 #[tokio::test]
-async fn a_moved_mount_is_named_and_a_reload_follows_it() -> lab::Result {
+async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result {
     let (vault, config) = vault().await?;
     let mut policy = String::new();
     for mount in ["transit", "k8s/transit"] {
@@ -30,20 +32,20 @@ async fn a_moved_mount_is_named_and_a_reload_follows_it() -> lab::Result {
     let token = vault.admin().create_token(json!({ "policies": ["kms"], "ttl": "2h" })).await?;
     let config = with_admin_port(config.token(&token).with("outage", json!({ "enabled": true })))?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_readyz("ready, with the local keys of v1", PATIENCE).await?;
+    daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await?;
     let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
 
     move_mount(&vault, "transit", "k8s/transit").await?;
     status_with(&daemon, MOVED)
         .await?
         .expect(1, &[MOVED, "move it back", "If it was disabled", "the local keys still decrypt"])
-        .expect_none_of(&["not derived", "from a backup"]);
+        .expect_none_of(&["not been derived", "from a backup"]);
     check_beside(&daemon).await?.expect(1, &["whether the mount was moved", MOVED]);
     // A disabled mount looks the same, so the key counts as lost.
     assert_eq!(daemon.metric("vault_kms_proxy_kek_lost", "").await?, 1.0);
     daemon.kms().v2().encrypt(&DEK, "uid").await.unwrap_err();
 
-    daemon.reload(config.with("transitPath", "k8s/transit"), RELOADED).await?;
+    daemon.reload(config.with("transitPath", "k8s/transit"), RELOAD_SUCCEEDED).await?;
     wait_for_round_trip(&daemon).await?;
     assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
     assert_eq!(daemon.metric("vault_kms_proxy_kek_lost", "").await?, 0.0);
@@ -51,7 +53,7 @@ async fn a_moved_mount_is_named_and_a_reload_follows_it() -> lab::Result {
 }
 
 #[tokio::test]
-async fn moving_the_mount_back_ends_the_report() -> lab::Result {
+async fn moving_the_mount_back_clears_the_finding() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;
     move_mount(&vault, "transit", "k8s/transit").await?;

@@ -1,6 +1,6 @@
 //! Vault behind a real nginx or HAProxy.
 
-use lab::{Callers, Cluster, Daemon, PATIENCE, ReverseProxy, policy_for};
+use lab::{Callers, Cluster, Daemon, ReverseProxy, WAIT_TIMEOUT, policy_for};
 use serde_json::json;
 
 use super::{
@@ -39,7 +39,7 @@ async fn a_revoked_token_is_replaced_although_nginx_hides_the_reason() -> lab::R
 
 #[tokio::test]
 #[ignore = "needs nginx"]
-async fn a_revoked_token_from_the_configuration_is_named_behind_nginx() -> lab::Result {
+async fn a_revoked_static_token_is_reported_behind_nginx() -> lab::Result {
     let (vault, config) = vault().await?;
     vault.admin().write_policy("kms", &policy_for(&[KEY])).await?;
     let token = vault.admin().create_token(json!({ "policies": ["kms"], "ttl": "2h" })).await?;
@@ -48,8 +48,8 @@ async fn a_revoked_token_from_the_configuration_is_named_behind_nginx() -> lab::
     vault.admin().revoke_token(&token).await?;
     status_with(&daemon, "the token may have expired or been revoked")
         .await?
-        .expect(1, &["put another into the configuration", "`proxy_intercept_errors off`"])
-        .expect_none_of(&["Check that Vault runs"]);
+        .expect(1, &["set a new token in the configuration", "`proxy_intercept_errors off`"])
+        .expect_none_of(&["Check that Vault is running"]);
     Ok(())
 }
 
@@ -65,10 +65,10 @@ async fn hidden_login_failures_do_not_lock_the_role() -> lab::Result {
     let directives = intercept("400 403", HTML) + NO_HEALTH_CHECKS;
     let nginx = ReverseProxy::nginx(vault.address(), &directives).await?;
     let daemon = Daemon::start(DAEMON, config.clone().addresses(&[nginx.address()])).await?;
-    daemon.wait_readyz("no token, so calls fail", PATIENCE).await?;
+    daemon.wait_readyz("no token, so calls fail", WAIT_TIMEOUT).await?;
     let logins = vault.count_requests(APPROLE_LOGIN);
     assert!(logins <= 2, "{logins} logins");
-    status_with(&daemon, "a proxy has replaced Vault's reason").await?;
+    status_with(&daemon, "a proxy has replaced Vault's error message").await?;
 
     replace(file, &secret_id)?;
     wait_for_round_trip(&daemon).await
@@ -77,9 +77,9 @@ async fn hidden_login_failures_do_not_lock_the_role() -> lab::Result {
 /// A firewall rule rejects everything for a while. The token is still valid afterwards, and no login could replace it.
 #[tokio::test]
 #[ignore = "needs nginx"]
-async fn a_valid_token_outlasts_a_proxy_that_forbids_everything() -> lab::Result {
+async fn a_valid_token_is_kept_while_a_proxy_denies_everything() -> lab::Result {
     let (vault, config) = vault().await?;
-    let switch = vault.folder().join("blocked");
+    let switch = vault.directory().join("blocked");
     let directives = format!("if (-f {}) {{ return 403; }}", switch.display());
     let nginx = ReverseProxy::nginx(vault.address(), &directives).await?;
     let daemon = ready_daemon(config.addresses(&[nginx.address()])).await?;
@@ -91,7 +91,7 @@ async fn a_valid_token_outlasts_a_proxy_that_forbids_everything() -> lab::Result
     std::fs::remove_file(&switch)?;
     round_trip(&daemon).await?;
     assert_eq!(vault.count_requests(APPROLE_LOGIN), 1);
-    daemon.wait_readyz("[+] cluster default: has a token", PATIENCE).await.map(drop)
+    daemon.wait_readyz("[+] cluster default: has a token", WAIT_TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn calls_reach_the_active_node_through_a_balancer_that_redirects() -> lab:
     let haproxy = ReverseProxy::haproxy(&cluster.addresses(), &directives).await?;
     let config = cluster.config(&[KEY]).await?.addresses(&[haproxy.address()]);
     let daemon = Daemon::start(DAEMON, with_admin_port(config)?).await?;
-    daemon.wait_for_log("Vault has accepted the token", PATIENCE).await?;
+    daemon.wait_for_log("Vault has accepted the token", WAIT_TIMEOUT).await?;
 
     let mut failures = Vec::new();
     for _ in 0..12 {
@@ -117,18 +117,16 @@ async fn calls_reach_the_active_node_through_a_balancer_that_redirects() -> lab:
     let redirect = format!("redirects to {} (HTTP 307)", cluster.leader().await?.address());
     status_with(&daemon, "serves only some requests").await?.expect(0, &["Warnings:", &redirect]);
     callers.expect_no_failure().await?;
-    check_beside(&daemon)
-        .await?
-        .expect(0, &["warn", "requests with the token were not served", &redirect]);
+    check_beside(&daemon).await?.expect(0, &["warn", "authenticated requests failed", &redirect]);
     Ok(())
 }
 
 /// The daemon's own test of the key has succeeded, and reading the key still works.
 #[tokio::test]
 #[ignore = "needs nginx"]
-async fn status_reports_failing_calls_that_no_test_explains() -> lab::Result {
+async fn status_reports_failing_calls_despite_a_successful_self_test() -> lab::Result {
     let (vault, config) = vault().await?;
-    let switch = vault.folder().join("broken");
+    let switch = vault.directory().join("broken");
     let directives = format!(
         "location /v1/transit/encrypt/ {{ if (-f {}) {{ return 412; }} proxy_pass {}; }}",
         switch.display(),
@@ -155,7 +153,7 @@ async fn a_blocked_health_check_is_only_a_warning() -> lab::Result {
     round_trip(&daemon).await?;
     check_beside(&daemon)
         .await?
-        .expect(0, &["warn", "sys/health: forbidden", "it reports no problem"]);
+        .expect(0, &["warn", "sys/health: forbidden", "no problems reported"]);
     Ok(())
 }
 
@@ -166,8 +164,7 @@ async fn check_finds_an_address_that_passes_only_health_checks() -> lab::Result 
     let directives = "if ($http_x_vault_token) { return 502; }";
     let nginx = ReverseProxy::nginx(vault.address(), directives).await?;
     let config = config.addresses(&[vault.http().to_owned(), nginx.address()]);
-    let failure =
-        format!("FAIL {}: 6 of 6 requests with the token were not served", nginx.address());
+    let failure = format!("FAIL {}: 6 of 6 authenticated requests failed", nginx.address());
     check(&config).await?.expect(1, &[&failure]);
     Ok(())
 }

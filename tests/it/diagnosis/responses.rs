@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{DEK, check, check_beside, ready_daemon, status_with, vault};
 
 /// Parts of the messages about an endpoint that does not respond.
-const SILENCE: &[&str] = &["no answer", "Check that Vault runs", "gone for good"];
+const SILENCE: &[&str] = &["no response", "Check that Vault is running", "decommissioned"];
 
 #[tokio::test]
 async fn a_rate_limit_with_a_single_address_points_to_the_quota() -> lab::Result {

@@ -12,7 +12,7 @@ const OBSTACLES: [(&str, &str); 4] = [
         "sed -i 's/^  securityContext:/&\\n    runAsUser: 998/' kube-apiserver.yaml",
         "runs as user 998",
     ),
-    ("rm kube-apiserver.yaml ../admin.conf", "is not kubeadm's static pod"),
+    ("rm kube-apiserver.yaml ../admin.conf", "is not a kubeadm static pod"),
     (
         "sed -i 's/--allow-privileged=true/--v=1/' kube-apiserver.yaml",
         "not started from kubeadm's manifest",
@@ -50,7 +50,7 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         let before = node.run(&format!("cat {MANIFEST}")).await?;
         let (code, text) = node.exit_code(&encrypt()?).await?;
         assert!(code == 1 && text.contains("secret is not of the expected length"), "{text}");
-        assert!(text.contains("It works again with its old manifest"), "{text}");
+        assert!(text.contains("The old manifest was restored, and kube-apiserver is ready again"), "{text}");
         assert_eq!(node.run(&format!("cat {MANIFEST}")).await?, before);
         node.run("kubectl -n kube-system get lease vault-kms-proxy-restart -o yaml | grep failed").await?;
 

@@ -99,7 +99,7 @@ async fn access_ends_when_the_configuration_no_longer_needs_the_key() -> lab::Re
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
-async fn the_daemon_cannot_make_root_share_another_file() -> lab::Result {
+async fn the_daemon_cannot_trick_root_into_sharing_another_file() -> lab::Result {
     lab::with_machines(async || {
         let (_site, node) = start().await?;
         // The daemon does not start with these configurations, so run only the unit's step as root.

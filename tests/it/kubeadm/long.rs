@@ -20,7 +20,7 @@ async fn survive_firmware_update_without_vault(site: &Site, node: &mut Machine) 
     let pcr_7 = "tpm2 pcrread --tcti=swtpm:host=127.0.0.1,port=2321 sha256:7";
     let before = node.run(pcr_7).await?;
     node.run("echo updated >/etc/firmware").await?;
-    site.set_away(true).await?;
+    site.set_vault_unreachable(true).await?;
     node.reboot().await?;
     assert_ne!(node.run(pcr_7).await?, before);
 
@@ -28,7 +28,7 @@ async fn survive_firmware_update_without_vault(site: &Site, node: &mut Machine) 
     node.run("kubectl get secret before").await?;
     node.run("kubectl create secret generic after --from-literal=a=b").await?;
     assert!(stored_secret(node, "after").await?.contains(":local2:"));
-    site.set_away(false).await
+    site.set_vault_unreachable(false).await
 }
 
 /// The readable parts of a Secret's value in etcd.

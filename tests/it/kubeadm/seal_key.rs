@@ -1,4 +1,5 @@
-//! The life of the seal key on a node with the package and a software TPM. These tests need no running cluster.
+//! The lifecycle of the seal key on a node with the package and a software TPM. These tests need no
+//! running cluster.
 
 use lab::{Machine, Site};
 
@@ -102,7 +103,7 @@ async fn a_credential_is_replaced_only_after_vault_has_supplied_the_keys() -> la
         let works_without_vault = "local keys encrypt and decrypt without Vault";
 
         // A Secure Boot update does not affect the credential.
-        site.set_away(true).await?;
+        site.set_vault_unreachable(true).await?;
         node.run("echo updated >/etc/firmware").await?;
         node.reboot().await?;
         wait_for_status(&node, works_without_vault).await?;
@@ -129,12 +130,12 @@ async fn a_credential_is_replaced_only_after_vault_has_supplied_the_keys() -> la
         assert_eq!(credential_hash(&node).await?, original);
 
         // The disk is in another machine now.
-        site.set_away(false).await?;
+        site.set_vault_unreachable(false).await?;
         node.run("rm -r /var/lib/swtpm").await?;
         node.reboot().await?;
         wait_for_status(&node, SURVIVES).await?;
         assert_ne!(credential_hash(&node).await?, original);
-        site.set_away(true).await?;
+        site.set_vault_unreachable(true).await?;
         node.reboot().await?;
         wait_for_status(&node, works_without_vault).await
     })

@@ -66,7 +66,7 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         // The node that is cut off leads etcd, so the others must elect a new leader.
         let id = member(&one, "cp2").await?;
         etcdctl(&one, &format!("{ALL_MEMBERS} move-leader {id}")).await?;
-        two.set_cut_off(true).await?;
+        two.set_disconnected(true).await?;
         site.vault.admin().write("kms/keys/prod-1/rotate", serde_json::json!({})).await?;
         wait_for(&one, &format!("{ETCDCTL} endpoint health")).await?;
         one.run("kubectl create secret generic meanwhile").await?;
@@ -74,7 +74,7 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         let write = "kubectl annotate --overwrite secret meanwhile at=$SECONDS";
         let read = format!("{ETCDCTL} get /registry/secrets/default/meanwhile | strings");
         wait_for(&one, &format!("{write} && {read} | grep prod-1:v2:")).await?;
-        two.set_cut_off(false).await?;
+        two.set_disconnected(false).await?;
         wait_for(&two, "kubectl --server=https://cp2:6443 get secret before meanwhile").await
     })
     .await

@@ -29,7 +29,7 @@ async fn the_key_cannot_be_destroyed_or_reset() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs OpenTofu and openssl"]
-async fn the_lock_out_cannot_be_reverted_or_made_with_the_script() -> lab::Result {
+async fn a_lock_out_cannot_be_reverted_or_applied_with_the_script() -> lab::Result {
     let mut team = Team::start(Tool::Module).await?;
     let ca = Authority::new("etcd-ca")?;
     let remaining = Credential::issue_certificate(&ca)?;

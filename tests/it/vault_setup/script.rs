@@ -69,7 +69,7 @@ async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
     assert_refused(&output, "Nothing was changed");
     assert_refused(&team.replace_ca("prod1", other_ca.pem()).await?, "there is no cluster");
     let output = team.allow_only("prod-1", &[("cp1", foreign_node.certificate())]).await?;
-    assert_refused(&output, "has not issued");
+    assert_refused(&output, "was not issued by");
     assert_refused(&team.allow_only_approles("prod-2", &["cp9"]).await?, "has no AppRole");
     assert_refused(&team.setup("prod-1", other_ca.pem()).await?, "trusts a different CA");
     assert_refused(&team.setup("prod-2", other_ca.pem()).await?, "uses AppRole");
@@ -115,7 +115,7 @@ async fn a_replaced_ca_is_never_trusted_again() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs openssl"]
-async fn a_ca_in_the_system_trust_store_is_not_the_clusters() -> lab::Result {
+async fn a_ca_in_the_system_trust_store_is_not_accepted_as_the_cluster_ca() -> lab::Result {
     let (team, _) = start().await?;
     let system_ca = Authority::new("corporate root")?;
     let store = tempfile::tempdir()?;
@@ -123,13 +123,13 @@ async fn a_ca_in_the_system_trust_store_is_not_the_clusters() -> lab::Result {
     assert_succeeded(&Command::new("openssl").arg("rehash").arg(store.path()).run().await?);
     let foreign_node = Credential::issue_certificate(&system_ca)?;
     let mut script = team.allow_only_command("prod-1", &[("cp1", foreign_node.certificate())])?;
-    assert_refused(&script.env("SSL_CERT_DIR", store.path()).run().await?, "has not issued");
+    assert_refused(&script.env("SSL_CERT_DIR", store.path()).run().await?, "was not issued by");
     Ok(())
 }
 
 #[tokio::test]
 #[ignore = "needs openssl"]
-async fn the_common_name_outlasts_a_lock_out() -> lab::Result {
+async fn the_common_name_is_kept_after_a_lock_out() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let ca = Authority::new("etcd-ca")?;
     let node = Credential::Certificate(ca.client("kube-apiserver", Validity::Now)?);

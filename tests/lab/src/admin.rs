@@ -1,4 +1,4 @@
-//! A client for the HTTP API of Vault and OpenBao, to set up tests.
+//! A client for the HTTP API of Vault and OpenBao, used to set up tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::tls::Authority;
-use crate::{Context, Error, PATIENCE, Result, fail};
+use crate::{Context, Error, Result, WAIT_TIMEOUT, fail};
 
-mod verbs;
+mod operations;
 
-pub use self::verbs::{AppRole, KeyInfo, policy_for, policy_for_mount};
+pub use self::operations::{AppRole, KeyInfo, policy_for, policy_for_mount};
 
-const ONE_TRY: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An API client with a token. It sends requests to the active node and waits for the end of an
-/// election.
+/// An authenticated API client. It sends requests to the active node, and waits while a leader
+/// election is in progress.
 ///
 /// Cloning is cheap. [`Admin::with_token`], [`Admin::in_namespace`], [`Admin::at`] and
 /// [`Admin::transit`] return a client with one changed setting.
@@ -30,9 +30,9 @@ pub struct Admin {
     mount: String,
 }
 
-/// An answer.
+/// A response from the API.
 #[derive(Debug, Clone)]
-pub struct Reply {
+pub struct ApiResponse {
     /// The HTTP status.
     pub status: u16,
     /// The response headers.
@@ -59,7 +59,7 @@ impl Admin {
             // Do not pool connections: a pooled connection dies with the runtime of the test that
             // opened it, and tests share clusters.
             .pool_max_idle_per_host(0)
-            .timeout(ONE_TRY)
+            .timeout(REQUEST_TIMEOUT)
             .no_proxy()
             .build()?;
         Ok(Self {
@@ -71,36 +71,36 @@ impl Admin {
         })
     }
 
-    /// Uses another token; with an empty one, no token is sent.
+    /// Returns a client that uses `token`. If `token` is empty, no token is sent.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self { token: token.to_owned(), ..self.clone() }
     }
 
-    /// Uses a namespace.
+    /// Returns a client that sends requests to `namespace`.
     #[must_use]
     pub fn in_namespace(&self, namespace: &str) -> Self {
         Self { namespace: Some(namespace.to_owned()), ..self.clone() }
     }
 
-    /// Sends requests to this address only.
+    /// Returns a client that sends requests only to `address`.
     #[must_use]
     pub fn at(&self, address: &str) -> Self {
         Self { addresses: [address.to_owned()].into(), ..self.clone() }
     }
 
-    /// Uses another Transit mount (default: `transit`).
+    /// Returns a client that uses the Transit engine at `mount` instead of `transit`.
     #[must_use]
     pub fn transit(&self, mount: &str) -> Self {
         Self { mount: mount.to_owned(), ..self.clone() }
     }
 
-    /// The token.
+    /// The token that this client sends.
     pub fn token(&self) -> &str {
         &self.token
     }
 
-    /// The Transit mount.
+    /// The mount path of the Transit engine that this client uses.
     pub fn mount(&self) -> &str {
         &self.mount
     }
@@ -117,15 +117,16 @@ impl Admin {
         None
     }
 
-    /// Sends a request and returns the answer, also if it is an error. Waits for the end of an
-    /// election.
+    /// Sends a request and returns the response, whatever its status. Waits while a leader election
+    /// is in progress.
     ///
-    /// `path` follows `/v1/`. A `Null` body sends no body. An `Err` means that no node answered.
-    pub async fn request(&self, method: &str, path: &str, body: &Value) -> Result<Reply> {
+    /// `path` is relative to `/v1/`. If `body` is `Null`, the request has no body. Returns an error
+    /// only if no node responded.
+    pub async fn request(&self, method: &str, path: &str, body: &Value) -> Result<ApiResponse> {
         if let [only] = &*self.addresses {
             return self.send(only, method, path, body).await;
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let address = self.active().await.unwrap_or(&self.addresses[0]);
             let why = match self.send(address, method, path, body).await {
@@ -135,7 +136,7 @@ impl Admin {
             };
             if Instant::now() >= deadline {
                 fail!(
-                    "{method} {path}: no active node within {PATIENCE:?}; the last answer: {why}"
+                    "{method} {path}: no active node within {WAIT_TIMEOUT:?}; the last response: {why}"
                 );
             }
             sleep(Duration::from_millis(100)).await;
@@ -178,7 +179,13 @@ impl Admin {
         Ok(())
     }
 
-    async fn send(&self, address: &str, method: &str, path: &str, body: &Value) -> Result<Reply> {
+    async fn send(
+        &self,
+        address: &str,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> Result<ApiResponse> {
         let url = format!("{address}/v1/{path}");
         let method = Method::from_bytes(method.as_bytes())?;
         let mut request = self.http.request(method, &url).header("X-Vault-Request", "true");
@@ -191,7 +198,7 @@ impl Admin {
         if !body.is_null() {
             request = request.json(body);
         }
-        Reply::read(request.send().await.context(&url)?).await.context(&url)
+        ApiResponse::read(request.send().await.context(&url)?).await.context(&url)
     }
 }
 
@@ -205,23 +212,24 @@ impl std::fmt::Debug for Admin {
     }
 }
 
-// === impl Reply ===
+// === impl ApiResponse ===
 
-impl Reply {
-    pub(crate) async fn read(answer: reqwest::Response) -> Result<Self> {
-        let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
-        let body = serde_json::from_slice(&answer.bytes().await?).unwrap_or(Value::Null);
+impl ApiResponse {
+    pub(crate) async fn read(response: reqwest::Response) -> Result<Self> {
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
+        let body = serde_json::from_slice(&response.bytes().await?).unwrap_or(Value::Null);
         Ok(Self { status, headers, body })
     }
 
-    /// The messages in `errors`.
+    /// The messages in the `errors` field of the body.
     pub fn errors(&self) -> String {
         let list = self.body["errors"].as_array();
         let texts = list.into_iter().flatten().filter_map(Value::as_str);
         texts.collect::<Vec<_>>().join("; ")
     }
 
-    /// Whether an election may have caused this answer.
+    /// Whether an election may have caused this response.
     fn is_election(&self) -> bool {
         let errors = self.errors();
         match self.status {
@@ -233,7 +241,7 @@ impl Reply {
     }
 }
 
-impl std::fmt::Display for Reply {
+impl std::fmt::Display for ApiResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {:?}", self.status, self.errors())
     }

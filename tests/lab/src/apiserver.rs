@@ -4,8 +4,8 @@
 //! the daemon's mistakes. A [`v1::Server`] or [`v2::Server`] models one KMS provider of a
 //! kube-apiserver process; `restart()` drops its caches.
 //!
-//! Tests of key loss use it, because it restarts without waiting. For what a whole kube-apiserver does,
-//! use a real one: [`Kubernetes`](crate::Kubernetes).
+//! The key loss tests use the model because it restarts instantly. To test any other behavior of
+//! kube-apiserver, use a real one: see [`Kubernetes`](crate::Kubernetes).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,11 +26,11 @@ pub type Store = BTreeMap<String, Vec<u8>>;
 pub struct Object {
     /// The plaintext.
     pub value: Vec<u8>,
-    /// Whether a rewrite would use another key.
+    /// Whether writing the object again would encrypt it with a different key.
     pub stale: bool,
 }
 
-/// Decrypted keys in memory, by their ciphertext.
+/// Decrypted data encryption keys (DEKs) and seeds, indexed by their ciphertext.
 type KeyCache = HashMap<Vec<u8>, Vec<u8>>;
 
 const NONCE: usize = 12;

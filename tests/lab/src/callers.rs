@@ -14,11 +14,11 @@ use crate::kms::Kms;
 use crate::proto::v2;
 use crate::{Result, eventually, fail};
 
-/// The pause of a caller between two rounds. Without it, callers would use all processors, and tests
-/// that run at the same time would miss kube-apiserver's deadline.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The delay between two rounds of one caller. Without it, the callers would saturate the CPU, and
+/// concurrent tests would miss kube-apiserver's deadline.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The most connections of the callers. The daemon accepts 256.
+/// The maximum number of connections that the callers open. The daemon accepts 256.
 const MAX_CONNECTIONS: usize = 64;
 
 /// Concurrent callers on up to 64 connections; half of them use KMS v1 and half KMS v2.
@@ -28,54 +28,54 @@ const MAX_CONNECTIONS: usize = 64;
 /// dropped.
 #[derive(Debug)]
 pub struct Callers {
-    seen: Arc<Mutex<Seen>>,
+    stats: Arc<Mutex<CallStats>>,
     stop: tokio::sync::watch::Sender<bool>,
     callers: JoinSet<()>,
 }
 
-/// The results of all calls.
+/// Statistics about the calls that [`Callers`] have made.
 #[derive(Debug, Clone, Default)]
-pub struct Seen {
+pub struct CallStats {
     /// The number of successful calls.
-    pub good: usize,
+    pub successes: usize,
     /// The failed calls.
     pub failures: Vec<Failure>,
     /// The duration of the slowest call.
     pub slowest: Duration,
     /// The number of new ciphertexts by KEK version (`<name>:vN`).
-    pub made_by: BTreeMap<String, usize>,
-    /// All calls, ordered by their end.
-    pub calls: Vec<Timed>,
+    pub ciphertexts_by_version: BTreeMap<String, usize>,
+    /// All calls, in order of completion.
+    pub calls: Vec<CallTiming>,
 }
 
 /// The start, duration and result of a call.
 #[derive(Debug, Clone, Copy)]
-pub struct Timed {
-    /// When it was sent.
-    pub began: Instant,
-    /// How long it took.
-    pub took: Duration,
-    /// Whether it succeeded.
-    pub is_good: bool,
+pub struct CallTiming {
+    /// When the call was sent.
+    pub started_at: Instant,
+    /// How long the call took.
+    pub latency: Duration,
+    /// Whether the call succeeded.
+    pub succeeded: bool,
 }
 
-/// A call that failed or returned a wrong answer.
+/// A call that failed or returned an incorrect response.
 #[derive(Debug, Clone)]
 pub struct Failure {
     /// The method, such as `v1 Encrypt`.
-    pub what: &'static str,
-    /// The gRPC code; `None` if the call succeeded with a wrong answer.
+    pub method: &'static str,
+    /// The gRPC code; `None` if the call succeeded with an incorrect response.
     pub code: Option<Code>,
-    /// The error message, or what is wrong with the answer.
+    /// The error message, or what is wrong with the response.
     pub message: String,
-    /// When it was sent.
-    pub began: Instant,
-    /// How long it took.
-    pub took: Duration,
+    /// When the call was sent.
+    pub started_at: Instant,
+    /// How long the call took.
+    pub latency: Duration,
 }
 
 /// Existing ciphertexts with their plaintexts.
-type Old = Arc<[(Vec<u8>, Vec<u8>)]>;
+type KnownCiphertexts = Arc<[(Vec<u8>, Vec<u8>)]>;
 
 // === impl Callers ===
 
@@ -84,16 +84,16 @@ impl Callers {
     /// decrypt these as well.
     pub fn start(kms: &Kms, callers: usize, old: &[(Vec<u8>, Vec<u8>)]) -> Self {
         let (stop, stopped) = tokio::sync::watch::channel(false);
-        let seen = Arc::<Mutex<Seen>>::default();
-        let old: Old = old.into();
+        let stats = Arc::<Mutex<CallStats>>::default();
+        let old: KnownCiphertexts = old.into();
         let connections: Vec<Kms> =
-            (0..callers.min(MAX_CONNECTIONS)).map(|_| kms.fresh()).collect();
+            (0..callers.min(MAX_CONNECTIONS)).map(|_| kms.with_new_connection()).collect();
         let mut tasks = JoinSet::new();
         for number in 0..callers {
             let mut caller = Caller {
                 kms: connections[number % connections.len()].clone(),
                 number,
-                seen: Arc::clone(&seen),
+                stats: Arc::clone(&stats),
                 old: Arc::clone(&old),
                 newest: BTreeMap::new(),
             };
@@ -104,72 +104,72 @@ impl Callers {
                         return;
                     }
                     if let Err(failure) = caller.round(round).await {
-                        lock(&caller.seen).failures.push(failure);
+                        lock(&caller.stats).failures.push(failure);
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ROUND_INTERVAL).await;
                 }
             });
         }
-        Self { seen, stop, callers: tasks }
+        Self { stats, stop, callers: tasks }
     }
 
-    /// The results so far.
-    pub fn so_far(&self) -> Seen {
-        lock(&self.seen).clone()
+    /// Returns a snapshot of the statistics.
+    pub fn stats(&self) -> CallStats {
+        lock(&self.stats).clone()
     }
 
-    /// Waits for `calls` more successful calls. Fails at once if any call has failed.
-    pub async fn more(&self, calls: usize, within: Duration) -> Result {
-        let goal = lock(&self.seen).good + calls;
-        let what = format!("{calls} more calls succeed");
-        let done = eventually(&what, within, || async {
-            let seen = lock(&self.seen);
-            Ok((seen.good >= goal || !seen.failures.is_empty()).then_some(()))
+    /// Waits for `calls` more successful calls. Fails immediately if any call has failed.
+    pub async fn wait_for_successes(&self, calls: usize, within: Duration) -> Result {
+        let goal = lock(&self.stats).successes + calls;
+        let condition = format!("{calls} more calls succeed");
+        let done = eventually(&condition, within, || async {
+            let stats = lock(&self.stats);
+            Ok((stats.successes >= goal || !stats.failures.is_empty()).then_some(()))
         });
         done.await?;
-        let seen = lock(&self.seen);
-        if !seen.failures.is_empty() {
-            fail!("after {} good calls: {}", seen.good, seen.failures_told());
+        let stats = lock(&self.stats);
+        if !stats.failures.is_empty() {
+            fail!("after {} successful calls: {}", stats.successes, stats.describe_failures());
         }
         Ok(())
     }
 
     /// Waits for a successful call that ended at `instant` or later.
-    pub async fn answered_since(&self, instant: Instant, within: Duration) -> Result {
+    pub async fn wait_for_success_since(&self, instant: Instant, within: Duration) -> Result {
         eventually("a call succeeds again", within, || async {
-            let seen = lock(&self.seen);
-            let mut latest = seen.calls.iter().rev();
-            Ok(latest.any(|call| call.is_good && call.end() >= instant).then_some(()))
+            let stats = lock(&self.stats);
+            let mut latest = stats.calls.iter().rev();
+            Ok(latest.any(|call| call.succeeded && call.end() >= instant).then_some(()))
         })
         .await
     }
 
     /// Stops the callers after their current round and returns the results.
-    pub async fn finish(mut self) -> Seen {
+    pub async fn finish(mut self) -> CallStats {
         let _ = self.stop.send(true);
         while self.callers.join_next().await.is_some() {}
-        self.so_far()
+        self.stats()
     }
 
-    /// Like [`Callers::finish`], but an error if any call has failed.
-    pub async fn expect_no_failure(self) -> Result<Seen> {
-        let seen = self.finish().await;
-        if !seen.failures.is_empty() {
-            fail!("{} calls failed:\n{}", seen.failures.len(), seen.failures_told());
+    /// Like [`Callers::finish`], but returns an error if any call has failed.
+    pub async fn expect_no_failure(self) -> Result<CallStats> {
+        let stats = self.finish().await;
+        if !stats.failures.is_empty() {
+            fail!("{} calls failed:\n{}", stats.failures.len(), stats.describe_failures());
         }
-        Ok(seen)
+        Ok(stats)
     }
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(stats: &Mutex<CallStats>) -> MutexGuard<'_, CallStats> {
+    stats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Caller {
     kms: Kms,
     number: usize,
-    seen: Arc<Mutex<Seen>>,
-    old: Old,
+    stats: Arc<Mutex<CallStats>>,
+    old: KnownCiphertexts,
     /// The highest version of each KEK that Status has reported so far.
     newest: BTreeMap<String, u32>,
 }
@@ -186,8 +186,8 @@ impl Caller {
         }
         let turn = usize::try_from(round).unwrap_or(0) + self.number;
         if let Some((cipher, plain)) = self.old.get(turn % self.old.len().max(1)) {
-            let (v1, what) = (self.kms.v1(), "v1 Decrypt (old)");
-            same(what, &self.call(what, v1.decrypt(cipher)).await?, plain)?;
+            let (v1, method) = (self.kms.v1(), "v1 Decrypt (old)");
+            check_plaintext(method, &self.call(method, v1.decrypt(cipher)).await?, plain)?;
         }
         Ok(())
     }
@@ -196,20 +196,24 @@ impl Caller {
         let v1 = self.kms.v1();
         let cipher = self.call("v1 Encrypt", v1.encrypt(seed)).await?;
         self.count_version(&cipher);
-        same("v1 Decrypt", &self.call("v1 Decrypt", v1.decrypt(&cipher)).await?, seed)
+        check_plaintext("v1 Decrypt", &self.call("v1 Decrypt", v1.decrypt(&cipher)).await?, seed)
     }
 
     async fn round_v2(&mut self, seed: &[u8]) -> Result<(), Failure> {
         let v2 = self.kms.v2();
         let status = self.call("v2 Status", v2.status()).await?;
         if status.healthz != "ok" {
-            return Err(wrong("v2 Status", format!("healthz is {:?}", status.healthz)));
+            return Err(invalid_response("v2 Status", format!("healthz is {:?}", status.healthz)));
         }
         self.check_version_order(&status.key_id)?;
         let made = self.call("v2 Encrypt", v2.encrypt(seed, "traffic")).await?;
         self.count_version(&made.ciphertext);
         check_key_id(&status, &made)?;
-        same("v2 Decrypt", &self.call("v2 Decrypt", v2.decrypt(&made, "traffic")).await?, seed)
+        check_plaintext(
+            "v2 Decrypt",
+            &self.call("v2 Decrypt", v2.decrypt(&made, "traffic")).await?,
+            seed,
+        )
     }
 
     /// Checks that the key version never decreases. kube-apiserver treats every changed key_id as a
@@ -219,12 +223,15 @@ impl Caller {
         let name = parts.next().unwrap_or_default();
         let version = parts.next().and_then(|part| part.strip_prefix('v')?.parse().ok());
         let Some(version) = version else {
-            return Err(wrong("v2 Status", format!("key_id {key_id:?} names no version")));
+            return Err(invalid_response(
+                "v2 Status",
+                format!("key_id {key_id:?} names no version"),
+            ));
         };
         let newest = self.newest.entry(name.to_owned()).or_insert(version);
         if version < *newest {
             let message = format!("key_id {key_id:?} came after version {newest}");
-            return Err(wrong("v2 Status", message));
+            return Err(invalid_response("v2 Status", message));
         }
         *newest = version;
         Ok(())
@@ -232,36 +239,38 @@ impl Caller {
 
     async fn call<T>(
         &self,
-        what: &'static str,
+        method: &'static str,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Failure> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let result = call.await;
-        let took = began.elapsed();
-        let mut seen = lock(&self.seen);
-        seen.slowest = seen.slowest.max(took);
-        seen.calls.push(Timed { began, took, is_good: result.is_ok() });
+        let latency = started_at.elapsed();
+        let mut stats = lock(&self.stats);
+        stats.slowest = stats.slowest.max(latency);
+        stats.calls.push(CallTiming { started_at, latency, succeeded: result.is_ok() });
         if result.is_ok() {
-            seen.good += 1;
+            stats.successes += 1;
         }
         result.map_err(|status| {
-            let (code, message) = (Some(status.code()), status.message().to_owned());
-            Failure { what, code, message, began, took }
+            let code = Some(status.code());
+            let message = status.message().to_owned();
+            Failure { method, code, message, started_at, latency }
         })
     }
 
     fn count_version(&self, cipher: &[u8]) {
         let text = String::from_utf8_lossy(cipher);
         let by = text.rsplit_once(':').map_or("", |(by, _)| by).to_owned();
-        *lock(&self.seen).made_by.entry(by).or_default() += 1;
+        *lock(&self.stats).ciphertexts_by_version.entry(by).or_default() += 1;
     }
 }
 
-/// kube-apiserver discards an answer whose key_id differs from the last Status.
+/// kube-apiserver discards a response whose key_id differs from the last Status.
 fn check_key_id(status: &v2::StatusResponse, made: &v2::EncryptResponse) -> Result<(), Failure> {
     if status.key_id != made.key_id {
-        let (status, made) = (&status.key_id, &made.key_id);
-        return Err(wrong(
+        let status = &status.key_id;
+        let made = &made.key_id;
+        return Err(invalid_response(
             "v2 Encrypt",
             format!("key_id is {made:?}, but Status reported {status:?}"),
         ));
@@ -269,33 +278,33 @@ fn check_key_id(status: &v2::StatusResponse, made: &v2::EncryptResponse) -> Resu
     Ok(())
 }
 
-fn same(what: &'static str, got: &[u8], expected: &[u8]) -> Result<(), Failure> {
+fn check_plaintext(method: &'static str, got: &[u8], expected: &[u8]) -> Result<(), Failure> {
     if got != expected {
-        return Err(wrong(what, "wrong plaintext".to_owned()));
+        return Err(invalid_response(method, "wrong plaintext".to_owned()));
     }
     Ok(())
 }
 
-fn wrong(what: &'static str, message: String) -> Failure {
-    Failure { what, code: None, message, began: Instant::now(), took: Duration::ZERO }
+fn invalid_response(method: &'static str, message: String) -> Failure {
+    Failure { method, code: None, message, started_at: Instant::now(), latency: Duration::ZERO }
 }
 
-// === impl Seen ===
+// === impl CallStats ===
 
-impl Seen {
-    /// The failures, one per line.
-    pub fn failures_told(&self) -> String {
+impl CallStats {
+    /// Formats the failures, one per line.
+    pub fn describe_failures(&self) -> String {
         let lines: Vec<_> = self.failures.iter().map(ToString::to_string).collect();
         lines.join("\n")
     }
 }
 
-// === impl Timed ===
+// === impl CallTiming ===
 
-impl Timed {
+impl CallTiming {
     /// When the call ended.
     pub fn end(&self) -> Instant {
-        self.began + self.took
+        self.started_at + self.latency
     }
 }
 
@@ -303,17 +312,17 @@ impl Timed {
 
 impl Failure {
     /// Whether the call timed out at the client.
-    pub fn is_late(&self) -> bool {
+    pub fn is_client_timeout(&self) -> bool {
         self.code.is_some() && self.message.contains("Timeout expired")
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, code, message, took, .. } = self;
+        let Self { method, code, message, latency, .. } = self;
         match code {
-            Some(code) => write!(f, "{what} after {took:.1?}: {code:?}: {message}"),
-            None => write!(f, "{what}: {message}"),
+            Some(code) => write!(f, "{method} after {latency:.1?}: {code:?}: {message}"),
+            None => write!(f, "{method}: {message}"),
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Fault injection under load.
 //!
-//! A [`Row`] describes one fault, how it is undone, and which errors callers may see. [`run`]
-//! injects it while callers use both KMS versions with kube-apiserver's deadline of 3 s. It
-//! returns an [`Outcome`] with the measurements and violations. [`table`] lists the rows. `cargo
-//! run --bin lab -- chaos` runs them all at full length, `tests/it/chaos.rs` runs a short version.
+//! Each scenario is a [`Row`] in the table of results. A row describes one fault, how to undo it,
+//! and which errors callers may see. [`run`] injects the fault while callers use both KMS versions
+//! with kube-apiserver's 3-second deadline, and returns an [`Outcome`] with the measurements and
+//! any violations. [`table`] lists all rows.
+//!
+//! `cargo run --bin lab -- chaos` runs every row at full length, and `tests/it/chaos.rs` runs a
+//! short version.
 //!
 //! The first fault after a long idle time is tested elsewhere, in a unit test with a paused clock.
 
@@ -30,13 +33,13 @@ pub const DEADLINE: Duration = crate::kms::APISERVER_TIMEOUT;
 /// The number of concurrent callers in most rows.
 pub const CALLERS: usize = 8;
 
-/// The number of concurrent callers in the rows of [`Group::Crowd`].
-pub const CROWD: usize = 256;
+/// The number of concurrent callers in the rows of [`Group::HighConcurrency`].
+pub const HIGH_CONCURRENCY_CALLERS: usize = 256;
 
 /// The Transit key of all rows.
 pub const KEY: &str = "kube";
 
-/// One fault of the table.
+/// One fault scenario, which is one row in the table of results.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
     /// The name in the table.
@@ -62,21 +65,21 @@ pub struct Row {
     undo: Step,
 }
 
-/// Rows that run in one test, with one cluster.
+/// A group of rows that run on the same cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Group {
-    /// Faults of nodes.
+    /// Vault nodes fail.
     Nodes,
-    /// Faults of the network between daemon and nodes.
+    /// The network between the daemon and Vault fails.
     Network,
-    /// Changes of tokens, certificates and keys.
+    /// Tokens, certificates or keys change.
     Trust,
-    /// No node can answer for some time.
+    /// No Vault node is available for some time.
     Outage,
     /// The daemon reaches the nodes through a load balancer.
-    Balanced,
-    /// 256 callers.
-    Crowd,
+    LoadBalancer,
+    /// The load comes from 256 concurrent callers.
+    HighConcurrency,
 }
 
 /// The errors that callers may see during a fault.
@@ -84,13 +87,13 @@ pub enum Group {
 pub enum Allowed {
     /// No call may fail; calls may be slower.
     NoFailure,
-    /// Calls may fail with UNAVAILABLE while no node can answer. They must fail within their
+    /// Calls may fail with UNAVAILABLE while no node can respond. They must fail within their
     /// deadline and name each address. Calls with enough time left when a node returns must
     /// succeed.
     Unavailable,
 }
 
-/// The node that gets the fault.
+/// The node into which the fault is injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Victim {
     /// No single node.
@@ -111,7 +114,7 @@ enum Route {
     /// Through one fault proxy per node.
     Proxied,
     /// Through one load balancer, which is the only address.
-    Balanced,
+    LoadBalancer,
     /// Through one gateway per node, which rejects `sys/health`.
     NoHealth,
 }
@@ -119,11 +122,11 @@ enum Route {
 /// How the row differs with HashiCorp Vault, whose standbys need the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WithVault {
-    /// Not at all.
+    /// The row behaves the same way.
     Same,
-    /// No node can answer until there is a new leader.
+    /// No node can respond until there is a new leader.
     Outage,
-    /// The node causes an election when it returns, and calls wait for its end.
+    /// The node causes an election when it returns, and calls wait until the election ends.
     Election,
 }
 
@@ -132,11 +135,13 @@ enum WithVault {
 enum RecoveryFrom {
     /// From the fault until calls are as fast as before, even if the fault is not undone yet.
     Fault,
-    /// The same, but from the end of a fault that takes several seconds, such as a rolling restart.
+    /// Like `Fault`, but measured from the end of a fault that takes several seconds, such as a
+    /// rolling restart.
     Injected,
     /// From the undo until calls are as fast as before, for faults that slow everything down.
     Undo,
-    /// From the moment when a node answers direct requests again until the first successful call.
+    /// From the moment when a node responds to direct requests again until the first successful
+    /// call.
     Return,
 }
 
@@ -152,10 +157,10 @@ pub struct Setup {
 
 /// How to treat calls that succeed but exceed the latency limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lateness {
-    /// Only print them; the machine may be busy.
+pub enum LatencyPolicy {
+    /// Print the exceeded limits without failing, because the machine may be busy.
     Report,
-    /// Count them as failures.
+    /// Treat an exceeded limit as a failure.
     Fail,
 }
 
@@ -170,34 +175,40 @@ pub struct Phases {
     pub after: Duration,
 }
 
-/// All rows for the installed server.
+/// Returns all rows, adjusted for the installed server (OpenBao or HashiCorp Vault).
 pub fn table() -> Result<Vec<Row>> {
     let rows = [rows::nodes(), rows::network(), rows::trust()].concat();
-    let rows = [rows, rows::outage(), rows::balanced(), rows::crowd()].concat();
+    let rows = [rows, rows::outage(), rows::load_balancer(), rows::high_concurrency()].concat();
     Ok(if install::is_vault()? { rows.into_iter().map(Row::with_vault).collect() } else { rows })
 }
 
 /// Runs a short version of a group's rows with the daemon at `binary`.
 ///
 /// # Errors
-/// If callers saw an error that is not allowed.
-pub async fn play_short(binary: impl AsRef<Path>, group: Group) -> Result {
+/// Fails if callers saw an error that the row does not allow.
+pub async fn run_short(binary: impl AsRef<Path>, group: Group) -> Result {
     // Without batches, a debug build on two busy cores cannot serve more callers within 3 s.
     let short = |row: Row| Row { callers: row.callers.min(24), ..row };
     let rows = table()?.into_iter().filter(|row| row.group == group).map(short);
     let rows: Vec<_> = rows.collect();
-    play(binary.as_ref(), &rows, Phases::short(), Lateness::Report).await
+    run_rows(binary.as_ref(), &rows, Phases::short(), LatencyPolicy::Report).await
 }
 
-/// Runs rows of [`table`] one after another on one cluster, and prints a line for each.
+/// Runs rows of [`table`] one at a time on one cluster, and prints a line for each.
 ///
 /// # Errors
-/// After all rows have run, if callers saw an error that is not allowed.
-pub async fn play(binary: &Path, rows: &[Row], phases: Phases, lateness: Lateness) -> Result {
+/// Fails if callers saw an error that the row does not allow. All rows still run.
+pub async fn run_rows(
+    binary: &Path,
+    rows: &[Row],
+    phases: Phases,
+    latency_policy: LatencyPolicy,
+) -> Result {
     let setup = Setup::start(binary).await?;
     println!("{}", Outcome::heading());
     let mut violations = Vec::new();
-    let (mut due, mut met) = (0, 0);
+    let mut due = 0;
+    let mut met = 0;
     for row in rows {
         let has_victim = row.victim != Victim::Nobody;
         let mut tries = if has_victim { 3 } else { 1 };
@@ -210,10 +221,11 @@ pub async fn play(binary: &Path, rows: &[Row], phases: Phases, lateness: Latenes
             if let Some(failure) = outcome.example() {
                 println!("    {failure}");
             }
-            let counts = exceeded_limits.into_iter().filter(|_| lateness == Lateness::Fail);
+            let counts =
+                exceeded_limits.into_iter().filter(|_| latency_policy == LatencyPolicy::Fail);
             let wrong = outcome.violations().into_iter().chain(counts);
             violations.extend(wrong.map(|what| format!("{}: {what}", row.name)));
-            if has_victim && outcome.has_hit() {
+            if has_victim && outcome.had_effect() {
                 met += 1;
                 break;
             }
@@ -256,7 +268,7 @@ impl Row {
         }
     }
 
-    /// The same fault, but no node can answer for some time.
+    /// The same fault, but no node can respond for some time.
     fn as_outage(self) -> Self {
         Self {
             allowed: Allowed::Unavailable,

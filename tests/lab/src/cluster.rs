@@ -9,7 +9,7 @@ use crate::admin::Admin;
 use crate::config::{Config, grant, next_role};
 use crate::node::Node;
 use crate::tls::Authority;
-use crate::{Context, FaultProxy, PATIENCE, Result, eventually, install};
+use crate::{Context, FaultProxy, Result, WAIT_TIMEOUT, eventually, install};
 
 mod builder;
 
@@ -19,8 +19,8 @@ const STANDBYS_FORWARD: &str = "disable_standby_reads = true\n";
 
 pub use self::builder::ClusterBuilder;
 
-/// An OpenBao raft cluster on loopback, in a temporary folder. It is killed when dropped, and also
-/// when the process that owns it is killed.
+/// An OpenBao raft cluster on loopback, in a temporary directory. It is killed when dropped, and
+/// also when the process that owns it is killed.
 ///
 /// All methods take `&self`, so that the tests of one binary can share a cluster in a
 /// `tokio::sync::OnceCell`: three nodes take about ten seconds to start.
@@ -32,8 +32,8 @@ pub struct Cluster {
     ca: PathBuf,
     root_token: String,
     replication_proxy: Option<FaultProxy>,
-    // Keep this field last, so that the folder is removed after the processes have ended.
-    folder: tempfile::TempDir,
+    // Keep this field last, so that the directory is removed after the processes have ended.
+    directory: tempfile::TempDir,
 }
 
 // === impl Cluster ===
@@ -49,7 +49,7 @@ impl Cluster {
         ClusterBuilder { nodes: 3, multiplier: 1, audit: true, replication_proxy: false }
     }
 
-    /// Starts another cluster, with one node, and fills it from a snapshot of this one.
+    /// Starts a separate single-node cluster, and restores a snapshot of this cluster into it.
     pub async fn copy(&self) -> Result<Self> {
         let snapshot = self.admin.snapshot().await?;
         let mut copy = Self::builder().nodes(1).start().await?;
@@ -76,7 +76,7 @@ impl Cluster {
         // A node joins the cluster when it gets the unseal key; all nodes join at the same time.
         for node in &self.nodes[1..] {
             let what = format!("{} accepts the unseal key", node.name());
-            eventually(&what, PATIENCE, || async { node.give_key().await.map(Some) }).await?;
+            eventually(&what, WAIT_TIMEOUT, || async { node.give_key().await.map(Some) }).await?;
         }
         for node in &self.nodes[1..] {
             node.wait_unsealed().await?;
@@ -86,16 +86,16 @@ impl Cluster {
 
     /// Waits until the raft cluster has `voters` voters.
     pub async fn wait_voters(&self, voters: usize) -> Result {
-        eventually(&format!("the cluster has {voters} voters"), PATIENCE, || async {
-            let answer = self.admin.read("sys/storage/raft/configuration").await?;
-            let servers = answer["data"]["config"]["servers"].as_array();
+        eventually(&format!("the cluster has {voters} voters"), WAIT_TIMEOUT, || async {
+            let response = self.admin.read("sys/storage/raft/configuration").await?;
+            let servers = response["data"]["config"]["servers"].as_array();
             let now = servers.into_iter().flatten().filter(|s| s["voter"] == true).count();
             Ok((now == voters).then_some(()))
         })
         .await
     }
 
-    /// The nodes.
+    /// All nodes of the cluster.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -103,7 +103,7 @@ impl Cluster {
     /// The node with this index.
     ///
     /// # Panics
-    /// If there is no such node.
+    /// Panics if `index` is out of range.
     pub fn node(&self, index: usize) -> &Node {
         &self.nodes[index]
     }
@@ -123,9 +123,9 @@ impl Cluster {
         None
     }
 
-    /// Returns the active node; waits for the end of an election.
+    /// Returns the active node. Waits while a leader election is in progress.
     pub async fn leader(&self) -> Result<&Node> {
-        eventually("the cluster has an active node", PATIENCE, || async {
+        eventually("the cluster has an active node", WAIT_TIMEOUT, || async {
             Ok(self.leader_index().await.map(|index| &self.nodes[index]))
         })
         .await
@@ -133,7 +133,7 @@ impl Cluster {
 
     /// Returns a standby node.
     pub async fn standby(&self) -> Result<&Node> {
-        eventually("the cluster has a standby", PATIENCE, || async {
+        eventually("the cluster has a standby", WAIT_TIMEOUT, || async {
             for node in &self.nodes {
                 if node.status().await.is_ok_and(|status| status == 429) {
                     return Ok(Some(node));
@@ -144,11 +144,12 @@ impl Cluster {
         .await
     }
 
-    /// Stops raft replication to the last node, and returns that node. It remains a standby that serves
-    /// requests from its outdated data, and it can still forward requests to the active node.
+    /// Stops raft replication to the last node, and returns that node. It remains a standby that
+    /// serves requests from its outdated data, and it can still forward requests to the active
+    /// node.
     ///
     /// # Errors
-    /// When the cluster was started without [`ClusterBuilder::replication_proxy`].
+    /// Fails if the cluster was started without [`ClusterBuilder::replication_proxy`].
     pub fn stop_replication(&self) -> Result<&Node> {
         self.replication_proxy
             .as_ref()
@@ -164,10 +165,10 @@ impl Cluster {
             if node.has_exited() {
                 node.start().await?;
             } else {
-                node.cont()?;
+                node.resume()?;
             }
         }
-        eventually("every node is active or standby", PATIENCE, || async {
+        eventually("every node is active or standby", WAIT_TIMEOUT, || async {
             let mut active = 0;
             for node in &self.nodes {
                 match node.status().await? {
@@ -182,7 +183,7 @@ impl Cluster {
         .await
     }
 
-    /// An API client with the root token; it finds the active node.
+    /// An API client with the root token, which sends its requests to the active node.
     pub fn admin(&self) -> &Admin {
         &self.admin
     }
@@ -192,11 +193,12 @@ impl Cluster {
         Admin::with_tls(&self.addresses(), self.ca().client_config_as(identity)?, "")
     }
 
-    /// Returns a command with the environment of an administrator of this cluster. `VAULT` names the CLI.
+    /// Returns a command with the environment of an administrator of this cluster. `VAULT` names
+    /// the CLI.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Result<tokio::process::Command> {
         let mut command = tokio::process::Command::new(program);
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("HOME", self.folder()).env("VAULT", crate::install::bao()?);
+        command.env("HOME", self.directory()).env("VAULT", crate::install::bao()?);
         command.env("VAULT_ADDR", self.node(0).address()).env("VAULT_CACERT", self.ca_file());
         command.env("VAULT_TOKEN", self.root_token()).kill_on_drop(true);
         Ok(command)
@@ -209,7 +211,7 @@ impl Cluster {
 
     /// A file (0600) with the root token.
     pub fn root_token_file(&self) -> PathBuf {
-        self.folder.path().join("root-token")
+        self.directory.path().join("root-token")
     }
 
     /// The authority that signed the certificates of the nodes.
@@ -222,19 +224,19 @@ impl Cluster {
         &self.ca
     }
 
-    /// The cluster's temporary folder; tests may put files there.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// The cluster's temporary directory; tests may put files there.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Replaces the certificate of all nodes.
     pub fn replace_certificate(&self, identity: &crate::Identity) -> Result {
-        identity.write(self.folder.path(), "server")?;
-        self.nodes.iter().try_for_each(Node::hang_up)
+        identity.write(self.directory.path(), "server")?;
+        self.nodes.iter().try_for_each(Node::sighup)
     }
 
-    /// Lets standbys serve Transit requests or forward them to the active node. Restarts all nodes
-    /// if that changes their configuration.
+    /// Sets whether standbys serve Transit requests or forward them to the active node. Restarts
+    /// all nodes if that changes their configuration.
     pub async fn serve_on_standbys(&self, serve: bool) -> Result {
         if install::is_vault()? {
             return Ok(()); // its standbys always forward
@@ -257,8 +259,8 @@ impl Cluster {
     /// Replaces the certificate of one node. The other nodes load the same file when they start or
     /// get SIGHUP, so restore a valid certificate before touching them.
     pub async fn replace_certificate_of(&self, node: &Node, authority: &Authority) -> Result {
-        authority.server()?.write(self.folder.path(), "server")?;
-        node.hang_up()?;
+        authority.server()?.write(self.directory.path(), "server")?;
+        node.sighup()?;
         node.wait_trusted_by(authority).await
     }
 
@@ -285,7 +287,7 @@ impl Cluster {
     pub async fn wait_version(&self, key: &str, version: u32) -> Result {
         for node in self.nodes.iter().filter(|node| !node.has_exited()) {
             let what = format!("{} has version {version} of {key}", node.name());
-            eventually(&what, PATIENCE, || async {
+            eventually(&what, WAIT_TIMEOUT, || async {
                 let known = node.admin().key(key).await?.latest_version;
                 Ok((known >= version).then_some(()))
             })
@@ -294,11 +296,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns a daemon configuration for these keys and all addresses. It has its own AppRole with the
-    /// smallest policy, and `rotation: {refresh: 1s, activationDelay: 2s}`.
+    /// Returns a daemon configuration for these keys and all addresses. It has its own AppRole with
+    /// the minimal policy, and `rotation: {refresh: 1s, activationDelay: 2s}`.
     pub async fn config(&self, keys: &[&str]) -> Result<Config> {
-        let (role, addresses) = (next_role(), self.addresses());
-        grant(&self.admin, &role, &addresses, &self.ca, self.folder.path(), keys).await
+        let role = next_role();
+        let addresses = self.addresses();
+        grant(&self.admin, &role, &addresses, &self.ca, self.directory.path(), keys).await
     }
 
     /// The number of requests whose path starts with `path`, summed over all nodes.

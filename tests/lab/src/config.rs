@@ -34,8 +34,8 @@ const CLUSTER_KEYS: &[&str] = &[
     "secretIDFile",
 ];
 
-/// The cluster keys that belong below `auth` in an entry of `clusters`: top-level key, method, name
-/// below the method.
+/// The cluster keys that belong under `auth` in an entry of `clusters`: top-level key, method, name
+/// under the method.
 const AUTH_KEYS: &[(&str, &str, &str)] = &[
     ("token", "", "token"),
     ("tokenFile", "", "tokenFile"),
@@ -80,7 +80,7 @@ impl Config {
         self.with("addr", json!(list))
     }
 
-    /// Replaces the login method by this token.
+    /// Replaces the auth method with a static token.
     #[must_use]
     pub fn token(self, token: &str) -> Self {
         let bare = self.without("roleID").without("secretID").without("secretIDFile");
@@ -132,20 +132,20 @@ impl fmt::Display for Config {
     }
 }
 
-/// The name of a new AppRole.
+/// Returns a unique name for a new AppRole.
 pub(crate) fn next_role() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("kms-{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Creates an AppRole with the smallest policy for `keys`, and returns a daemon configuration that
+/// Creates an AppRole with the minimal policy for `keys`, and returns a daemon configuration that
 /// uses it.
 pub(crate) async fn grant(
     admin: &Admin,
     role: &str,
     addresses: &[String],
     ca: &Path,
-    folder: &Path,
+    directory: &Path,
     keys: &[&str],
 ) -> Result<Config> {
     admin.write_policy(role, &policy_for_mount(admin.mount(), keys)).await?;
@@ -158,7 +158,7 @@ pub(crate) async fn grant(
         "token_max_ttl": "24h",
     });
     let approle = admin.create_approle(role, options).await?;
-    let secret_id = folder.join(format!("{role}.secret-id"));
+    let secret_id = directory.join(format!("{role}.secret-id"));
     crate::tls::replace_file(&secret_id, &approle.secret_id)?;
 
     Ok(Config::new()

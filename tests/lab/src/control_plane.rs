@@ -9,20 +9,20 @@ use tokio::time::Instant;
 
 use crate::apiserver::{Object, Store, v1, v2};
 use crate::kms::DEFAULT_TIMEOUT;
-use crate::{Config, Daemon, PATIENCE, Result, eventually, fail};
+use crate::{Config, Daemon, Result, WAIT_TIMEOUT, eventually, fail};
 
 /// A control plane with a real daemon and a modeled kube-apiserver per node.
 #[derive(Debug)]
 pub struct ControlPlane {
-    nodes: Vec<ControlNode>,
+    nodes: Vec<ControlPlaneNode>,
     store: Store,
     /// The deadline of the kube-apiservers' calls.
     deadline: Duration,
 }
 
-/// A control-plane node.
+/// A control plane node.
 #[derive(Debug)]
-pub struct ControlNode {
+pub struct ControlPlaneNode {
     /// The KMS plugin.
     pub daemon: Daemon,
     config_maps: v1::Server,
@@ -46,23 +46,23 @@ impl ControlPlane {
         let mut nodes = Vec::new();
         for config in configs {
             let daemon = Daemon::start(binary, config).await?;
-            daemon.wait_ready(PATIENCE).await?;
+            daemon.wait_ready(WAIT_TIMEOUT).await?;
             let config_maps = v1::Server::new(daemon.kms().timeout(deadline).v1(), "vault-v1");
             let secrets = v2::Server::new(daemon.kms().timeout(deadline).v2(), "vault-v2");
-            nodes.push(ControlNode { daemon, config_maps, secrets });
+            nodes.push(ControlPlaneNode { daemon, config_maps, secrets });
         }
         Ok(Self { nodes, store: Store::new(), deadline })
     }
 
-    /// The nodes.
-    pub fn nodes(&self) -> &[ControlNode] {
+    /// All control plane nodes.
+    pub fn nodes(&self) -> &[ControlPlaneNode] {
         &self.nodes
     }
 
     /// The daemon of a node.
     ///
     /// # Panics
-    /// If there is no such node.
+    /// Panics if `node` is out of range.
     pub fn daemon(&self, node: usize) -> &Daemon {
         &self.nodes[node].daemon
     }
@@ -76,23 +76,23 @@ impl ControlPlane {
     }
 
     /// The number of stored objects.
-    pub fn written(&self) -> usize {
+    pub fn object_count(&self) -> usize {
         self.store.len()
     }
 
-    /// The keys of the stored objects.
+    /// The etcd keys of the stored objects.
     pub fn keys(&self) -> Vec<String> {
         self.store.keys().cloned().collect()
     }
 
-    /// A kube-apiserver calls Status, as it does every minute.
+    /// Makes one kube-apiserver call Status, as a real one does every minute.
     pub async fn probe(&mut self, node: usize) -> Result {
         self.nodes[node].secrets.probe().await.map(drop)
     }
 
-    /// Writes an object through one kube-apiserver. Its value is its key.
+    /// Writes an object through one kube-apiserver. The object's value is its etcd key.
     pub async fn put(&mut self, node: usize, key: &str) -> Result {
-        let ControlNode { config_maps, secrets, .. } = &mut self.nodes[node];
+        let ControlPlaneNode { config_maps, secrets, .. } = &mut self.nodes[node];
         match is_config_map(key) {
             true => config_maps.write(&mut self.store, key, key.as_bytes()).await,
             false => secrets.write(&mut self.store, key, key.as_bytes()).await,
@@ -104,11 +104,11 @@ impl ControlPlane {
         self.nodes[node].read(&self.store, key).await
     }
 
-    /// The encrypted data key of a ConfigMap, or the encrypted seed of a Secret.
+    /// The encrypted DEK of a ConfigMap, or the encrypted seed of a Secret.
     pub fn ciphertext(&self, key: &str) -> Result<String> {
-        let ControlNode { config_maps, secrets, .. } = &self.nodes[0];
+        let ControlPlaneNode { config_maps, secrets, .. } = &self.nodes[0];
         let ciphertext = match is_config_map(key) {
-            true => config_maps.stored_cipher(&self.store, key)?.to_vec(),
+            true => config_maps.stored_encrypted_dek(&self.store, key)?.to_vec(),
             false => secrets.stored_object(&self.store, key)?.encrypted_dek_source,
         };
         Ok(String::from_utf8(ciphertext)?)
@@ -120,8 +120,8 @@ impl ControlPlane {
         Some(String::from_utf8_lossy(seed).into_owned())
     }
 
-    /// Each kube-apiserver calls Status, as it does every minute, and writes `count` Secrets.
-    /// Returns the number of successful writes.
+    /// Makes each kube-apiserver call Status and write `count` Secrets. Returns the number of
+    /// successful writes.
     pub async fn write(&mut self, count: usize) -> usize {
         let before = self.store.len();
         for (index, node) in self.nodes.iter_mut().enumerate() {
@@ -135,8 +135,9 @@ impl ControlPlane {
         self.store.len() - before
     }
 
-    /// Rewrites every object through a kube-apiserver that was not restarted, as `reencrypt` does.
-    pub async fn rewrite(&mut self, node: usize) -> Result {
+    /// Re-encrypts every object through a kube-apiserver that was not restarted, as `reencrypt`
+    /// does.
+    pub async fn reencrypt(&mut self, node: usize) -> Result {
         self.probe(node).await?;
         for key in self.keys() {
             self.get(node, &key).await?;
@@ -153,21 +154,21 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Restarts the kube-apiserver of a node. Like a real one, it calls Status, lets the daemon
-    /// encrypt a new seed, and reads every object.
+    /// Restarts the kube-apiserver of a node. Like a real one, it calls Status, sends a new seed to
+    /// the daemon to be encrypted, and reads every object.
     pub async fn restart_apiserver(&mut self, node: usize) -> Result {
         self.stop_apiserver(node);
         self.probe(node).await?;
         self.list(node).await
     }
 
-    /// Stops a kube-apiserver, which loses its keys in memory. The next call starts it again.
+    /// Stops a kube-apiserver, which clears its key cache. The next call starts it again.
     pub fn stop_apiserver(&mut self, node: usize) {
         self.nodes[node].config_maps.restart();
         self.nodes[node].secrets.restart();
     }
 
-    /// Reads every object through one kube-apiserver. Like a LIST, it ends with the first error.
+    /// Reads every object through one kube-apiserver. Like a LIST, it stops at the first error.
     pub async fn list(&mut self, node: usize) -> Result {
         for key in self.store.keys() {
             self.nodes[node].read(&self.store, key).await?;
@@ -180,8 +181,8 @@ impl ControlPlane {
         self.store.len() - self.unreadable_after_restart().await.len()
     }
 
-    /// Restarts every kube-apiserver, and returns the objects that not all of them can read, with the
-    /// reason.
+    /// Restarts every kube-apiserver, and returns the objects that at least one of them cannot
+    /// read, each with the reason.
     pub async fn unreadable_after_restart(&mut self) -> BTreeMap<String, String> {
         let mut unreadable = BTreeMap::new();
         for node in 0..self.nodes.len() {
@@ -199,10 +200,10 @@ impl ControlPlane {
     }
 
     /// Waits until `/readyz` of every daemon contains `words`, and returns how long that took.
-    pub async fn wait_reported(&self, words: &str) -> Result<Duration> {
+    pub async fn wait_readyz(&self, words: &str) -> Result<Duration> {
         let start = Instant::now();
         for node in &self.nodes {
-            node.daemon.wait_readyz(words, PATIENCE).await?;
+            node.daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
         }
         Ok(start.elapsed())
     }
@@ -212,13 +213,13 @@ impl ControlPlane {
         let start = Instant::now();
         for node in &self.nodes {
             let v2 = node.daemon.kms().v2();
-            eventually(&format!("Status reports {version}"), PATIENCE, || async {
+            eventually(&format!("Status reports {version}"), WAIT_TIMEOUT, || async {
                 let status = v2.status().await?;
-                let is_it = status.key_id.split(':').nth(1) == Some(version);
+                let predicate = status.key_id.split(':').nth(1) == Some(version);
                 if status.healthz != "ok" {
                     fail!("healthz is {:?}", status.healthz);
                 }
-                Ok(is_it.then_some(()))
+                Ok(predicate.then_some(()))
             })
             .await?;
         }
@@ -226,9 +227,9 @@ impl ControlPlane {
     }
 }
 
-// === impl ControlNode ===
+// === impl ControlPlaneNode ===
 
-impl ControlNode {
+impl ControlPlaneNode {
     async fn read(&mut self, store: &Store, key: &str) -> Result<Object> {
         match is_config_map(key) {
             true => self.config_maps.read(store, key).await,

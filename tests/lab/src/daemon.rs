@@ -12,30 +12,30 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::kms::Kms;
-use crate::process::{Process, tail, temporary_folder};
-use crate::{Context, PATIENCE, Result, eventually, fail};
+use crate::process::{Process, tail, temporary_directory};
+use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail};
 
-/// A running daemon with its own temporary folder. It is killed when dropped.
+/// A running daemon with its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Daemon {
     process: Process,
     config: PathBuf,
     socket: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// The log line of a successful reload.
-pub const RELOADED: &str = "Reloaded; the new configuration is in force.";
+pub const RELOAD_SUCCEEDED: &str = "Reloaded; the new configuration is in effect.";
 
 /// The beginning of the log line of a failed reload; the reason follows.
-pub const REFUSED: &str = "Reload failed; the running configuration stays in use:";
+pub const RELOAD_FAILED: &str = "Reload failed; keeping the current configuration:";
 
 /// The resources that a process uses.
 #[derive(Debug, Clone, Copy)]
-pub struct Footprint {
-    /// Resident memory (`VmRSS`).
+pub struct ResourceUsage {
+    /// Resident memory in KiB (`VmRSS`).
     pub resident_kib: u64,
-    /// The most that was resident since the start (`VmHWM`).
+    /// Peak resident memory in KiB (`VmHWM`).
     pub peak_kib: u64,
     /// The number of threads.
     pub threads: u64,
@@ -56,7 +56,7 @@ pub struct DaemonBuilder {
     inherited: Option<Arc<OwnedFd>>,
 }
 
-/// Passes the socket as file descriptor 3, as systemd does. `exec` keeps the process id that
+/// Passes the socket as file descriptor 3, as systemd does. `exec` keeps the process ID that
 /// `LISTEN_PID` names.
 const ACTIVATE: &str = r#"exec 3<&0 0</dev/null; LISTEN_PID=$$ exec "$@""#;
 
@@ -77,7 +77,7 @@ impl DaemonBuilder {
         self
     }
 
-    /// Sets the socket path (default: `kms.sock` in the daemon's folder).
+    /// Sets the socket path (default: `kms.sock` in the daemon's directory).
     #[must_use]
     pub fn socket(mut self, socket: impl Into<PathBuf>) -> Self {
         self.socket = Some(socket.into());
@@ -91,7 +91,8 @@ impl DaemonBuilder {
         self
     }
 
-    /// Replaces the whole argument list. `{config}` and `{socket}` are replaced by the paths.
+    /// Replaces the whole argument list. `{config}` and `{socket}` are replaced with the
+    /// corresponding paths.
     #[must_use]
     pub fn args<A: Into<OsString>>(mut self, arguments: impl IntoIterator<Item = A>) -> Self {
         self.arguments = Some(arguments.into_iter().map(Into::into).collect());
@@ -116,24 +117,24 @@ impl DaemonBuilder {
 
     /// Starts the daemon without waiting for its socket.
     pub fn spawn(self) -> Result<Daemon> {
-        let folder = temporary_folder("kms-")?;
-        let config = folder.path().join(&self.config_name);
+        let directory = temporary_directory("kms-")?;
+        let config = directory.path().join(&self.config_name);
         crate::tls::replace_file(&config, &self.config)?;
-        let socket = self.socket.clone().unwrap_or_else(|| folder.path().join("kms.sock"));
+        let socket = self.socket.clone().unwrap_or_else(|| directory.path().join("kms.sock"));
         let command = self.command(&config, &socket);
         let stdin = match &self.inherited {
             Some(inherited) => Stdio::from(inherited.try_clone()?),
             None => Stdio::null(),
         };
-        let log = folder.path().join("daemon.log");
+        let log = directory.path().join("daemon.log");
         let process = Process::spawn_reading("the daemon", command, stdin, &log)?;
-        Ok(Daemon { process, config, socket, folder })
+        Ok(Daemon { process, config, socket, directory })
     }
 
-    /// Starts the daemon and waits until its socket answers.
+    /// Starts the daemon and waits until it serves calls on its socket.
     pub async fn start(self) -> Result<Daemon> {
         let daemon = self.spawn()?;
-        daemon.wait_serving(PATIENCE).await?;
+        daemon.wait_serving(WAIT_TIMEOUT).await?;
         Ok(daemon)
     }
 
@@ -167,7 +168,7 @@ impl DaemonBuilder {
                 command.env_remove(&name);
             }
         }
-        // The default state folder; `stateDir` in the configuration takes precedence.
+        // The default state directory; `stateDir` in the configuration takes precedence.
         command.env("STATE_DIRECTORY", config.with_file_name("state"));
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
@@ -177,7 +178,7 @@ impl DaemonBuilder {
 // === impl Daemon ===
 
 impl Daemon {
-    /// Starts a daemon and waits until its socket answers. Tests pass
+    /// Starts a daemon and waits until it serves calls on its socket. Tests pass
     /// `env!("CARGO_BIN_EXE_vault-kms-proxy")` as `binary`.
     pub async fn start(binary: impl Into<PathBuf>, config: impl ToString) -> Result<Self> {
         Self::builder(binary).config(config).start().await
@@ -212,20 +213,20 @@ impl Daemon {
         &self.config
     }
 
-    /// The daemon's temporary folder.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// The daemon's temporary directory.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// The process id.
+    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.process.pid()
     }
 
-    /// Waits until the socket answers `Version`. This works without Vault.
+    /// Waits until the daemon responds to a `Version` call. This works without Vault.
     pub async fn wait_serving(&self, within: Duration) -> Result {
         let kms = self.kms().timeout(Duration::from_secs(2));
-        let serves = eventually("the daemon's socket answers", within, || async {
+        let serves = eventually("the daemon's socket responds", within, || async {
             if self.process.exited().is_some() {
                 return Ok(Some(false));
             }
@@ -288,7 +289,7 @@ impl Daemon {
         }
     }
 
-    /// The length of the log in bytes.
+    /// Returns the current length of the log in bytes, for [`Daemon::wait_for_log_after`].
     pub fn log_mark(&self) -> usize {
         self.log().len()
     }
@@ -339,22 +340,22 @@ impl Daemon {
     /// Stops the daemon with SIGTERM, waits, and returns the exit code.
     pub async fn stop(&self) -> Result<i32> {
         self.terminate()?;
-        self.wait(PATIENCE).await
+        self.wait(WAIT_TIMEOUT).await
     }
 
     /// Writes `config` to the configuration file, sends SIGHUP, and waits for a log line that
-    /// contains `outcome` ([`RELOADED`] or [`REFUSED`]). Returns the line.
+    /// contains `outcome` ([`RELOAD_SUCCEEDED`] or [`RELOAD_FAILED`]). Returns the line.
     pub async fn reload(&self, config: impl ToString, outcome: &str) -> Result<String> {
         let mark = self.log_mark();
         self.write_config(config)?;
         self.sighup()?;
-        self.wait_for_log_after(mark, outcome, PATIENCE).await
+        self.wait_for_log_after(mark, outcome, WAIT_TIMEOUT).await
     }
 
     // --- resources and readiness
 
     /// The resources that the daemon uses now.
-    pub fn footprint(&self) -> Result<Footprint> {
+    pub fn resource_usage(&self) -> Result<ResourceUsage> {
         let proc = PathBuf::from(format!("/proc/{}", self.pid()));
         let status = std::fs::read_to_string(proc.join("status"))?;
         let number = |key: &str| -> Result<u64> {
@@ -364,13 +365,15 @@ impl Daemon {
         };
         // Only root can see the descriptors of a process that is not dumpable.
         let files = std::fs::read_dir(proc.join("fd")).ok().map(Iterator::count);
-        let (resident_kib, peak_kib) = (number("VmRSS")?, number("VmHWM")?);
-        Ok(Footprint { resident_kib, peak_kib, threads: number("Threads")?, files })
+        let resident_kib = number("VmRSS")?;
+        let peak_kib = number("VmHWM")?;
+        Ok(ResourceUsage { resident_kib, peak_kib, threads: number("Threads")?, files })
     }
 
     /// Waits until `/readyz` contains `words`, and returns how long that took.
     pub async fn wait_readyz(&self, words: &str, within: Duration) -> Result<Duration> {
-        let (start, last) = (Instant::now(), std::sync::Mutex::new(String::new()));
+        let start = Instant::now();
+        let last = std::sync::Mutex::new(String::new());
         let what = format!("/readyz contains {words:?}");
         let found = eventually(&what, within, || async {
             let (_, text) = self.admin_get("/readyz").await?;
@@ -380,7 +383,10 @@ impl Daemon {
         });
         if let Err(error) = found.await {
             let last = last.into_inner().unwrap_or_default();
-            fail!("{error}; its last answer:\n{last}\nthe last log lines:\n{}", tail(&self.log()));
+            fail!(
+                "{error}; its last response:\n{last}\nthe last log lines:\n{}",
+                tail(&self.log())
+            );
         }
         Ok(start.elapsed())
     }
@@ -391,7 +397,7 @@ impl Daemon {
     /// can contain port 0.
     pub async fn admin_url(&self) -> Result<String> {
         const SERVING: &str = "Serving /livez, /readyz and /metrics.";
-        self.wait_for_log(SERVING, PATIENCE).await?;
+        self.wait_for_log(SERVING, WAIT_TIMEOUT).await?;
         let log = self.log();
         let line = log.lines().rev().find(|line| line.contains(SERVING)).unwrap_or_default();
         let port = admin_port(line).context(format!("no port in the log line {line:?}"))?;
@@ -402,7 +408,7 @@ impl Daemon {
     pub async fn admin_get(&self, path: &str) -> Result<(u16, String)> {
         let url = format!("{}{path}", self.admin_url().await?);
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(crate::tls::untrusting_client()?)
+            .tls_backend_preconfigured(crate::tls::client_config_without_roots()?)
             .no_proxy()
             .timeout(Duration::from_secs(5))
             .build()?;

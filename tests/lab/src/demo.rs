@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use lab::apiserver::{Store, v2};
-use lab::{Callers, Cluster, Daemon, PATIENCE, RELOADED, Result, Seen, fail};
+use lab::{CallStats, Callers, Cluster, Daemon, RELOAD_SUCCEEDED, Result, WAIT_TIMEOUT, fail};
 use tokio::time::Instant;
 
 const NEW: &str = "kube-2026";
@@ -28,7 +28,7 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
     let config = cluster.config(&[NEW, OLD]).await?;
     config.to_string().lines().for_each(|line| println!("  | {line}"));
     let daemon = Daemon::start(&binary, &config).await?;
-    daemon.wait_ready(PATIENCE).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
 
     println!("\n[3/8] Call KMS v2 on the unix socket");
     let kms = daemon.kms().v2();
@@ -45,20 +45,20 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
 
     println!("\n[5/8] Kill the active node during calls");
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 4, &[]);
-    callers.more(50, PATIENCE).await?;
+    callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
     let killed = Instant::now();
     leader.kill();
     let (next, took) = (cluster.leader().await?.name(), killed.elapsed().as_secs_f64());
     println!("  {} was killed, and {next} is the leader after {took:.1} s", leader.name());
-    callers.more(50, PATIENCE).await?;
+    callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
     print_calls(&callers.expect_no_failure().await?);
     cluster.heal().await?;
 
     println!("\n[6/8] Reload with the keyNames reversed, during calls");
     let callers = Callers::start(&daemon.kms().with_apiserver_deadline(), 4, &[]);
-    callers.more(50, PATIENCE).await?;
-    daemon.reload(config.keys(&[OLD, NEW]), RELOADED).await?;
-    callers.more(50, PATIENCE).await?;
+    callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
+    daemon.reload(config.keys(&[OLD, NEW]), RELOAD_SUCCEEDED).await?;
+    callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
     print_calls(&callers.expect_no_failure().await?);
     check(&kms.decrypt(&made, "demo").await?)?;
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
     server.write(&mut store, SECRET, SAMPLE).await?;
     let before = server.probe().await?;
     cluster.rotate(OLD).await?;
-    kms.wait_other_key_id(&before, PATIENCE).await?;
+    kms.wait_key_id_change(&before, WAIT_TIMEOUT).await?;
     server.restart();
     println!("  key_id before  {before}\n  key_id after   {}", server.probe().await?);
     check(&server.read(&store, SECRET).await?.value)?;
@@ -82,8 +82,8 @@ pub(crate) async fn run(daemon: Option<PathBuf>) -> Result {
     Ok(())
 }
 
-fn print_calls(seen: &Seen) {
-    println!("  {} calls, none failed, the slowest took {:.0?}", seen.good, seen.slowest);
+fn print_calls(seen: &CallStats) {
+    println!("  {} calls, none failed, the slowest took {:.0?}", seen.successes, seen.slowest);
 }
 
 fn check(plaintext: &[u8]) -> Result {

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::admin::Admin;
 use crate::config::{Config, grant, next_role};
 use crate::node::{Launch, Node};
-use crate::process::storage_folder;
+use crate::process::storage_directory;
 use crate::tls::Authority;
 use crate::{Result, eventually, fail, free_port, install};
 
@@ -19,8 +19,9 @@ pub(crate) const ROOT: &str = "lab-root";
 
 /// An OpenBao server in development mode: in memory, unsealed and active, with an audit log.
 ///
-/// It listens with TLS at [`Node::address`] and without at [`DevNode::http`]. A restart loses all
-/// data; for a node with persistent storage, start a [`Cluster`](crate::Cluster) with one node.
+/// The server listens with TLS at [`Node::address`], and without TLS at [`DevNode::http`]. A
+/// restart loses all data. For a node with persistent storage, start a [`Cluster`](crate::Cluster)
+/// with one node.
 #[derive(Debug)]
 pub struct DevNode {
     node: Node,
@@ -28,8 +29,8 @@ pub struct DevNode {
     authority: Arc<Authority>,
     admin: Admin,
     ca: PathBuf,
-    // Keep this field last, so that the folder is removed after the process has ended.
-    folder: tempfile::TempDir,
+    // Keep this field last, so that the directory is removed after the process has ended.
+    directory: tempfile::TempDir,
 }
 
 // === impl DevNode ===
@@ -55,14 +56,15 @@ impl DevNode {
 
     async fn try_start(listener: &str) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::bao).await??;
-        let folder = storage_folder("lab-dev-")?;
+        let directory = storage_directory("lab-dev-")?;
         let authority = Arc::new(Authority::new("lab")?);
-        let ca = folder.path().join("ca.pem");
+        let ca = directory.path().join("ca.pem");
         std::fs::write(&ca, authority.pem())?;
-        let files = authority.server()?.write(folder.path(), "server")?;
-        let (tls, plain) = (free_port()?, free_port()?);
+        let files = authority.server()?.write(directory.path(), "server")?;
+        let tls = free_port()?;
+        let plain = free_port()?;
 
-        let config = folder.path().join("server.hcl");
+        let config = directory.path().join("server.hcl");
         let text = format!(
             "{ALLOW_AUDIT}listener \"tcp\" {{\n  address = \"127.0.0.1:{tls}\"\n  \
              tls_cert_file = {:?}\n  tls_key_file = {:?}\n  {listener}\n}}\n",
@@ -78,20 +80,21 @@ impl DevNode {
             format!("-dev-listen-address=127.0.0.1:{plain}"),
             format!("-config={}", config.display()),
         ];
-        let log = folder.path().join("dev.log");
-        let launch = Launch { program, args: args.into(), folder: folder.path().to_owned(), log };
+        let log = directory.path().join("dev.log");
+        let launch =
+            Launch { program, args: args.into(), directory: directory.path().to_owned(), log };
         let mut node = Node::new("dev", format!("https://127.0.0.1:{tls}"), launch, &authority)?;
         node.set_root_token(ROOT);
         let admin = node.admin().clone();
         let http = format!("http://127.0.0.1:{plain}");
-        let dev = Self { node, http, authority, admin, ca, folder };
+        let dev = Self { node, http, authority, admin, ca, directory };
         dev.wait_until_up().await?;
         Ok(dev)
     }
 
     async fn wait_until_up(&self) -> Result {
         self.node.start_sealed().await?;
-        // The node answers before it has created the root token.
+        // The node responds before it has created the root token.
         let log = || async {
             let log = self.node.log();
             let key = log.lines().rev().find_map(|line| line.strip_prefix("Unseal Key: "));
@@ -126,7 +129,7 @@ impl DevNode {
         &self.authority
     }
 
-    /// The certificate file of that authority.
+    /// The certificate file of the certificate authority.
     pub fn ca_file(&self) -> &std::path::Path {
         &self.ca
     }
@@ -140,11 +143,11 @@ impl DevNode {
         Ok(())
     }
 
-    /// Returns a daemon configuration for these keys, with TLS and its own AppRole with the
-    /// smallest policy.
+    /// Returns a daemon configuration for these keys, with TLS and its own AppRole with the minimal
+    /// policy.
     pub async fn config(&self, keys: &[&str]) -> Result<Config> {
         let addresses = [self.node.address().to_owned()];
-        grant(&self.admin, &next_role(), &addresses, &self.ca, self.folder.path(), keys).await
+        grant(&self.admin, &next_role(), &addresses, &self.ca, self.directory.path(), keys).await
     }
 }
 
@@ -156,10 +159,10 @@ impl Deref for DevNode {
     }
 }
 
-/// Lets OpenBao accept [`enable_audit`], as Vault does.
+/// The server setting that OpenBao requires for [`enable_audit`]. HashiCorp Vault does not need it.
 pub(crate) const ALLOW_AUDIT: &str = "unsafe_allow_api_audit_creation = true\n";
 
-/// Enables the audit log, which counts requests.
+/// Enables the audit log, which tests use to count requests.
 pub(crate) async fn enable_audit(admin: &Admin) -> Result {
     let options = json!({ "type": "file", "options": { "file_path": "audit.log" } });
     admin.write("sys/audit/lab", options).await.map(drop)

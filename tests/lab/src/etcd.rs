@@ -5,23 +5,23 @@ use std::process::Command;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::{Process, storage_folder};
+use crate::process::{Process, storage_directory};
 use crate::tls::{Authority, IdentityFiles, Validity};
-use crate::{Context, PATIENCE, Result, eventually, fail, free_port, install};
+use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
 mod client;
 
 pub use client::EtcdClient;
 
-/// A running etcd on loopback with its own temporary folder. It is killed when dropped.
+/// A running etcd on loopback with its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Etcd {
     process: Process,
     client: EtcdClient,
     endpoint: String,
     tls: Option<Tls>,
-    // Keep this field last, so that the folder is removed after the process has ended.
-    folder: tempfile::TempDir,
+    // Keep this field last, so that the directory is removed after the process has ended.
+    directory: tempfile::TempDir,
 }
 
 /// The files and the authority that a TLS client needs.
@@ -40,7 +40,7 @@ impl Etcd {
         Self::start_with(false, 2 << 30).await
     }
 
-    /// The same, with a limit for the size of its file in bytes.
+    /// Starts an etcd without TLS, and limits its database to `quota` bytes.
     pub async fn start_with_quota(quota: u64) -> Result<Self> {
         Self::start_with(false, quota).await
     }
@@ -64,15 +64,16 @@ impl Etcd {
 
     async fn try_start(with_tls: bool, quota: u64) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::etcd).await??;
-        let folder = storage_folder("lab-etcd-")?;
-        let tls = if with_tls { Some(Tls::make(folder.path())?) } else { None };
-        let (client_port, peer_port) = (free_port()?, free_port()?);
+        let directory = storage_directory("lab-etcd-")?;
+        let tls = if with_tls { Some(Tls::make(directory.path())?) } else { None };
+        let client_port = free_port()?;
+        let peer_port = free_port()?;
         let scheme = if with_tls { "https" } else { "http" };
         let endpoint = format!("{scheme}://127.0.0.1:{client_port}");
         let peer = format!("http://127.0.0.1:{peer_port}");
 
         let mut command = Command::new(program);
-        command.arg(format!("--data-dir={}", folder.path().join("data").display()));
+        command.arg(format!("--data-dir={}", directory.path().join("data").display()));
         command.arg(format!("--listen-client-urls={endpoint}"));
         command.arg(format!("--advertise-client-urls={endpoint}"));
         command.arg(format!("--listen-peer-urls={peer}"));
@@ -83,7 +84,7 @@ impl Etcd {
         // fails.
         command.arg("--enable-grpc-gateway=false");
         if with_tls {
-            let file = |name: &str| folder.path().join(name).display().to_string();
+            let file = |name: &str| directory.path().join(name).display().to_string();
             command.arg(format!("--cert-file={}", file("server.pem")));
             command.arg(format!("--key-file={}", file("server-key.pem")));
             command.arg(format!("--trusted-ca-file={}", file("ca.pem")));
@@ -95,15 +96,15 @@ impl Etcd {
                 command.env_remove(&name);
             }
         }
-        let process = Process::spawn("etcd", command, &folder.path().join("etcd.log"))?;
+        let process = Process::spawn("etcd", command, &directory.path().join("etcd.log"))?;
         let client = EtcdClient::new(channel(&endpoint, tls.as_ref())?);
-        let etcd = Self { process, client, endpoint, tls, folder };
+        let etcd = Self { process, client, endpoint, tls, directory };
         etcd.wait_until_up().await?;
         Ok(etcd)
     }
 
     async fn wait_until_up(&self) -> Result {
-        let up = eventually("etcd answers", PATIENCE, || async {
+        let up = eventually("etcd responds", WAIT_TIMEOUT, || async {
             if self.process.exited().is_some() {
                 return Ok(Some(false));
             }
@@ -137,14 +138,14 @@ impl Etcd {
         options
     }
 
-    /// The authority of the certificates, if TLS is enabled.
+    /// The authority that signed the certificates, if TLS is enabled.
     pub fn ca(&self) -> Option<&Authority> {
         self.tls.as_ref().map(|tls| &tls.authority)
     }
 
-    /// The temporary folder.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// The temporary directory.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Kills the process (SIGKILL).
@@ -156,13 +157,13 @@ impl Etcd {
 // === impl Tls ===
 
 impl Tls {
-    fn make(folder: &Path) -> Result<Self> {
+    fn make(directory: &Path) -> Result<Self> {
         let authority = Authority::new("etcd-ca")?;
-        let ca = folder.join("ca.pem");
+        let ca = directory.join("ca.pem");
         std::fs::write(&ca, authority.pem())?;
-        authority.server()?.write(folder, "server")?;
+        authority.server()?.write(directory, "server")?;
         let client = authority.client("kube-apiserver-etcd-client", Validity::Now)?;
-        let client = client.write(folder, "client")?;
+        let client = client.write(directory, "client")?;
         Ok(Self { authority, ca, client })
     }
 }
@@ -180,7 +181,8 @@ fn channel(endpoint: &str, tls: Option<&Tls>) -> Result<Channel> {
     let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
     let address = endpoint.trim_start_matches("https://").to_owned();
     let dial = tower::service_fn(move |_: http::Uri| {
-        let (connector, address) = (connector.clone(), address.clone());
+        let connector = connector.clone();
+        let address = address.clone();
         async move {
             let stream = tokio::net::TcpStream::connect(&address).await?;
             let name = rustls::pki_types::ServerName::from(std::net::Ipv4Addr::LOCALHOST);

@@ -1,4 +1,4 @@
-//! A fake Vault with scripted answers, such as errors that are hard to provoke on a real server.
+//! A fake Vault with scripted responses, such as errors that are hard to provoke on a real server.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use crate::Result;
 use crate::http_server::{Hangup, HttpServer};
 use crate::tls::Authority;
 
-/// A fake Vault: an HTTP server with scripted answers.
+/// A fake Vault: an HTTP server with scripted responses.
 #[derive(Debug)]
 pub struct FakeVault {
     server: HttpServer,
@@ -20,9 +20,9 @@ pub struct FakeVault {
     state: Arc<Mutex<State>>,
 }
 
-/// A scripted answer.
+/// A scripted response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct FakeResponse {
     status: u16,
     headers: Vec<(String, String)>,
     body: Bytes,
@@ -31,16 +31,16 @@ pub struct Answer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The beginnings of paths, with their answers.
-    scripts: Vec<(String, VecDeque<Answer>)>,
+    /// Path prefixes, each with its scripted responses.
+    scripts: Vec<(String, VecDeque<FakeResponse>)>,
     requests: usize,
 }
 
 // === impl FakeVault ===
 
 impl FakeVault {
-    /// Starts a server without TLS. By default it answers `sys/health` like an active node, and
-    /// everything else with 404.
+    /// Starts a server without TLS. By default, it responds to `sys/health` like an active node,
+    /// and to every other request with 404.
     pub async fn start() -> Result<Self> {
         Self::serve("http", None).await
     }
@@ -59,10 +59,10 @@ impl FakeVault {
         let state = Arc::new(Mutex::new(State::default()));
         let seen = Arc::clone(&state);
         let server =
-            HttpServer::start(tls, move |request| answer(Arc::clone(&seen), request)).await?;
+            HttpServer::start(tls, move |request| respond(Arc::clone(&seen), request)).await?;
         let fake = Self { server, scheme, state };
         let health = json!({ "initialized": true, "sealed": false, "standby": false });
-        fake.on("sys/health", Answer::json(200, health));
+        fake.on("sys/health", FakeResponse::json(200, health));
         Ok(fake)
     }
 
@@ -71,15 +71,16 @@ impl FakeVault {
         format!("{}://{}", self.scheme, self.server.address())
     }
 
-    /// Sets the answer to all requests whose path after `/v1/` starts with `path`. The most recent one
-    /// counts.
-    pub fn on(&self, path: &str, answer: Answer) {
-        self.script(path, [answer]);
+    /// Sets the response to all requests whose path after `/v1/` starts with `path`. If several
+    /// prefixes match, the most recently added one wins.
+    pub fn on(&self, path: &str, scripted: FakeResponse) {
+        self.script(path, [scripted]);
     }
 
-    /// Like [`FakeVault::on`], with several answers in turn. The last one is repeated.
-    pub fn script(&self, path: &str, answers: impl IntoIterator<Item = Answer>) {
-        let script = (path.to_owned(), answers.into_iter().collect());
+    /// Like [`FakeVault::on`], but returns several responses in order. The last response is
+    /// repeated.
+    pub fn script(&self, path: &str, responses: impl IntoIterator<Item = FakeResponse>) {
+        let script = (path.to_owned(), responses.into_iter().collect());
         lock(&self.state).scripts.insert(0, script);
     }
 
@@ -89,49 +90,49 @@ impl FakeVault {
     }
 }
 
-async fn answer(
+async fn respond(
     state: Arc<Mutex<State>>,
     request: Request<Bytes>,
 ) -> Result<Response<Full<Bytes>>, Hangup> {
-    let answer = {
+    let scripted = {
         let mut state = lock(&state);
         state.requests += 1;
         let path = request.uri().path().trim_start_matches("/v1/");
         let script = state.scripts.iter_mut().find(|(start, _)| path.starts_with(start));
-        script.and_then(|(_, answers)| match answers.len() {
-            1 => answers.front().cloned(),
-            _ => answers.pop_front(),
+        script.and_then(|(_, responses)| match responses.len() {
+            1 => responses.front().cloned(),
+            _ => responses.pop_front(),
         })
     };
-    let answer = answer.unwrap_or_else(|| Answer::json(404, json!({ "errors": [] })));
-    if !answer.is_sent {
+    let scripted = scripted.unwrap_or_else(|| FakeResponse::json(404, json!({ "errors": [] })));
+    if !scripted.is_sent {
         std::future::pending().await
     }
-    let mut response = Response::builder().status(answer.status);
-    for (name, value) in &answer.headers {
+    let mut response = Response::builder().status(scripted.status);
+    for (name, value) in &scripted.headers {
         response = response.header(name, value);
     }
-    response.body(Full::new(answer.body)).map_err(|_| Hangup)
+    response.body(Full::new(scripted.body)).map_err(|_| Hangup)
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-// === impl Answer ===
+// === impl FakeResponse ===
 
-impl Answer {
-    /// An answer with a JSON body.
+impl FakeResponse {
+    /// A response with a JSON body.
     pub fn json(status: u16, body: Value) -> Self {
         Self::raw(status, body.to_string()).header("Content-Type", "application/json")
     }
 
-    /// An answer with any body.
+    /// A response with any body.
     pub fn raw(status: u16, body: impl Into<Bytes>) -> Self {
         Self { status, headers: Vec::new(), body: body.into(), is_sent: true }
     }
 
-    /// Never answers; the connection stays open.
+    /// Sends no response and keeps the connection open.
     pub fn hang() -> Self {
         Self { is_sent: false, ..Self::raw(200, "") }
     }

@@ -14,8 +14,8 @@ use crate::{Context, Result, eventually};
 
 mod connection;
 
-/// A fault proxy between the daemon and a node. It stops when dropped. Every change takes effect at
-/// once, also for open connections.
+/// A fault proxy between the daemon and a node. It stops when dropped. Every change takes effect
+/// immediately, including on open connections.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
@@ -32,7 +32,7 @@ pub enum Gate {
     Open,
     /// The listener is closed: new connections are refused, open ones are reset.
     Refuse,
-    /// New connections are accepted and reset at once; open ones are reset.
+    /// New connections are accepted and reset immediately; open ones are reset.
     Reset,
     /// Connection attempts time out, as with a host that is down. Open connections continue.
     Unreachable,
@@ -75,9 +75,9 @@ impl FaultProxy {
         Self::start_at((Ipv4Addr::LOCALHOST, crate::free_port()?).into(), target).await
     }
 
-    /// Starts a proxy that listens at `address`, and uses the same IP address to connect to `target`.
-    /// Every address in 127.0.0.0/8 works, so that one host name can have several addresses with the
-    /// same port. Port 0 selects a free port.
+    /// Starts a proxy that listens at `address`, and uses the same IP address to connect to
+    /// `target`. Every address in 127.0.0.0/8 works, so that one host name can have several
+    /// addresses with the same port. Port 0 selects a free port.
     pub async fn start_at(address: SocketAddr, target: &str) -> Result<Self> {
         let target = target.split("://").last().unwrap_or(target).trim_end_matches('/').to_owned();
         let listener = bind(address).await?;
@@ -119,12 +119,12 @@ impl FaultProxy {
         .await
     }
 
-    /// Sets how requests are handled.
+    /// Sets the fault for data that flows from the client to the node.
     pub fn to_node(&self, flow: Flow) {
         self.change(|plan| plan.to_node = flow);
     }
 
-    /// Sets how answers are handled.
+    /// Sets the fault for data that flows from the node to the client.
     pub fn to_client(&self, flow: Flow) {
         self.change(|plan| plan.to_client = flow);
     }
@@ -145,13 +145,13 @@ impl FaultProxy {
         self.to_node(Flow::Blackhole);
     }
 
-    /// Delays answers.
+    /// Delays responses.
     pub fn delay(&self, by: Duration) {
         self.to_client(Flow::Delay(by));
     }
 
-    /// Resets each connection after this many more bytes of answers.
-    pub fn cut_answers_after(&self, bytes: usize) {
+    /// Resets each connection after this many more response bytes.
+    pub fn reset_after_response_bytes(&self, bytes: usize) {
         self.to_client(Flow::CutAfter(bytes));
     }
 
@@ -173,7 +173,7 @@ impl FaultProxy {
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpListener> {
-    // tokio sets SO_REUSEADDR, so the same port can be bound again at once.
+    // tokio sets SO_REUSEADDR, so the same port can be bound again immediately.
     TcpListener::bind(address).await.context(address)
 }
 

@@ -31,11 +31,11 @@ pub enum Filter {
     /// Requests are not modified.
     #[default]
     None,
-    /// `sys/health` is answered with 403, as a firewall may do.
+    /// `sys/health` is rejected with 403, as a firewall might do.
     NoHealth,
     /// Transit batch requests are rejected, as with `allowed_parameters` in a policy.
     NoBatches,
-    /// Encrypt requests get a wrong plaintext.
+    /// The plaintext in encrypt requests is replaced with zeros.
     Corrupt,
 }
 
@@ -82,7 +82,7 @@ impl Gateway {
         let tls = authority.server()?.server_config()?;
         let server = HttpServer::start(Some(tls), move |request| {
             let route = route.clone();
-            async move { route.answer(request).await.map_err(|_| Hangup) }
+            async move { route.forward(request).await.map_err(|_| Hangup) }
         });
         Ok(Self { server: server.await?, filter, _health_checks: health_checks })
     }
@@ -92,7 +92,7 @@ impl Gateway {
         format!("https://{}", self.server.address())
     }
 
-    /// Sets how further requests are modified.
+    /// Sets how subsequent requests are modified.
     pub fn set(&self, filter: Filter) {
         *self.filter.lock().unwrap_or_else(PoisonError::into_inner) = filter;
     }
@@ -117,7 +117,7 @@ impl Route {
         })
     }
 
-    async fn answer(&self, request: Request<Bytes>) -> Result<Response<Full<Bytes>>> {
+    async fn forward(&self, request: Request<Bytes>) -> Result<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let filter = *self.filter.lock().unwrap_or_else(PoisonError::into_inner);
@@ -144,17 +144,18 @@ impl Route {
         headers.remove(http::header::HOST);
         headers.remove(http::header::CONTENT_LENGTH);
         let request = self.http.request(head.method, format!("{node}{path}"));
-        let answer = request.headers(headers).body(body).send().await?;
-        let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
-        reply(status, &headers, answer.bytes().await?)
+        let upstream = request.headers(headers).body(body).send().await?;
+        let status = upstream.status().as_u16();
+        let headers = upstream.headers().clone();
+        reply(status, &headers, upstream.bytes().await?)
     }
 
-    /// Stores the index of the active node in `next`, or one that is too high.
+    /// Stores the index of the active node in `next`, or an out-of-range index if there is none.
     async fn find_leader(&self) {
         let mut leader = usize::MAX;
         for (index, node) in self.nodes.iter().enumerate() {
             let health = self.http.get(format!("{node}/v1/sys/health")).timeout(HEALTH_CHECK);
-            if health.send().await.is_ok_and(|answer| answer.status() == 200) {
+            if health.send().await.is_ok_and(|upstream| upstream.status() == 200) {
                 leader = index;
                 break;
             }

@@ -24,7 +24,7 @@ pub(crate) struct HttpServer {
     _task: JoinSet<()>,
 }
 
-/// Returned by a handler to close the connection without an answer.
+/// Returned by a handler to close the connection without a response.
 #[derive(Debug)]
 pub(crate) struct Hangup;
 

@@ -14,12 +14,12 @@ use crate::{Result, fail};
 /// kube-apiserver's deadline for a call.
 pub const APISERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The default deadline for a call. It is generous, so that a busy machine does not fail a test that is about
-/// something else.
+/// The default deadline for a call. It is generous so that a busy machine does not fail tests that
+/// are unrelated to timing.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client of a KMS plugin. It connects at the first call and reconnects after errors. Clones
-/// share the connection; [`Kms::fresh`] opens another one.
+/// A client of a KMS plugin. It connects on the first call and reconnects after errors. Clones
+/// share the connection; [`Kms::with_new_connection`] opens another one.
 #[derive(Debug, Clone)]
 pub struct Kms {
     socket: PathBuf,
@@ -54,8 +54,9 @@ impl Kms {
         self
     }
 
-    /// Sets kube-apiserver's deadline. Use it where the deadline is the subject of the test: calls must succeed
-    /// in time despite a fault, or the daemon waits for Vault until the deadline and then reports why.
+    /// Sets kube-apiserver's 3-second deadline. Use it only when the deadline is the subject of the
+    /// test: either calls must succeed in time despite a fault, or the daemon must wait for Vault
+    /// until the deadline and then report the cause.
     #[must_use]
     pub fn with_apiserver_deadline(self) -> Self {
         self.timeout(APISERVER_TIMEOUT)
@@ -65,12 +66,12 @@ impl Kms {
     #[must_use]
     pub fn authority(mut self, authority: &str) -> Self {
         authority.clone_into(&mut self.authority);
-        self.fresh()
+        self.with_new_connection()
     }
 
     /// Returns the same client with a new connection.
     #[must_use]
-    pub fn fresh(&self) -> Self {
+    pub fn with_new_connection(&self) -> Self {
         Self { channel: channel(&self.socket, &self.authority), ..self.clone() }
     }
 
@@ -116,20 +117,20 @@ impl V1 {
         self.client().version(request).await.map(tonic::Response::into_inner)
     }
 
-    /// Encrypts.
+    /// Calls `Encrypt`.
     pub async fn encrypt(&self, plain: &[u8]) -> Result<Vec<u8>, Status> {
         let message =
             v1beta1::EncryptRequest { version: "v1beta1".to_owned(), plain: plain.to_vec() };
-        let answer = self.client().encrypt(self.0.request(message)).await?;
-        Ok(answer.into_inner().cipher)
+        let response = self.client().encrypt(self.0.request(message)).await?;
+        Ok(response.into_inner().cipher)
     }
 
-    /// Decrypts.
+    /// Calls `Decrypt`, and returns the plaintext.
     pub async fn decrypt(&self, cipher: &[u8]) -> Result<Vec<u8>, Status> {
         let message =
             v1beta1::DecryptRequest { version: "v1beta1".to_owned(), cipher: cipher.to_vec() };
-        let answer = self.client().decrypt(self.0.request(message)).await?;
-        Ok(answer.into_inner().plain)
+        let response = self.client().decrypt(self.0.request(message)).await?;
+        Ok(response.into_inner().plain)
     }
 
     fn client(
@@ -148,18 +149,18 @@ impl V2 {
         self.client().status(request).await.map(tonic::Response::into_inner)
     }
 
-    /// Encrypts.
+    /// Calls `Encrypt`.
     pub async fn encrypt(
         &self,
         plaintext: &[u8],
         uid: &str,
     ) -> Result<v2::EncryptResponse, Status> {
         let message = v2::EncryptRequest { plaintext: plaintext.to_vec(), uid: uid.to_owned() };
-        let answer = self.client().encrypt(self.0.request(message)).await?;
-        Ok(answer.into_inner())
+        let response = self.client().encrypt(self.0.request(message)).await?;
+        Ok(response.into_inner())
     }
 
-    /// Decrypts an answer of [`V2::encrypt`].
+    /// Calls `Decrypt` with a response from [`V2::encrypt`].
     pub async fn decrypt(&self, made: &v2::EncryptResponse, uid: &str) -> Result<Vec<u8>, Status> {
         self.decrypt_request(v2::DecryptRequest {
             ciphertext: made.ciphertext.clone(),
@@ -170,13 +171,13 @@ impl V2 {
         .await
     }
 
-    /// Sends any `DecryptRequest`.
+    /// Sends an arbitrary `DecryptRequest`.
     pub async fn decrypt_request(&self, message: v2::DecryptRequest) -> Result<Vec<u8>, Status> {
-        let answer = self.client().decrypt(self.0.request(message)).await?;
-        Ok(answer.into_inner().plaintext)
+        let response = self.client().decrypt(self.0.request(message)).await?;
+        Ok(response.into_inner().plaintext)
     }
 
-    /// Waits until `Status` reports `ok`, and returns it.
+    /// Waits until `Status` reports `ok`, and returns that response.
     pub async fn wait_ok(&self, within: Duration) -> Result<v2::StatusResponse> {
         crate::eventually("KMS v2 Status reports ok", within, || async {
             let status = self.status().await?;
@@ -188,15 +189,16 @@ impl V2 {
         .await
     }
 
-    /// Waits until `Status` reports `ok` with another key_id than `than`, and returns it.
-    pub async fn wait_other_key_id(
+    /// Waits until `Status` reports `ok` with a key_id other than `previous`, and returns that
+    /// response.
+    pub async fn wait_key_id_change(
         &self,
-        than: &str,
+        previous: &str,
         within: Duration,
     ) -> Result<v2::StatusResponse> {
         crate::eventually("KMS v2 Status reports another key_id", within, || async {
             let status = self.status().await?;
-            Ok((status.healthz == "ok" && status.key_id != than).then_some(status))
+            Ok((status.healthz == "ok" && status.key_id != previous).then_some(status))
         })
         .await
     }

@@ -12,22 +12,22 @@ use rcgen::KeyPair;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::process::{Process, temporary_folder};
+use crate::process::{Process, temporary_directory};
 use crate::tls::{Validity, replace_file};
 use crate::{Authority, Context, Etcd, Result, eventually, fail, install, kms};
 
-/// The time limit for a start, and for a reload, which a kube-apiserver of Kubernetes begins after
-/// up to a minute.
+/// The timeout for a start or a reload. An unmodified kube-apiserver can take up to a minute to
+/// begin a reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 
 const LOADED: &str = "Loaded new kms encryption config content";
 const REJECTED: &str = "error processing encryption config file";
 
-/// Begins the last line of each EncryptionConfiguration. A number follows, because kube-apiserver loads
-/// a file again only if it has changed.
+/// The prefix of the last line of each EncryptionConfiguration. A counter follows it, because
+/// kube-apiserver reloads a file only if its content has changed.
 const CHANGE: &str = "# change ";
 
-/// The flags of every kube-apiserver. Relative names are files in its folder.
+/// The flags of every kube-apiserver. Relative names are files in its directory.
 const FLAGS: &[&str] = &[
     "--authorization-mode=RBAC",
     "--client-ca-file=../ca.pem",
@@ -45,11 +45,11 @@ const FLAGS: &[&str] = &[
     "--vmodule=controller=2", // logs LOADED
 ];
 
-/// Sets the host name, by which the kube-apiservers tell each other apart, and starts `$@`.
+/// Sets the host name, which identifies each kube-apiserver, and starts `$@`.
 const ON_HOST: &str = r#"hostname "$0" && exec "$@""#;
 
-/// Running kube-apiservers. The methods select one by its index, and panic if it does not exist.
-/// They need [`crate::network`].
+/// A set of running kube-apiservers. Methods select a server by its index, and panic if the index
+/// is out of range. The servers must run in a network namespace; see [`crate::network`].
 #[derive(Debug)]
 pub struct Kubernetes {
     program: PathBuf,
@@ -59,11 +59,11 @@ pub struct Kubernetes {
     change: AtomicUsize,
     /// A stopped kube-apiserver is `None`.
     servers: Vec<Mutex<Option<Process>>>,
-    // Keep this field last, so that the folder is removed after the processes have ended.
-    folder: tempfile::TempDir,
+    // Keep this field last, so that the directory is removed after the processes have ended.
+    directory: tempfile::TempDir,
 }
 
-/// The text of an EncryptionConfiguration. `entries` has the form `resources: providers | …`, in
+/// Generates an EncryptionConfiguration. `entries` has the form `resources: providers | …`, in
 /// which `V1` and `V2` are KMS providers for the plugin at `socket`, and `PLAIN` is `identity`.
 pub fn encryption_config(entries: &str, socket: &Path) -> String {
     let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
@@ -91,15 +91,16 @@ impl Kubernetes {
     pub async fn start(etcd: &Etcd, count: usize, encryption: &str) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::kube_apiserver).await??;
         let program = program.context("there is no kube-apiserver")?;
-        let folder = temporary_folder("kube-apiserver-")?;
-        let (key, authority) = (KeyPair::generate()?, Authority::new("kubernetes-ca")?);
-        let file = |name: &str| folder.path().join(name);
+        let directory = temporary_directory("kube-apiserver-")?;
+        let key = KeyPair::generate()?;
+        let authority = Authority::new("kubernetes-ca")?;
+        let file = |name: &str| directory.path().join(name);
         std::fs::write(file("ca.pem"), authority.pem())?;
         std::fs::write(file("sa.key"), key.serialize_pem())?;
         std::fs::write(file("sa.pub"), key.public_key_pem())?;
         let addresses: Vec<_> = (0..count).map(ip).collect();
         let names: Vec<_> = addresses.iter().map(String::as_str).collect();
-        authority.server_for(&names, Validity::Now)?.write(folder.path(), "server")?;
+        authority.server_for(&names, Validity::Now)?.write(directory.path(), "server")?;
         let administrator = authority.administrator()?;
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(authority.client_config_as(&administrator)?)
@@ -130,7 +131,7 @@ impl Kubernetes {
         let etcd = etcd.endpoint().to_owned();
         let servers = (0..count).map(|_| Mutex::default()).collect();
         let change = AtomicUsize::default();
-        let kubernetes = Self { program, etcd, http, change, servers, folder };
+        let kubernetes = Self { program, etcd, http, change, servers, directory };
         for n in 0..count {
             std::fs::create_dir(kubernetes.file(n, ""))?;
             replace_file(&kubernetes.file(n, "encryption.yaml"), &kubernetes.numbered(encryption))?;
@@ -143,7 +144,7 @@ impl Kubernetes {
         Ok(kubernetes)
     }
 
-    /// Waits until the EndpointSlice lists this number of kube-apiservers, which may take 15 seconds.
+    /// Waits until the EndpointSlice lists `count` kube-apiservers, which may take 15 seconds.
     pub async fn wait_listed(&self, count: usize) -> Result {
         let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
         eventually("the EndpointSlice is up to date", RELOAD_TIMEOUT, || async {
@@ -193,8 +194,8 @@ impl Kubernetes {
         *self.process(n) = None;
     }
 
-    /// Makes `source` appear at `target` for one kube-apiserver only, until it restarts. This gives its node a
-    /// different daemon behind the same socket path.
+    /// Makes `source` appear at `target` for one kube-apiserver only, until it restarts. This gives
+    /// its node a different daemon behind the same socket path.
     pub async fn mount_on_node(&self, n: usize, source: &Path, target: &Path) -> Result {
         let pid = self.process(n).as_ref().context("it was stopped")?.pid();
         let mut command = Command::new("nsenter");
@@ -203,16 +204,17 @@ impl Kubernetes {
         crate::network::run(command).await
     }
 
-    /// Suspends (`STOP`) or continues (`CONT`) a kube-apiserver.
+    /// Suspends (`STOP`) or resumes (`CONT`) a kube-apiserver.
     pub fn signal(&self, n: usize, signal: Signal) -> Result {
         self.process(n).as_ref().context("it was stopped")?.signal(signal)
     }
 
-    /// Gives a kube-apiserver another EncryptionConfiguration, and waits until it uses it. The objects
-    /// stay in its memory, but no data keys.
+    /// Replaces the EncryptionConfiguration of one kube-apiserver, and waits until it has been
+    /// loaded. The server keeps its cached objects, but drops its cached data encryption keys
+    /// (DEKs).
     ///
     /// # Errors
-    /// When it rejects the configuration.
+    /// Fails if the kube-apiserver rejects the configuration.
     pub async fn configure(&self, n: usize, encryption: &str) -> Result {
         if std::fs::read_to_string(self.file(n, "encryption.yaml"))? == self.numbered(encryption) {
             self.change.fetch_add(1, Ordering::Relaxed);
@@ -228,7 +230,8 @@ impl Kubernetes {
         let count = |what| self.log(n).matches(what).count();
         let loaded = count(LOADED);
         replace_file(&self.file(n, "encryption.yaml"), &self.numbered(encryption))?;
-        // An invalid file is rejected again and again. The next line may still be about the last one.
+        // kube-apiserver rejects an invalid file repeatedly, so the next log line may still refer
+        // to the previous file.
         let rejected = count(REJECTED) + 1;
         let is_loaded =
             eventually("the EncryptionConfiguration is loaded", RELOAD_TIMEOUT, || async {
@@ -252,8 +255,9 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Lets every kube-apiserver ask its plugins for the current key, which it does only once a minute
-    /// otherwise. It also decrypts data keys again.
+    /// Makes every kube-apiserver reload its EncryptionConfiguration. Each then fetches the current
+    /// key_id from its plugins, which it otherwise does only once a minute, and drops its cached
+    /// DEKs.
     pub async fn reload_encryption_config(&self) -> Result {
         self.change.fetch_add(1, Ordering::Relaxed);
         for n in 0..self.servers.len() {
@@ -264,14 +268,14 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Waits until the plugin no longer encrypts with `key_id`. Then every kube-apiserver asks for the
-    /// new key.
+    /// Waits until the plugin no longer encrypts with `key_id`, and then makes every kube-apiserver
+    /// fetch the new key_id.
     pub async fn reload_after_rotation(&self, plugin: &kms::V2, key_id: &str) -> Result {
-        plugin.wait_other_key_id(key_id, RELOAD_TIMEOUT).await?;
+        plugin.wait_key_id_change(key_id, RELOAD_TIMEOUT).await?;
         self.reload_encryption_config().await
     }
 
-    /// Sends a request. Returns the status code and the answer.
+    /// Sends a request. Returns the status code and the response.
     pub async fn send(
         &self,
         n: usize,
@@ -286,34 +290,37 @@ impl Kubernetes {
         let request = request.header("Content-Type", kind).header("Accept", "application/json");
         let request = if body.is_null() { request } else { request.body(body.to_string()) };
         let reply = request.send().await?;
-        let (code, body) = (reply.status().as_u16(), reply.text().await?);
-        // Health checks answer with text.
+        let code = reply.status().as_u16();
+        let body = reply.text().await?;
+        // Health checks return plain text.
         Ok((code, serde_json::from_str(&body).unwrap_or(Value::String(body))))
     }
 
     /// Sends a request that must succeed.
     pub async fn call(&self, n: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
         match self.send(n, method, path, body).await? {
-            (200..300, answer) => Ok(answer),
-            (code, answer) => {
-                let why =
-                    answer["message"].as_str().map_or_else(|| answer.to_string(), str::to_owned);
+            (200..300, response) => Ok(response),
+            (code, response) => {
+                let why = response["message"]
+                    .as_str()
+                    .map_or_else(|| response.to_string(), str::to_owned);
                 fail!("{method} {path} at {}: {code}: {why}", self.address(n))
             }
         }
     }
 
-    /// Reads something, which must succeed. An object comes from etcd.
+    /// Sends a GET request that must succeed. kube-apiserver reads a single object from etcd, not
+    /// from its cache.
     pub async fn get(&self, n: usize, path: &str) -> Result<Value> {
         self.call(n, "GET", path, &Value::Null).await
     }
 
     /// A kubeconfig for the first kube-apiserver, with the certificate of an administrator.
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.path().join("kubeconfig.yaml")
+        self.directory.path().join("kubeconfig.yaml")
     }
 
-    /// The EncryptionConfiguration of a kube-apiserver.
+    /// The path of a kube-apiserver's EncryptionConfiguration.
     pub fn encryption_file(&self, n: usize) -> PathBuf {
         self.file(n, "encryption.yaml")
     }
@@ -328,13 +335,13 @@ impl Kubernetes {
         self.servers.len()
     }
 
-    /// What a kube-apiserver has logged.
+    /// The log of a kube-apiserver.
     pub fn log(&self, n: usize) -> String {
         std::fs::read_to_string(self.file(n, "log")).unwrap_or_default()
     }
 
     fn file(&self, n: usize, name: &str) -> PathBuf {
-        self.folder.path().join(format!("node-{n}")).join(name)
+        self.directory.path().join(format!("node-{n}")).join(name)
     }
 
     fn process(&self, n: usize) -> std::sync::MutexGuard<'_, Option<Process>> {

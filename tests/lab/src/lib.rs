@@ -1,7 +1,7 @@
-//! Test support: starts real OpenBao clusters, etcd and kube-apiservers, and injects network faults.
-//! The tests, the benches and the demo use it.
+//! Test support that starts real OpenBao clusters, etcd and kube-apiservers, and injects network
+//! faults. The integration tests, the benchmarks and the demo use it.
 //!
-//! | purpose | items |
+//! | Purpose | Items |
 //! |---|---|
 //! | a real OpenBao server or raft cluster | [`DevNode`], [`Cluster`], [`Node`] |
 //! | its API: keys, policies, tokens, roles | [`Admin`], [`policy_for`] |
@@ -11,23 +11,24 @@
 //! | network faults, a load balancer | [`FaultProxy`], [`Gateway`] |
 //! | a real nginx or HAProxy | [`ReverseProxy`] |
 //! | signed tokens, a fake TokenReview API | [`TokenIssuer`], [`FakeTokenReview`] |
-//! | a fake Vault with scripted answers | [`FakeVault`] |
+//! | a fake Vault with scripted responses | [`FakeVault`] |
 //! | the daemon under test | [`Daemon`], [`Config`] |
 //! | a KMS client | [`Kms`] |
 //! | concurrent callers | [`Callers`] |
 //! | fault injection under load | [`chaos`] |
 //! | a control plane with modeled kube-apiservers | [`ControlPlane`] |
 //! | sequences of faults that could lose Secrets | [`sequences`] |
-//! | migrations to another key, version, Vault, API or plugin | [`moves`], [`OtherPlugin`] |
+//! | migrations to another key, version, Vault, API or plugin | [`migration`], [`OtherPlugin`] |
 //! | a model of how kube-apiserver uses a KMS plugin | [`apiserver`] |
 //! | real kube-apiservers | [`Kubernetes`], [`with_kubernetes`] |
 //! | a whole cluster with many objects | [`Testbed`] |
-//! | real control-plane nodes of kubeadm | [`Machine`], [`Site`], [`with_machines`] |
+//! | real kubeadm control plane nodes | [`Machine`], [`Site`], [`with_machines`] |
 //! | a trace receiver | [`otlp`] |
-//! | polling with a deadline | [`eventually`], [`PATIENCE`] |
+//! | polling with a deadline | [`eventually`], [`WAIT_TIMEOUT`] |
 //!
-//! All servers listen on 127.0.0.1, or in a network namespace of the test, and store their data in temporary folders. They are stopped
-//! when their owner is dropped, and also when the test process is killed.
+//! All servers listen on 127.0.0.1, or in a network namespace of the test, and store their data in
+//! temporary directories. They are stopped when their owner is dropped, and also when the test
+//! process is killed.
 
 mod admin;
 pub mod apiserver;
@@ -48,7 +49,7 @@ pub mod install;
 pub mod kms;
 mod kubernetes;
 mod machine;
-pub mod moves;
+pub mod migration;
 pub mod network;
 mod node;
 mod other_plugin;
@@ -63,16 +64,18 @@ mod tls;
 mod tokens;
 mod wait;
 
-pub use self::admin::{Admin, AppRole, KeyInfo, Reply, policy_for, policy_for_mount};
-pub use self::callers::{Callers, Failure, Seen, Timed};
+pub use self::admin::{Admin, ApiResponse, AppRole, KeyInfo, policy_for, policy_for_mount};
+pub use self::callers::{CallStats, CallTiming, Callers, Failure};
 pub use self::cluster::{Cluster, ClusterBuilder};
 pub use self::config::Config;
-pub use self::control_plane::{ControlNode, ControlPlane};
-pub use self::daemon::{Daemon, DaemonBuilder, Footprint, REFUSED, RELOADED, sum_metric};
+pub use self::control_plane::{ControlPlane, ControlPlaneNode};
+pub use self::daemon::{
+    Daemon, DaemonBuilder, RELOAD_FAILED, RELOAD_SUCCEEDED, ResourceUsage, sum_metric,
+};
 pub use self::dev::DevNode;
 pub use self::error::{Context, Error, Result};
 pub use self::etcd::{Etcd, EtcdClient};
-pub use self::fake::{Answer, FakeVault};
+pub use self::fake::{FakeResponse, FakeVault};
 pub use self::fault::{FaultProxy, Flow, Gate};
 pub use self::gateway::{Filter, Gateway};
 pub use self::install::require_openbao;
@@ -80,15 +83,15 @@ pub use self::kms::Kms;
 pub use self::kubernetes::{Kubernetes, encryption_config};
 pub use self::machine::{Machine, Site};
 pub use self::network::{with_kubernetes, with_machines};
-pub use self::node::{Audited, Node};
+pub use self::node::{AuditEntry, Node};
 pub use self::other_plugin::OtherPlugin;
 pub use self::port::free_port;
 pub use self::prometheus::Prometheus;
 pub use self::reverse_proxy::ReverseProxy;
-pub use self::testbed::{Changes, ENCRYPTED, Testbed};
+pub use self::testbed::{Changes, ENCRYPTED_RESOURCES, Testbed};
 pub use self::tls::{Authority, Identity, IdentityFiles, Validity};
 pub use self::tokens::{FakeTokenReview, TokenIssuer};
-pub use self::wait::{PATIENCE, eventually};
+pub use self::wait::{WAIT_TIMEOUT, eventually};
 pub use rustix::process::Signal;
 
 /// The KMS and etcd protocols, generated from proto files.

@@ -1,4 +1,5 @@
-//! Machines with systemd, containerd and kubelet, on which kubeadm makes real control-plane nodes.
+//! Machines with systemd, containerd and kubelet, on which kubeadm sets up real control plane
+//! nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,13 +8,14 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use tokio::time::Instant;
 
-use crate::process::{Process, storage_folder};
+use crate::process::{Process, storage_directory};
 use crate::{Cluster, Context, FaultProxy, Gate, Result, eventually, fail, install};
 
-/// The time limit for a command. `enable` with several machines takes some minutes.
+/// The timeout for a command. `enable` with several machines takes some minutes.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// The names of all machines. `cluster.example` is the first one, and `kubernetes.example` is for a load balancer.
+/// The names of all machines. `cluster.example` is the first one, and `kubernetes.example` is for a
+/// load balancer.
 const HOSTS: &str = "10.9.0.11 cp1 cluster.example\n10.9.0.12 cp2\n10.9.0.13 cp3\n\
                      10.9.0.14 cp4\n10.9.0.1 kubernetes.example\n\
                      10.9.0.1 vault-0.example\n10.9.0.2 vault-1.example\n10.9.0.3 vault-2.example\n";
@@ -23,8 +25,8 @@ const ADMINISTRATOR_TOOLS: &str = r#"vault() { "$VAULT" "$@"; }
 kubeadm() { "$KUBEADM" "$@"; }
 envsubst() { "$ENVSUBST" "$@"; }"#;
 
-/// A machine. It has its own processes, disk and network, and this one's Debian. It needs
-/// [`crate::with_machines`].
+/// A lightweight machine with its own processes, disk and network, which runs the host's Debian
+/// installation. Use it inside [`crate::with_machines`].
 #[derive(Debug)]
 pub struct Machine {
     name: String,
@@ -32,30 +34,32 @@ pub struct Machine {
     programs: PathBuf,
     /// `unshare`, whose child is systemd. `None` if the machine is off.
     process: Option<Process>,
-    // Keep this field last, so that the folder is removed after the processes have ended.
+    // Keep this field last, so that the directory is removed after the processes have ended.
     disk: tempfile::TempDir,
 }
 
-/// Where machines run: a Vault that they reach as `https://vault-0.example:8200` to `vault-2.example`, and the
-/// package of the daemon.
+/// The environment that machines share: the daemon's package, and a Vault server that they reach as
+/// `https://vault-0.example:8200` through `vault-2.example`.
 #[derive(Debug)]
 pub struct Site {
     /// Vault, with one node.
     pub vault: Cluster,
     proxies: Vec<FaultProxy>,
     package: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 // === impl Machine ===
 
 impl Machine {
-    /// Boots the new machine `cp1` to `cp4`, with the address 10.9.0.11, and so on.
+    /// Boots a new machine. Numbers 1 to 4 give the host names `cp1` to `cp4`, and the addresses
+    /// 10.9.0.11 to 10.9.0.14.
     pub async fn boot(number: usize) -> Result<Self> {
         let programs = install::kubeadm().context("kubeadm is not installed")?;
-        let disk = storage_folder("lab-machine-")?;
+        let disk = storage_directory("lab-machine-")?;
         std::fs::write(disk.path().join("hosts"), HOSTS)?;
-        let (name, address) = (format!("cp{number}"), format!("10.9.0.{}", 10 + number));
+        let name = format!("cp{number}");
+        let address = format!("10.9.0.{}", 10 + number);
         let mut machine = Self { name, address, programs, process: None, disk };
         machine.start().await?;
         machine
@@ -64,7 +68,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Boots it again after [`Machine::power_cut`].
+    /// Boots the machine again after [`Machine::power_cut`].
     pub async fn start(&mut self) -> Result {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/kubeadm/node.sh");
         let mut command = Command::new(script);
@@ -78,15 +82,15 @@ impl Machine {
         booted.await.or_else(|error| fail!("{error}:\n{}", std::fs::read_to_string(&console)?))
     }
 
-    /// Ends all processes at once.
+    /// Simulates a power failure by killing all of the machine's processes.
     pub async fn power_cut(&mut self) -> Result {
         rustix::process::kill_process(self.systemd()?, Signal::KILL)?;
         let process = self.process.take().context("it is off")?;
         process.wait(Duration::from_secs(60)).await.map(drop)
     }
 
-    /// Unplugs its network cable, or plugs it in again.
-    pub async fn set_cut_off(&self, is_cut_off: bool) -> Result {
+    /// Disconnects the machine from the network, or reconnects it.
+    pub async fn set_disconnected(&self, is_cut_off: bool) -> Result {
         let state = if is_cut_off { "down" } else { "up" };
         let mut command = Command::new("ip");
         command.args(["link", "set", &self.name, state]);
@@ -100,7 +104,7 @@ impl Machine {
         child.context(format!("{} does not run", self.name))
     }
 
-    /// The command with which a person enters the machine.
+    /// Returns the command that opens a shell on the machine.
     pub fn shell(&self) -> Result<Vec<String>> {
         let pid = self.systemd()?.as_raw_nonzero().to_string();
         let words = ["nsenter", "--all", "--target", &pid, "env", "--ignore-environment"];
@@ -109,15 +113,15 @@ impl Machine {
         Ok(words.into_iter().chain(environment).chain(last).map(str::to_owned).collect())
     }
 
-    /// Where this machine sees a file of the other one. A socket works, too.
+    /// Returns the host path of a file or socket on the machine.
     pub fn path(&self, path: &str) -> Result<PathBuf> {
         Ok(format!("/proc/{}/root/{path}", self.systemd()?.as_raw_nonzero()).into())
     }
 
-    /// Runs commands as root, in the folder `/root`. Returns what they print.
+    /// Runs commands as root, in the directory `/root`. Returns their output.
     ///
     /// # Errors
-    /// When one of them fails.
+    /// Fails if any command fails.
     pub async fn run(&self, script: &str) -> Result<String> {
         match self.exit_code(script).await? {
             (0, output) => Ok(output),
@@ -125,7 +129,7 @@ impl Machine {
         }
     }
 
-    /// Like [`Machine::run`], and returns the exit code, too.
+    /// Like [`Machine::run`], but also returns the exit code.
     pub async fn exit_code(&self, script: &str) -> Result<(i32, String)> {
         let start = Instant::now();
         let (code, text) = self.output(script).await?;
@@ -144,7 +148,7 @@ impl Machine {
         Ok((output.status.code().unwrap_or(-1), text))
     }
 
-    /// Writes a file.
+    /// Writes a file on the machine.
     pub async fn write(&self, path: &str, text: &str) -> Result {
         self.run(&format!("cat >{path} <<'END OF FILE'\n{text}\nEND OF FILE")).await.map(drop)
     }
@@ -154,7 +158,8 @@ impl Machine {
         std::fs::copy(file, self.path(to)?).map(drop).context(format!("cannot copy it to {to}"))
     }
 
-    /// Packs `binary` as the daemon's OCI image, and loads it as `registry.example/vault-kms-proxy:VERSION`.
+    /// Packs `binary` as the daemon's OCI image, and loads it as
+    /// `registry.example/vault-kms-proxy:VERSION`.
     pub async fn load_image(&self, binary: impl AsRef<Path>) -> Result {
         let search_path = format!("{}:{}", install::umoci()?.display(), std::env::var("PATH")?);
         let mut command = Command::new(install::workspace().join(".ci/package"));
@@ -168,8 +173,8 @@ impl Machine {
         self.run(&format!("{import} image/*.oci.tar")).await.map(drop)
     }
 
-    /// Gives the machine a software TPM, and the libraries that systemd needs to use it. The TPM keeps its state across
-    /// power cuts. `kubeadm/tpm.sh` describes how a test controls it.
+    /// Gives the machine a software TPM, and the libraries that systemd needs to use it. The TPM
+    /// keeps its state across power cuts. `kubeadm/tpm.sh` describes how a test controls it.
     pub async fn add_tpm(&self) -> Result {
         self.add_packages(&install::swtpm()?).await?;
         self.copy(&install::workspace().join("tests/lab/kubeadm/tpm.sh"), "root/tpm.sh")?;
@@ -187,8 +192,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Waits until cloud-init has run the user data of [`Site::boot_with_cloud_init`]. Returns 0 if it succeeded, and
-    /// the output of its commands.
+    /// Waits until cloud-init has run the user data of [`Site::boot_with_cloud_init`]. Returns 0 if
+    /// it succeeded, and the output of its commands.
     pub async fn wait_for_cloud_init(&self) -> Result<(i32, String)> {
         self.exit_code("trap 'cat /var/log/cloud-init-output.log' EXIT; cloud-init status --wait")
             .await
@@ -210,7 +215,7 @@ impl Machine {
         self.start().await
     }
 
-    /// Makes it the first control-plane node of a cluster.
+    /// Initializes a cluster with this machine as its first control plane node.
     pub async fn init(&self) -> Result {
         let version = install::KUBEADM;
         let address = &self.address;
@@ -226,7 +231,7 @@ impl Machine {
         self.run("kubeadm init --config init.yaml --ignore-preflight-errors=all").await.map(drop)
     }
 
-    /// Adds it to the control plane of another machine.
+    /// Joins this machine to the control plane of `first`.
     pub async fn join(&self, first: &Self) -> Result {
         let key = "$(kubeadm init phase upload-certs --upload-certs 2>/dev/null | tail -n 1)";
         let token = "kubeadm token create --print-join-command 2>/dev/null --certificate-key";
@@ -244,10 +249,12 @@ impl Machine {
 // === impl Site ===
 
 impl Site {
-    /// Starts Vault, and packs this binary.
+    /// Starts Vault, and builds a package from `binary`.
     pub async fn start(binary: impl Into<PathBuf>) -> Result<Self> {
-        let (folder, binary) = (tempfile::tempdir()?, std::path::absolute(binary.into())?);
-        // One node has all three addresses. Three would take the processors that the machines need.
+        let directory = tempfile::tempdir()?;
+        let binary = std::path::absolute(binary.into())?;
+        // One node serves all three addresses. Three nodes would use CPU time that the machines
+        // need.
         let vault = Cluster::builder().nodes(1).audit(false).start().await?;
         let mut proxies = Vec::new();
         for n in 1..=3 {
@@ -255,17 +262,19 @@ impl Site {
             proxies.push(FaultProxy::start_at(address, vault.node(0).authority()).await?);
         }
         let mut command = Command::new(install::workspace().join(".ci/package"));
-        command.arg("deb").env("BINARY", binary).env("OUT", folder.path());
+        command.arg("deb").env("BINARY", binary).env("OUT", directory.path());
         run(command).await?;
         let script = install::workspace().join("config/vault.sh");
-        std::os::unix::fs::symlink(script, folder.path().join("vault.sh"))?;
-        let mut files = std::fs::read_dir(folder.path())?.filter_map(|it| Some(it.ok()?.path()));
-        let package = files.find(|file| file.extension().is_some_and(|it| it == "deb"));
-        Ok(Self { vault, proxies, package: package.context("no package")?, folder })
+        std::os::unix::fs::symlink(script, directory.path().join("vault.sh"))?;
+        let mut files =
+            std::fs::read_dir(directory.path())?.filter_map(|entry| Some(entry.ok()?.path()));
+        let package =
+            files.find(|file| file.extension().is_some_and(|extension| extension == "deb"));
+        Ok(Self { vault, proxies, package: package.context("no package")?, directory })
     }
 
-    /// Boots a new machine, with the package and the CA of Vault in `/root`. Once Vault is prepared, the
-    /// cluster's `vault-plugin.yaml` is there too.
+    /// Boots a new machine, with the package and Vault's CA certificate in `/root`. Once Vault is
+    /// prepared, the cluster's `vault-plugin.yaml` is there too.
     pub async fn boot(&self, number: usize) -> Result<Machine> {
         let machine = Machine::boot(number).await?;
         machine.copy(&self.package, "root/vault-kms-proxy_0.deb")?;
@@ -276,8 +285,8 @@ impl Site {
         Ok(machine)
     }
 
-    /// Boots a new machine from an image that has cloud-init, and the package as `/opt/vault-kms-proxy.deb`. Returns while
-    /// cloud-init runs `user_data`.
+    /// Boots a new machine from an image that has cloud-init, and the package as
+    /// `/opt/vault-kms-proxy.deb`. Returns while cloud-init runs `user_data`.
     pub async fn boot_with_cloud_init(&self, number: usize, user_data: &str) -> Result<Machine> {
         let mut machine = Machine::boot(number).await?;
         machine.add_packages(&install::cloud_init()?).await?;
@@ -293,14 +302,16 @@ impl Site {
         Ok(machine)
     }
 
-    /// Prepares Vault for the cluster `prod-1` with certificate auth, and gives the machine its `vault-plugin.yaml`.
+    /// Prepares Vault for the cluster `prod-1` with certificate auth, and gives the machine its
+    /// `vault-plugin.yaml`.
     pub async fn grant(&self, machine: &Machine) -> Result {
         self.fetch(machine, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
         let config = self.administer("./vault.sh setup prod-1 etcd-ca.crt").await?;
         self.deliver_config(machine, &config)
     }
 
-    /// Like [`Site::grant`], with AppRoles for `cp1` and `cp2`. The machine also gets `role-id` and `secret-id`.
+    /// Like [`Site::grant`], with AppRoles for `cp1` and `cp2`. The machine also gets `role-id` and
+    /// `secret-id`.
     pub async fn grant_approle(&self, machine: &Machine) -> Result {
         let config = self.administer("./vault.sh approle prod-1 cp1 cp2").await?;
         let role = format!("auth/kms-prod-1.approle/role/{}", machine.name);
@@ -314,11 +325,11 @@ impl Site {
         self.deliver_config(machine, &config)
     }
 
-    /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. They can use `kubeadm`
-    /// and `envsubst`. Returns their standard output.
+    /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. They
+    /// can use `kubeadm` and `envsubst`. Returns their standard output.
     ///
     /// # Errors
-    /// When one of them fails.
+    /// Fails if any command fails.
     pub async fn administer(&self, script: &str) -> Result<String> {
         let mut command = self.vault.command("bash")?;
         command.env(
@@ -327,7 +338,7 @@ impl Site {
         );
         command.env("ENVSUBST", install::cloud_init()?.join("gettext-base/usr/bin/envsubst"));
         let with_cli = format!("{ADMINISTRATOR_TOOLS}\n{script}");
-        command.args(["-euo", "pipefail", "-c", &with_cli]).current_dir(self.folder.path());
+        command.args(["-euo", "pipefail", "-c", &with_cli]).current_dir(self.directory.path());
         let output = command.output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         println!("vault$ {script}\n{stderr}");
@@ -339,20 +350,21 @@ impl Site {
 
     /// Writes a file in the administrator's directory.
     pub fn write(&self, name: &str, text: &str) -> Result {
-        std::fs::write(self.folder.path().join(name), text).context(name)
+        std::fs::write(self.directory.path().join(name), text).context(name)
     }
 
     /// Copies a file from a machine to the administrator's directory.
     pub fn fetch(&self, machine: &Machine, path: &str, name: &str) -> Result {
-        std::fs::copy(machine.path(path)?, self.folder.path().join(name)).map(drop).context(path)
+        std::fs::copy(machine.path(path)?, self.directory.path().join(name)).map(drop).context(path)
     }
 
     /// Copies a file from the administrator's directory to `/root` on a machine.
     pub fn deliver(&self, machine: &Machine, name: &str) -> Result {
-        machine.copy(&self.folder.path().join(name), &format!("root/{name}"))
+        machine.copy(&self.directory.path().join(name), &format!("root/{name}"))
     }
 
-    /// Gives a machine the `vault-plugin.yaml` that `vault.sh` has printed, with the addresses by which it reaches Vault.
+    /// Gives a machine the `vault-plugin.yaml` that `vault.sh` has printed, with the addresses by
+    /// which it reaches Vault.
     pub fn deliver_config(&self, machine: &Machine, config: &str) -> Result {
         let addresses = [0, 1, 2].map(|n| format!("https://vault-{n}.example:8200")).join("\", \"");
         let config = config.replace(self.vault.node(0).address(), &addresses);
@@ -361,13 +373,13 @@ impl Site {
     }
 
     fn plugin_config(&self) -> PathBuf {
-        self.folder.path().join("vault-plugin.yaml")
+        self.directory.path().join("vault-plugin.yaml")
     }
 
-    /// Whether the machines cannot reach Vault.
-    pub async fn set_away(&self, is_away: bool) -> Result {
+    /// Makes Vault unreachable from the machines, or reachable again.
+    pub async fn set_vault_unreachable(&self, is_unreachable: bool) -> Result {
         for proxy in &self.proxies {
-            proxy.gate(if is_away { Gate::Unreachable } else { Gate::Open }).await?;
+            proxy.gate(if is_unreachable { Gate::Unreachable } else { Gate::Open }).await?;
         }
         Ok(())
     }

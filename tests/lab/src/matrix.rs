@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use lab::install::{self, BAO_VARIABLE, KUBE_APISERVER_VARIABLE, KUBERNETES};
-use lab::network::Needs;
-use lab::{Daemon, ENCRYPTED, Result, Testbed, fail, network};
+use lab::network::Environment;
+use lab::{Daemon, ENCRYPTED_RESOURCES, Result, Testbed, fail, network};
 use serde_json::{Value, json};
 
 /// The releases of Kubernetes.
@@ -20,14 +20,16 @@ pub(crate) fn minor(release: &'static str) -> &'static str {
     release.rsplit_once('.').map_or(release, |(minor, _)| minor)
 }
 
-/// Plays the scenario with each release, and names those that passed.
+/// Runs the scenario with each release, and lists those that passed.
 pub(crate) async fn run(only: Option<&str>, daemon: &Path) -> Result {
     if network::is_inside() {
         return scenario(daemon).await;
     }
     let with_openbao = RELEASES.map(|release| (release, None));
     let all = with_openbao.into_iter().chain(VAULTS.map(|vault| (KUBERNETES, Some(vault))));
-    for (release, vault) in all.filter(|(it, _)| only.is_none_or(|only| only == minor(it))) {
+    for (release, vault) in
+        all.filter(|(release, _)| only.is_none_or(|only| only == minor(release)))
+    {
         println!("\nKubernetes {release}");
         let programs = tokio::task::spawn_blocking(move || {
             let bao = match vault {
@@ -39,7 +41,7 @@ pub(crate) async fn run(only: Option<&str>, daemon: &Path) -> Result {
         let (kube_apiserver, bao, etcd) = programs.await??;
         let versions = format!("Kubernetes {release}, {}, {}", version(&bao)?, version(&etcd)?);
         let mut command =
-            network::command_in_namespace(Needs::KubeApiserver, ["matrix", "--daemon"])?;
+            network::command_in_namespace(Environment::KubeApiserver, ["matrix", "--daemon"])?;
         command.arg(std::path::absolute(daemon)?);
         command.env(KUBE_APISERVER_VARIABLE, kube_apiserver).env(BAO_VARIABLE, bao);
         network::run(command).await?;
@@ -60,7 +62,7 @@ fn version(program: &Path) -> Result<String> {
 
 /// Turns encryption on, uses it, and turns it off.
 async fn scenario(binary: &Path) -> Result {
-    let all = |providers: &str| format!("{ENCRYPTED}: {providers}");
+    let all = |providers: &str| format!("{ENCRYPTED_RESOURCES}: {providers}");
     let mut bed = Testbed::start(binary, 2, &all("PLAIN")).await?;
     let config = bed.bao.config(&["kube"]).await?.without("roleID").without("secretIDFile");
     let config = config.token(bed.bao.root_token()).with("outage", json!({ "enabled": true }));
@@ -81,13 +83,13 @@ async fn scenario(binary: &Path) -> Result {
     reencrypt(&bed).await?;
     check(&bed, &before, "k8s:enc:kms:v2:vault-v2:").await?;
 
-    println!("  restart both kube-apiservers while Vault does not answer");
-    bed.bao.stop()?;
+    println!("  restart both kube-apiservers while Vault is unresponsive");
+    bed.bao.freeze()?;
     for n in 0..bed.kubernetes.count() {
         bed.kubernetes.restart(n, &[]).await?;
     }
     check(&bed, &before, "k8s:enc:kms:v2:vault-v2:").await?;
-    bed.bao.cont()?;
+    bed.bao.resume()?;
 
     println!("  turn encryption off");
     bed.configure(&all("PLAIN, V2")).await?;
@@ -98,7 +100,7 @@ async fn scenario(binary: &Path) -> Result {
 
 /// Re-encrypts the objects of the scenario, and the ConfigMaps that kube-apiserver creates itself.
 async fn reencrypt(bed: &Testbed) -> Result {
-    bed.write_again(OBJECTS).await?;
+    bed.reencrypt_objects(OBJECTS).await?;
     for key in bed.stored().await?.keys() {
         if let Some(name) = key.strip_prefix("/registry/configmaps/kube-system/") {
             let path = format!("/api/v1/namespaces/kube-system/configmaps/{name}");
@@ -108,8 +110,8 @@ async fn reencrypt(bed: &Testbed) -> Result {
     Ok(())
 }
 
-/// Checks that a kube-apiserver reads the objects as they were `before`, and that their values in etcd begin with `prefix`,
-/// or, if it is empty, are in plain text.
+/// Checks that a kube-apiserver reads the objects as they were `before`, and that their values in
+/// etcd begin with `prefix`, or are unencrypted if `prefix` is empty.
 async fn check(bed: &Testbed, before: &[Value], prefix: &str) -> Result {
     if bed.read(OBJECTS).await? != before {
         fail!("an object has changed");

@@ -1,44 +1,47 @@
-//! Runs a test or an experiment in a network of its own.
+//! Runs a test or an experiment in its own network namespace.
 //!
-//! Kubernetes rejects loopback addresses in an EndpointSlice, so each kube-apiserver needs another one.
-//! In a new network namespace, the lab can use 10.9.0.0/24 without root, and nothing outside is
-//! reachable. A thread cannot enter such a namespace without root, so the program starts itself again.
+//! Kubernetes rejects loopback addresses in an EndpointSlice, so each kube-apiserver needs a
+//! non-loopback address. In a new network namespace, the lab can use 10.9.0.0/24 without root, and
+//! nothing outside is reachable. A thread cannot enter such a namespace without root, so the
+//! program re-executes itself.
 
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use crate::process::{Process, temporary_folder};
+use crate::process::{Process, temporary_directory};
 use crate::{Context, Result, fail, install};
 
-/// The variable that is set inside.
+/// The environment variable that is set inside the namespace.
 const INSIDE: &str = "VAULT_KMS_PROXY_LAB_NETWORK";
 
 /// Makes all addresses of 10.9.0.0/24 local.
 const SETUP: &str = r#"ip link set lo up && ip route add local 10.9.0.0/24 dev lo && exec "$@""#;
 
-/// Creates a switch for machines. This one has the first addresses, and a default route, without which kubeadm
-/// cannot even create a CA. Without a fixed MAC address, the bridge would take that of a port, and be unreachable for a
-/// while after that port's machine has lost power.
+/// Creates a bridge for the machines. The host gets the first addresses and a default route,
+/// without which kubeadm cannot even create a CA. The bridge has a fixed MAC address. Otherwise it
+/// would adopt the address of a port, and be unreachable for a while after that port's machine
+/// loses power.
 const SWITCH: &str = r#"ip link set lo up && ip link add lan address 02:00:00:00:00:01 type bridge && ip link set lan up &&
 for n in 1 2 3; do ip address add 10.9.0.$n/24 dev lan; done && ip route add default dev lan && exec "$@""#;
 
-/// The time limit for a test. With Kubernetes' own kube-apiserver, 30 reloads take half an hour.
+/// The timeout for a test. With Kubernetes' own kube-apiserver, 30 reloads take half an hour.
 const LIMIT: Duration = Duration::from_secs(3_600);
 
-/// What runs in the network namespace.
+/// The kind of test environment that runs in the network namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needs {
+pub enum Environment {
     /// kube-apiservers as plain processes. This needs user namespaces, but not root.
     KubeApiserver,
     /// [`Machine`](crate::Machine)s with kubeadm. This needs root.
     Kubeadm,
 }
 
-impl Needs {
+impl Environment {
     /// Installs the small dependencies, which cannot be downloaded inside the namespace.
     ///
     /// # Errors
-    /// When kube-apiserver or kubeadm is missing. They take too long to build for a test to install them.
+    /// Fails if kube-apiserver or kubeadm is missing. They take too long to build for a test to
+    /// install them.
     pub fn prepare(self) -> Result {
         let missing =
             |name| format!("{name} is missing; run `cargo run --bin lab -- install {name}`");
@@ -60,21 +63,23 @@ impl Needs {
     }
 }
 
-/// Runs a test that needs real kube-apiservers: starts only this test again, in its own network namespace. Mark
-/// the test `#[ignore]`, and pass a closure that is defined in the test function itself.
+/// Runs a test that needs real kube-apiservers: re-executes only this test, in its own network
+/// namespace. Mark the test `#[ignore]`, and pass a closure that is defined in the test function
+/// itself.
 ///
 /// # Errors
-/// When the test fails or does not run, or when kube-apiserver is missing.
+/// Fails if the test fails or does not run, or if kube-apiserver is missing.
 pub async fn with_kubernetes<T: AsyncFnOnce() -> Result>(test: T) -> Result {
-    inside(test, Needs::KubeApiserver).await
+    inside(test, Environment::KubeApiserver).await
 }
 
-/// Runs a test that needs [`Machine`](crate::Machine)s with kubeadm, like [`with_kubernetes`]. It needs root.
+/// Runs a test that needs [`Machine`](crate::Machine)s with kubeadm, like [`with_kubernetes`]. It
+/// needs root.
 pub async fn with_machines<T: AsyncFnOnce() -> Result>(test: T) -> Result {
-    inside(test, Needs::Kubeadm).await
+    inside(test, Environment::Kubeadm).await
 }
 
-async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: Needs) -> Result {
+async fn inside<T: AsyncFnOnce() -> Result>(test: T, environment: Environment) -> Result {
     // The name of a closure is `crate::module::function::{{closure}}`.
     let path = std::any::type_name::<T>();
     let name = path.split("::{{closure}}").next().and_then(|path| path.split_once("::"));
@@ -84,12 +89,12 @@ async fn inside<T: AsyncFnOnce() -> Result>(test: T, needs: Needs) -> Result {
         println!("{}", completion_line(name));
         return Ok(());
     }
-    tokio::task::spawn_blocking(move || needs.prepare()).await??;
+    tokio::task::spawn_blocking(move || environment.prepare()).await??;
 
-    let folder = temporary_folder("lab-test-")?;
+    let directory = temporary_directory("lab-test-")?;
     let arguments = ["--exact", name, "--include-ignored", "--nocapture"];
-    let command = command_in_namespace(needs, arguments)?;
-    let process = Process::spawn(name, command, &folder.path().join("log"))?;
+    let command = command_in_namespace(environment, arguments)?;
+    let process = Process::spawn(name, command, &directory.path().join("log"))?;
     let status = process.wait(LIMIT).await;
     let output = process.output();
     println!("{output}");
@@ -101,8 +106,8 @@ fn completion_line(test: &str) -> String {
     format!("{test} ran to completion in its network namespace.")
 }
 
-/// Checks that the child process ran the test to completion. Its exit status is not enough: the test harness also
-/// exits with 0 if it ignores the test, or finds no test with that name.
+/// Checks that the child process ran the test to completion. Its exit status is not enough: the
+/// test harness also exits with 0 if it ignores the test, or finds no test with that name.
 fn check_child(test: &str, status: ExitStatus, output: &str) -> Result {
     if !output.contains("running ") {
         fail!("{test} was not started. Are user namespaces allowed? See docs/testing.md");
@@ -116,21 +121,21 @@ fn check_child(test: &str, status: ExitStatus, output: &str) -> Result {
     Ok(())
 }
 
-/// Whether this process runs in a network of its own.
+/// Whether this process runs in its own network namespace.
 pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Returns a command that runs this program with other arguments in a network of its own.
+/// Returns a command that runs this program with other arguments in its own network namespace.
 pub fn command_in_namespace<S: AsRef<std::ffi::OsStr>>(
-    needs: Needs,
+    environment: Environment,
     arguments: impl IntoIterator<Item = S>,
 ) -> Result<Command> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]);
-    match needs {
-        Needs::Kubeadm => command.args(["sh", "-c", SWITCH, "sh"]),
-        Needs::KubeApiserver => command.args(["--map-root-user", "sh", "-c", SETUP, "sh"]),
+    match environment {
+        Environment::Kubeadm => command.args(["sh", "-c", SWITCH, "sh"]),
+        Environment::KubeApiserver => command.args(["--map-root-user", "sh", "-c", SETUP, "sh"]),
     };
     command.arg(std::env::current_exe()?).args(arguments).env(INSIDE, "1");
     Ok(command)

@@ -8,10 +8,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::admin::{Admin, Reply};
+use crate::admin::{Admin, ApiResponse};
 use crate::process::{Process, tail};
 use crate::tls::Authority;
-use crate::{Context, PATIENCE, Result, eventually, fail};
+use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail};
 
 /// One OpenBao server of a [`Cluster`](crate::Cluster) or a [`DevNode`](crate::DevNode).
 #[derive(Debug)]
@@ -29,17 +29,17 @@ pub struct Node {
 pub(crate) struct Launch {
     pub(crate) program: PathBuf,
     pub(crate) args: Vec<String>,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) log: PathBuf,
 }
 
 /// An audit log entry: a request that this node handled itself. A forwarded request is in the
 /// active node's log.
 #[derive(Debug, Clone)]
-pub struct Audited {
+pub struct AuditEntry {
     /// The path after `/v1/`.
     pub path: String,
-    /// `read`, `update`, `create`, `delete`, `list`.
+    /// The operation: `read`, `update`, `create`, `delete` or `list`.
     pub operation: String,
     /// The entry as JSON.
     pub entry: Value,
@@ -80,17 +80,17 @@ impl Node {
         self.address.split("://").nth(1).unwrap_or(&self.address)
     }
 
-    /// The node's folder.
-    pub fn folder(&self) -> &Path {
-        &self.launch.folder
+    /// The node's directory.
+    pub fn directory(&self) -> &Path {
+        &self.launch.directory
     }
 
-    /// The process id, if the node is running.
+    /// The process ID, if the node is running.
     pub fn pid(&self) -> Option<u32> {
         self.process().as_ref().map(Process::pid)
     }
 
-    /// The server log, including the time before restarts.
+    /// The server log, including output from before any restart.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.launch.log).unwrap_or_default()
     }
@@ -110,8 +110,8 @@ impl Node {
     /// Starts the node and leaves it sealed.
     pub async fn start_sealed(&self) -> Result {
         self.spawn()?;
-        let what = format!("{} answers at {}", self.name, self.address);
-        let up = eventually(&what, PATIENCE, || async {
+        let what = format!("{} responds at {}", self.name, self.address);
+        let up = eventually(&what, WAIT_TIMEOUT, || async {
             // Stop waiting if the process has ended.
             Ok(if self.has_exited() { Some(false) } else { self.status().await.ok().map(|_| true) })
         });
@@ -130,7 +130,7 @@ impl Node {
     /// Adds `line` to the server's configuration, or removes it if `wanted` is false. The change
     /// takes effect at the next start. Returns whether the file changed.
     pub(crate) fn configure(&self, line: &str, wanted: bool) -> Result<bool> {
-        let file = self.launch.folder.join("server.hcl");
+        let file = self.launch.directory.join("server.hcl");
         let text = std::fs::read_to_string(&file)?;
         let bare = text.replace(line, "");
         let next = if wanted { format!("{line}{bare}") } else { bare };
@@ -147,7 +147,7 @@ impl Node {
             fail!("{} is already running", self.name);
         }
         let mut command = Command::new(&self.launch.program);
-        command.args(&self.launch.args).current_dir(&self.launch.folder);
+        command.args(&self.launch.args).current_dir(&self.launch.directory);
         for (variable, _) in std::env::vars_os() {
             let name = variable.to_string_lossy();
             if name.starts_with("BAO_") || name.starts_with("VAULT_") {
@@ -164,7 +164,7 @@ impl Node {
 
     /// Kills the process (SIGKILL).
     pub fn kill(&self) {
-        // Dropping the process kills it and waits for its end.
+        // Dropping the process kills it and waits for it to exit.
         drop(self.process().take());
     }
 
@@ -172,21 +172,22 @@ impl Node {
     pub async fn terminate(&self) -> Result {
         let process = self.process().take().context(format!("{} is not running", self.name))?;
         process.signal(Signal::TERM)?;
-        process.wait(PATIENCE).await.map(drop)
+        process.wait(WAIT_TIMEOUT).await.map(drop)
     }
 
-    /// Suspends the process (SIGSTOP). The kernel still accepts connections, but nothing answers.
-    pub fn stop(&self) -> Result {
+    /// Suspends the process (SIGSTOP). The kernel still accepts connections, but the node does not
+    /// respond.
+    pub fn freeze(&self) -> Result {
         self.signal(Signal::STOP)
     }
 
     /// Resumes the process (SIGCONT).
-    pub fn cont(&self) -> Result {
+    pub fn resume(&self) -> Result {
         self.signal(Signal::CONT)
     }
 
     /// Reloads the certificate (SIGHUP).
-    pub fn hang_up(&self) -> Result {
+    pub fn sighup(&self) -> Result {
         self.signal(Signal::HUP)
     }
 
@@ -211,8 +212,8 @@ impl Node {
         Ok(self.health().await?.status)
     }
 
-    /// The answer of `sys/health`.
-    pub async fn health(&self) -> Result<Reply> {
+    /// The response from `sys/health`.
+    pub async fn health(&self) -> Result<ApiResponse> {
         let ask = self.admin.request("GET", "sys/health", &Value::Null);
         tokio::time::timeout(Duration::from_secs(1), ask).await.context("sys/health")?
     }
@@ -236,14 +237,14 @@ impl Node {
     pub async fn wait_trusted_by(&self, authority: &Authority) -> Result {
         let what = format!("{} presents the new certificate", self.name);
         let admin = Admin::new(std::slice::from_ref(&self.address), authority, "")?;
-        eventually(&what, PATIENCE, || async {
+        eventually(&what, WAIT_TIMEOUT, || async {
             admin.request("GET", "sys/health", &Value::Null).await.map(|_| Some(()))
         })
         .await
     }
 
     async fn wait_status(&self, what: &str, status: u16) -> Result {
-        eventually(&format!("{} {what}", self.name), PATIENCE, || async {
+        eventually(&format!("{} {what}", self.name), WAIT_TIMEOUT, || async {
             Ok((self.status().await? == status).then_some(()))
         })
         .await
@@ -273,7 +274,7 @@ impl Node {
     }
 
     pub(crate) async fn wait_unsealed(&self) -> Result {
-        eventually(&format!("{} is unsealed", self.name), PATIENCE, || async {
+        eventually(&format!("{} is unsealed", self.name), WAIT_TIMEOUT, || async {
             Ok(matches!(self.status().await?, 200 | 429).then_some(()))
         })
         .await
@@ -290,15 +291,15 @@ impl Node {
     }
 
     /// The audit log: all requests that this node handled.
-    pub fn audited(&self) -> Vec<Audited> {
-        let log = self.launch.folder.join("audit.log");
+    pub fn audit_log(&self) -> Vec<AuditEntry> {
+        let log = self.launch.directory.join("audit.log");
         let log = std::fs::read_to_string(log).unwrap_or_default();
-        log.lines().filter_map(Audited::from_line).collect()
+        log.lines().filter_map(AuditEntry::from_line).collect()
     }
 
     /// The number of handled requests whose path starts with `path`.
     pub fn count_requests(&self, path: &str) -> usize {
-        self.audited().iter().filter(|request| request.path.starts_with(path)).count()
+        self.audit_log().iter().filter(|request| request.path.starts_with(path)).count()
     }
 
     pub(crate) fn set_root_token(&mut self, token: &str) {
@@ -318,9 +319,9 @@ impl Node {
     }
 }
 
-// === impl Audited ===
+// === impl AuditEntry ===
 
-impl Audited {
+impl AuditEntry {
     fn from_line(line: &str) -> Option<Self> {
         let entry: Value = serde_json::from_str(line).ok()?;
         if entry["type"] != "request" {

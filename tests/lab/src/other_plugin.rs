@@ -1,4 +1,4 @@
-//! A fake of another KMS plugin, which creates real ciphertexts in that plugin's format.
+//! A fake third-party KMS plugin, which creates real ciphertexts in that plugin's format.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::{Admin, Context, Result};
 /// The key_id of vault-kubernetes-kms is a timestamp. It contains neither a key name nor a version.
 const KEY_ID: &str = "1710744203";
 
-/// A fake of vault-kubernetes-kms. It serves KMS v1 and v2 on a socket, encrypts with a real
+/// A fake vault-kubernetes-kms plugin. It serves KMS v1 and v2 on a socket, encrypts with a real
 /// Transit key, and returns Transit's ciphertexts (`vault:vN:…`) unchanged.
 #[derive(Debug)]
 pub struct OtherPlugin {
@@ -71,22 +71,29 @@ impl Service {
     }
 }
 
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl server_v1::KeyManagementService for Service {
-    async fn version(&self, _: Request<v1::VersionRequest>) -> Answer<v1::VersionResponse> {
+    async fn version(&self, _: Request<v1::VersionRequest>) -> RpcResult<v1::VersionResponse> {
         let name = "vault-kubernetes-kms".to_owned();
-        let (version, runtime_version) = ("v1beta1".to_owned(), "1.0.0".to_owned());
+        let version = "v1beta1".to_owned();
+        let runtime_version = "1.0.0".to_owned();
         Ok(Response::new(v1::VersionResponse { version, runtime_name: name, runtime_version }))
     }
 
-    async fn encrypt(&self, request: Request<v1::EncryptRequest>) -> Answer<v1::EncryptResponse> {
+    async fn encrypt(
+        &self,
+        request: Request<v1::EncryptRequest>,
+    ) -> RpcResult<v1::EncryptResponse> {
         let cipher = self.encrypt(&request.get_ref().plain).await?;
         Ok(Response::new(v1::EncryptResponse { cipher }))
     }
 
-    async fn decrypt(&self, request: Request<v1::DecryptRequest>) -> Answer<v1::DecryptResponse> {
+    async fn decrypt(
+        &self,
+        request: Request<v1::DecryptRequest>,
+    ) -> RpcResult<v1::DecryptResponse> {
         let plain = self.decrypt(&request.get_ref().cipher).await?;
         Ok(Response::new(v1::DecryptResponse { plain }))
     }
@@ -94,18 +101,25 @@ impl server_v1::KeyManagementService for Service {
 
 #[tonic::async_trait]
 impl server_v2::KeyManagementService for Service {
-    async fn status(&self, _: Request<v2::StatusRequest>) -> Answer<v2::StatusResponse> {
-        let (version, healthz) = ("v2".to_owned(), "ok".to_owned());
+    async fn status(&self, _: Request<v2::StatusRequest>) -> RpcResult<v2::StatusResponse> {
+        let version = "v2".to_owned();
+        let healthz = "ok".to_owned();
         Ok(Response::new(v2::StatusResponse { version, healthz, key_id: KEY_ID.to_owned() }))
     }
 
-    async fn encrypt(&self, request: Request<v2::EncryptRequest>) -> Answer<v2::EncryptResponse> {
+    async fn encrypt(
+        &self,
+        request: Request<v2::EncryptRequest>,
+    ) -> RpcResult<v2::EncryptResponse> {
         let ciphertext = self.encrypt(&request.get_ref().plaintext).await?;
         let key_id = KEY_ID.to_owned();
         Ok(Response::new(v2::EncryptResponse { ciphertext, key_id, annotations: [].into() }))
     }
 
-    async fn decrypt(&self, request: Request<v2::DecryptRequest>) -> Answer<v2::DecryptResponse> {
+    async fn decrypt(
+        &self,
+        request: Request<v2::DecryptRequest>,
+    ) -> RpcResult<v2::DecryptResponse> {
         let plaintext = self.decrypt(&request.get_ref().ciphertext).await?;
         Ok(Response::new(v2::DecryptResponse { plaintext }))
     }

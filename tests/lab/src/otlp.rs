@@ -36,11 +36,11 @@ pub struct Span {
     pub span_id: String,
     /// The parent's span ID in hex; empty for a root span.
     pub parent_id: String,
-    /// The name.
+    /// The span name.
     pub name: String,
     /// The span kind: 1 internal, 2 server, 3 client.
     pub kind: i32,
-    /// The attributes.
+    /// The span attributes.
     pub attributes: BTreeMap<String, String>,
     /// The resource attributes, such as `service.name`.
     pub resource: BTreeMap<String, String>,
@@ -87,10 +87,14 @@ impl Receiver {
         self.spans().into_iter().filter(|span| span.trace_id == trace_id).collect()
     }
 
-    /// Waits for a span that matches `is_it`.
-    pub async fn wait_for(&self, within: Duration, is_it: impl Fn(&Span) -> bool) -> Result<Span> {
+    /// Waits for a span that satisfies `predicate`.
+    pub async fn wait_for(
+        &self,
+        within: Duration,
+        predicate: impl Fn(&Span) -> bool,
+    ) -> Result<Span> {
         let found = eventually("a matching span is received", within, || async {
-            Ok(self.spans().into_iter().find(&is_it))
+            Ok(self.spans().into_iter().find(&predicate))
         });
         found.await.map_err(|error| {
             let names: Vec<String> = self.spans().into_iter().map(|span| span.name).collect();

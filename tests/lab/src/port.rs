@@ -25,8 +25,8 @@ pub fn free_port() -> Result<u16> {
     for _ in 0..COUNT {
         // OpenBao also uses the next port.
         let port = FIRST + NEXT.fetch_add(2, Ordering::Relaxed) % COUNT;
-        // Do not listen: a process that starts at this moment would inherit the socket, and hold the
-        // port until it executes its program.
+        // Do not listen: a process that starts at this moment would inherit the socket, and hold
+        // the port until it executes its program.
         let probe = TcpSocket::new_v4()?;
         probe.set_reuseaddr(true)?;
         if probe.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_starts_meanwhile_does_not_hold_the_port() -> Result {
+    fn a_concurrently_spawned_process_does_not_hold_the_port() -> Result {
         std::thread::scope(|scope| {
             let starter = scope.spawn(|| {
                 for _ in 0..1_000 {

@@ -1,4 +1,4 @@
-//! Child processes and temporary folders that are removed even if the test process is killed.
+//! Child processes and temporary directories that are removed even if the test process is killed.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -45,7 +45,8 @@ impl Process {
         // then stops its children.
         command.process_group(0).stdin(stdin);
         command.stdout(out.try_clone()?).stderr(out);
-        // The servers are written in Go. With more memory for each, they collect garbage less often.
+        // The servers are written in Go. With more memory for each, they collect garbage less
+        // often.
         command.env("GOGC", "400");
         let child = command.spawn().context(format!("cannot start {name} ({program})"))?;
         reaper(&format!("pid {}", child.id()));
@@ -64,7 +65,7 @@ impl Process {
     /// Sends a signal, unless the process has ended.
     pub(crate) fn signal(&self, signal: Signal) -> Result {
         let mut child = self.child();
-        // Check first: the process id may have been reused.
+        // Check first: the process ID may have been reused.
         if child.try_wait()?.is_none() {
             rustix::process::kill_process(Pid::from_child(&child), signal)
                 .context(format!("cannot send {signal:?} to {}", self.name))?;
@@ -78,7 +79,7 @@ impl Process {
         eventually(&what, within, || async { Ok(self.exited()) }).await
     }
 
-    /// Kills the process, even a suspended one, and waits for its end.
+    /// Kills the process, even a suspended one, and waits for it to exit.
     pub(crate) fn kill(&self) {
         let mut child = self.child();
         if !matches!(child.try_wait(), Ok(Some(_))) {
@@ -118,31 +119,32 @@ pub(crate) fn tail(output: &str) -> String {
     lines[from..].join("\n")
 }
 
-/// A temporary folder that is removed even if this process is killed.
-pub(crate) fn temporary_folder(prefix: &str) -> Result<tempfile::TempDir> {
+/// A temporary directory that is removed even if this process is killed.
+pub(crate) fn temporary_directory(prefix: &str) -> Result<tempfile::TempDir> {
     // Not $TMPDIR: the path of a unix socket is limited to 108 bytes.
-    folder_in("/tmp", prefix)
+    directory_in("/tmp", prefix)
 }
 
-/// A temporary folder for server storage, in memory if there is enough space. OpenBao syncs each
+/// A temporary directory for server storage, in memory if there is enough space. OpenBao syncs each
 /// write, which can take seconds on a busy disk.
-pub(crate) fn storage_folder(prefix: &str) -> Result<tempfile::TempDir> {
-    const ENOUGH: u64 = 4 << 30;
+pub(crate) fn storage_directory(prefix: &str) -> Result<tempfile::TempDir> {
+    const MIN_FREE_BYTES: u64 = 4 << 30;
     let room = rustix::fs::statvfs("/dev/shm").map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-    let in_memory = (room >= ENOUGH).then(|| folder_in("/dev/shm", prefix)).and_then(Result::ok);
-    in_memory.map_or_else(|| temporary_folder(prefix), Ok)
+    let in_memory =
+        (room >= MIN_FREE_BYTES).then(|| directory_in("/dev/shm", prefix)).and_then(Result::ok);
+    in_memory.map_or_else(|| temporary_directory(prefix), Ok)
 }
 
-fn folder_in(parent: &str, prefix: &str) -> Result<tempfile::TempDir> {
-    let folder = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
-    reaper(&format!("folder {}", folder.path().display()));
-    Ok(folder)
+fn directory_in(parent: &str, prefix: &str) -> Result<tempfile::TempDir> {
+    let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
+    reaper(&format!("directory {}", directory.path().display()));
+    Ok(directory)
 }
 
 // Cleans up when this process ends without dropping everything: a killed process drops nothing,
-// and statics are never dropped. The shell reads the names of all children and folders from a
+// and statics are never dropped. The shell reads the names of all children and directories from a
 // pipe. When this process ends, the pipe closes, and the shell kills the children and deletes the
-// folders.
+// directories.
 const REAPER: &str = r#"
 trap '' INT TERM HUP
 pids=' '
@@ -150,11 +152,11 @@ while read -r verb what; do
   case $verb in
     pid) pids="$pids$what " ;;
     gone) case "$pids" in *" $what "*) pids="${pids%% $what *} ${pids#* $what }" ;; esac ;;
-    folder) set -- "$@" "$what" ;;
+    directory) set -- "$@" "$what" ;;
   esac
 done
 for pid in $pids; do kill -9 "$pid" 2>/dev/null; done
-for folder in "$@"; do rm -rf "$folder"; done
+for directory in "$@"; do rm -rf "$directory"; done
 "#;
 
 static REAPER_PIPE: LazyLock<Mutex<Option<ChildStdin>>> = LazyLock::new(|| {

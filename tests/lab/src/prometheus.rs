@@ -6,17 +6,17 @@ use std::time::Duration;
 use reqwest::Url;
 use serde_json::Value;
 
-use crate::process::{Process, storage_folder};
-use crate::{PATIENCE, Result, eventually, fail, free_port, install};
+use crate::process::{Process, storage_directory};
+use crate::{Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
-/// A running Prometheus on loopback with its own temporary folder. It is killed when dropped.
+/// A running Prometheus on loopback with its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Prometheus {
     process: Process,
     address: String,
     http: reqwest::Client,
-    // Keep this field last, so that the folder is removed after the process has ended.
-    _folder: tempfile::TempDir,
+    // Keep this field last, so that the directory is removed after the process has ended.
+    _directory: tempfile::TempDir,
 }
 
 // === impl Prometheus ===
@@ -37,28 +37,28 @@ impl Prometheus {
 
     async fn try_start(config: &str) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::prometheus).await??;
-        let folder = storage_folder("lab-prometheus-")?;
-        let file = folder.path().join("prometheus.yml");
+        let directory = storage_directory("lab-prometheus-")?;
+        let file = directory.path().join("prometheus.yml");
         std::fs::write(&file, config)?;
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = Command::new(program);
         command.arg(format!("--config.file={}", file.display()));
-        command.arg(format!("--storage.tsdb.path={}", folder.path().join("data").display()));
+        command.arg(format!("--storage.tsdb.path={}", directory.path().join("data").display()));
         command.arg(format!("--web.listen-address={address}"));
-        let log = folder.path().join("prometheus.log");
+        let log = directory.path().join("prometheus.log");
         let process = Process::spawn("Prometheus", command, &log)?;
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(crate::tls::untrusting_client()?)
+            .tls_backend_preconfigured(crate::tls::client_config_without_roots()?)
             .no_proxy()
             .timeout(Duration::from_secs(5))
             .build()?;
-        let prometheus = Self { process, address, http, _folder: folder };
+        let prometheus = Self { process, address, http, _directory: directory };
         prometheus.wait_until_up().await?;
         Ok(prometheus)
     }
 
     async fn wait_until_up(&self) -> Result {
-        let up = eventually("Prometheus answers", PATIENCE, || async {
+        let up = eventually("Prometheus responds", WAIT_TIMEOUT, || async {
             if self.process.exited().is_some() {
                 return Ok(Some(false));
             }
@@ -85,14 +85,14 @@ impl Prometheus {
         Ok(groups.flat_map(|group| group["rules"].as_array()).flatten().cloned().collect())
     }
 
-    /// The `data` in an answer of the HTTP API.
+    /// Returns the `data` field of a response from the HTTP API.
     async fn get(&self, what: &str, parameters: &[(&str, &str)]) -> Result<Value> {
         let url = format!("http://{}/api/v1/{what}", self.address);
         let url = Url::parse_with_params(&url, parameters)?;
-        let mut answer: Value = self.http.get(url).send().await?.json().await?;
-        if answer["status"] != "success" {
-            fail!("{parameters:?}: {answer}");
+        let mut response: Value = self.http.get(url).send().await?.json().await?;
+        if response["status"] != "success" {
+            fail!("{parameters:?}: {response}");
         }
-        Ok(answer["data"].take())
+        Ok(response["data"].take())
     }
 }

@@ -6,10 +6,11 @@ use std::process::Command;
 
 use tokio::net::TcpStream;
 
-use crate::process::{Process, temporary_folder};
-use crate::{PATIENCE, Result, eventually, fail, free_port, install};
+use crate::process::{Process, temporary_directory};
+use crate::{Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
-/// A reverse proxy that listens on loopback without TLS, and connects to Vault with TLS. It is killed when dropped.
+/// A reverse proxy that listens on loopback without TLS, and connects to Vault with TLS. It is
+/// killed when dropped.
 #[derive(Debug)]
 pub struct ReverseProxy {
     process: Process,
@@ -49,8 +50,8 @@ impl ReverseProxy {
         .await
     }
 
-    /// Starts HAProxy in HTTP mode in front of `nodes`, which are base URLs, without health checks. `directives`
-    /// are added to its `listen` section.
+    /// Starts HAProxy in HTTP mode in front of `nodes`, which are base URLs, without health checks.
+    /// `directives` are added to its `listen` section.
     pub async fn haproxy(nodes: &[String], directives: &[&str]) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::haproxy).await??;
         Self::start("HAProxy", |directory, port| {
@@ -86,17 +87,18 @@ impl ReverseProxy {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// `configure` gets an empty directory and a port, and returns the command that starts the proxy.
+    /// `configure` gets an empty directory and a port, and returns the command that starts the
+    /// proxy.
     async fn start(
         name: &str,
         configure: impl FnOnce(&Path, u16) -> Result<Command>,
     ) -> Result<Self> {
-        let directory = temporary_folder("lab-proxy-")?;
+        let directory = temporary_directory("lab-proxy-")?;
         let port = free_port()?;
         let command = configure(directory.path(), port)?;
         let process = Process::spawn(name, command, &directory.path().join("proxy.log"))?;
         let proxy = Self { process, port, _directory: directory };
-        let is_listening = eventually(&format!("{name} listens"), PATIENCE, || async {
+        let is_listening = eventually(&format!("{name} listens"), WAIT_TIMEOUT, || async {
             if proxy.process.exited().is_some() {
                 return Ok(Some(false));
             }

@@ -1,13 +1,15 @@
-//! Searches for ways to lose Secrets: plays short random sequences of writes, restarts, faults and
-//! changes of Transit keys. At the end of each, every object that was written must be readable.
+//! Randomized testing for data loss. Runs short random sequences of writes, restarts, faults and
+//! changes to Transit keys. At the end of each sequence, every object that was written must be
+//! readable.
 //!
-//! Three control-plane nodes share a model of etcd. Each has a daemon and a model of kube-apiserver.
-//! Both are faster than real ones, in about the same proportion: kube-apiserver calls Status every
-//! three steps instead of every minute, and the daemon reads its keys every second instead of every
-//! 20 seconds.
+//! Three control plane nodes share a model of etcd. Each has a daemon and a model of
+//! kube-apiserver. Both are faster than real ones, in about the same proportion: kube-apiserver
+//! calls Status every three steps instead of every minute, and the daemon reads its keys every
+//! second instead of every 20 seconds.
 //!
-//! Keys are deleted and replaced by accident, but the operator is careful: takes a backup after each
-//! rotation, removes only what nothing needs, and follows the daemon's messages and the documents.
+//! Keys are deleted and replaced by accident, but the simulated operator is otherwise careful. The
+//! operator takes a backup after each rotation, removes only unused key versions, and follows the
+//! daemon's messages and the documentation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,41 +27,47 @@ mod sequence;
 mod step;
 
 pub use sequence::Site;
-pub use step::{Key, Policy, Step, Stop, draw};
+pub use step::{Key, Policy, Step, Stop, random_steps};
 
-/// How many sequences are played at the same time. Most of the time, they wait.
-const PLAYERS: usize = 6;
+/// The number of sequences that run concurrently. They spend most of their time waiting.
+const CONCURRENT_SEQUENCES: usize = 6;
 
 /// The result of a sequence.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The steps, with their times.
+    /// The steps that were run, each with its time.
     pub steps: Vec<String>,
     /// The number of objects.
     pub objects: usize,
-    /// The objects that cannot be read, each with the known gap that has caused it.
+    /// The objects that cannot be read, each with the known limitation that explains the loss, if
+    /// there is one.
     pub lost: Vec<(Option<&'static str>, String)>,
     /// Why the sequence could not be finished.
     pub error: Option<String>,
 }
 
-/// Plays sequences for `time`, each with a new Transit key in a cluster with these options: the first one with `seed`, the next one with `seed + 1`, and so on. If
-/// `time` is zero, plays only the first one.
+/// Runs sequences for the duration `time`, each with a new Transit key in a cluster built from
+/// `cluster`. The sequences use the seeds `seed`, `seed + 1`, and so on. If `time` is zero, only
+/// the first sequence runs.
 ///
 /// # Errors
-/// If an object was lost, or a sequence could not be finished.
+/// Fails if an object was lost, or a sequence could not be finished.
 pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Duration) -> Result {
-    let (end, next) = (Instant::now() + time, Arc::new(AtomicU64::new(seed)));
+    let end = Instant::now() + time;
+    let next = Arc::new(AtomicU64::new(seed));
     let mut players = JoinSet::new();
-    for _ in 0..if time.is_zero() { 1 } else { PLAYERS } {
-        let (daemon, cluster, next) = (daemon.to_owned(), cluster.clone(), Arc::clone(&next));
+    for _ in 0..if time.is_zero() { 1 } else { CONCURRENT_SEQUENCES } {
+        let daemon = daemon.to_owned();
+        let cluster = cluster.clone();
+        let next = Arc::clone(&next);
         players.spawn(async move {
-            let (site, mut outcomes) = (Site::start(cluster).await?, Vec::new());
+            let site = Site::start(cluster).await?;
+            let mut outcomes = Vec::new();
             let vaults = site.vaults();
             while outcomes.is_empty() || Instant::now() < end {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
-                let steps = draw(seed, vaults);
-                let outcome = site.play(&daemon, &format!("kube-{seed}"), &steps).await;
+                let steps = random_steps(seed, vaults);
+                let outcome = site.run_steps(&daemon, &format!("kube-{seed}"), &steps).await;
                 match time.is_zero() {
                     true => println!("--seed {seed} --nodes {vaults}: {outcome:#}"),
                     false => println!("--seed {seed} --nodes {vaults}: {outcome}"),
@@ -74,7 +82,8 @@ pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Durat
         outcomes.extend(player??);
     }
     let sum = |count: fn(&Outcome) -> usize| outcomes.iter().map(count).sum::<usize>();
-    let (steps, objects) = (sum(|outcome| outcome.steps.len()), sum(|outcome| outcome.objects));
+    let steps = sum(|outcome| outcome.steps.len());
+    let objects = sum(|outcome| outcome.objects);
     println!("\n{} sequences, {steps} steps, {objects} objects", outcomes.len());
     let mut lost = BTreeMap::new();
     for (gap, _) in outcomes.iter().flat_map(|outcome| &outcome.lost) {

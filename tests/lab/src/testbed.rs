@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::kubernetes::encryption_config;
-use crate::{Context, Daemon, DevNode, Etcd, Kubernetes, PATIENCE, Result, eventually, fail};
+use crate::{Context, Daemon, DevNode, Etcd, Kubernetes, Result, WAIT_TIMEOUT, eventually, fail};
 
 /// The Transit key.
 const KEY: &str = "kube";
 
-/// The pause of a client after a change.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The delay between two changes by one client.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The encrypted resources: kind, path of the API, name, and folder in etcd.
+/// The encrypted resources: kind, path of the API, name, and directory in etcd.
 const RESOURCES: [(&str, &str, &str, &str); 4] = [
     ("Secret", "/api/v1", "secrets", "secrets"),
     ("ConfigMap", "/api/v1", "configmaps", "configmaps"),
@@ -26,7 +26,8 @@ const RESOURCES: [(&str, &str, &str, &str); 4] = [
 ];
 
 /// The names of the encrypted resources in an EncryptionConfiguration.
-pub const ENCRYPTED: &str = "secrets, configmaps, widgets.example.com, gadgets.example.com";
+pub const ENCRYPTED_RESOURCES: &str =
+    "secrets, configmaps, widgets.example.com, gadgets.example.com";
 
 /// Several kube-apiservers that encrypt their objects with the Transit key `kube`.
 #[derive(Debug)]
@@ -44,22 +45,22 @@ pub struct Testbed {
     admin: String,
 }
 
-/// What the clients of [`Testbed::change_during`] did.
+/// The results of the concurrent clients in [`Testbed::change_during`].
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Successful changes.
-    pub made: u64,
-    /// Attempts that were repeated because another client had changed the object.
+    /// The number of successful changes.
+    pub succeeded: u64,
+    /// The number of attempts that were retried because another client had changed the object.
     pub conflicts: u64,
-    /// Why other requests failed.
+    /// The errors of all other failed requests.
     pub errors: Vec<String>,
 }
 
 // === impl Testbed ===
 
 impl Testbed {
-    /// Starts everything, with this number of kube-apiservers. `entries` are those of their
-    /// EncryptionConfiguration, as in [`encryption_config`].
+    /// Starts etcd, OpenBao, the daemon and the kube-apiservers. `entries` describes their
+    /// EncryptionConfiguration; see [`encryption_config`].
     pub async fn start(
         binary: impl Into<PathBuf>,
         apiservers: usize,
@@ -68,7 +69,7 @@ impl Testbed {
         Self::start_on(Etcd::start().await?, binary, apiservers, entries).await
     }
 
-    /// The same with this etcd.
+    /// Like [`Testbed::start`], but uses an existing etcd.
     pub async fn start_on(
         etcd: Etcd,
         binary: impl Into<PathBuf>,
@@ -79,7 +80,7 @@ impl Testbed {
         let bao = DevNode::start().await?;
         bao.create_keys(&[KEY]).await?;
         let daemon = Daemon::start(&binary, bao.config(&[KEY]).await?).await?;
-        daemon.wait_ready(PATIENCE).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
         let encryption = encryption_config(entries, daemon.socket());
         let kubernetes = Kubernetes::start(&etcd, apiservers, &encryption).await?;
         let admin = daemon.admin_url().await?.replace("http://", "");
@@ -124,7 +125,7 @@ impl Testbed {
         let path = "/apis/apiregistration.k8s.io/v1/apiservices";
         self.kubernetes.call(0, "POST", path, &service).await?;
         for n in 0..self.kubernetes.count() {
-            eventually("the custom resources are served", PATIENCE, || async {
+            eventually("the custom resources are served", WAIT_TIMEOUT, || async {
                 self.kubernetes.get(n, "/apis/example.com/v1/widgets").await?;
                 self.kubernetes.get(n, "/apis/example.com/v1/gadgets").await.map(Some)
             })
@@ -144,7 +145,7 @@ impl Testbed {
     pub async fn create(&self, count: usize) -> Result {
         for n in 0..count {
             let (server, path) = self.object(n);
-            let (folder, name) = path.rsplit_once('/').unwrap_or_default();
+            let (directory, name) = path.rsplit_once('/').unwrap_or_default();
             let (kind, api, ..) = RESOURCES[n % RESOURCES.len()];
             let version = api.trim_start_matches("/api/").trim_start_matches("/apis/");
             let annotations = json!({ "changes": "0", "text": "x".repeat(1_000) });
@@ -153,7 +154,7 @@ impl Testbed {
                 "kind": kind,
                 "metadata": { "name": name, "annotations": annotations },
             });
-            self.kubernetes.call(server, "POST", folder, &object).await?;
+            self.kubernetes.call(server, "POST", directory, &object).await?;
         }
         Ok(())
     }
@@ -166,8 +167,9 @@ impl Testbed {
         (server, format!("{api}{namespace}/{plural}/object-{n:05}"))
     }
 
-    /// Lets the kube-apiservers write the first `count` objects again, which changes nothing but their encryption.
-    pub async fn write_again(&self, count: usize) -> Result {
+    /// Re-encrypts the first `count` objects by writing them back unchanged through the
+    /// kube-apiservers.
+    pub async fn reencrypt_objects(&self, count: usize) -> Result {
         for n in 0..count {
             let (server, path) = self.object(n);
             self.kubernetes.call(server, "PATCH", &path, &json!({})).await?;
@@ -175,8 +177,8 @@ impl Testbed {
         Ok(())
     }
 
-    /// Counts a change in object number `n`. Returns false if another client changed it at the same
-    /// time.
+    /// Increments the change counter in object number `n`. Returns `false` if another client
+    /// modified the object concurrently.
     pub async fn change(&self, n: usize) -> Result<bool> {
         let (server, path) = self.object(n);
         let object = self.kubernetes.get(server, &path).await?;
@@ -188,29 +190,30 @@ impl Testbed {
         {
             (200, _) => Ok(true),
             (409, _) => Ok(false),
-            (code, answer) => fail!("{path}: {code}: {answer}"),
+            (code, response) => fail!("{path}: {code}: {response}"),
         }
     }
 
-    /// Does `work` while four clients change the first `count` objects. After a conflict, they try
-    /// again.
+    /// Runs `work` while four clients modify the first `count` objects. The clients retry after a
+    /// conflict.
     pub async fn change_during<T>(
         &self,
         count: usize,
         work: impl Future<Output = T>,
     ) -> (T, Changes) {
-        let (is_done, changes) = (Cell::new(false), RefCell::new(Changes::default()));
+        let is_done = Cell::new(false);
+        let changes = RefCell::new(Changes::default());
         let work = async {
             let result = work.await;
             is_done.set(true);
             result
         };
-        // Each client changes the objects in another order.
+        // Each client changes the objects in a different order.
         let client = async |step: usize| {
             let mut n = step;
             while !is_done.get() {
                 match self.change(n % count).await {
-                    Ok(true) => changes.borrow_mut().made += 1,
+                    Ok(true) => changes.borrow_mut().succeeded += 1,
                     Ok(false) => {
                         changes.borrow_mut().conflicts += 1;
                         continue;
@@ -218,7 +221,7 @@ impl Testbed {
                     Err(error) => changes.borrow_mut().errors.push(error.to_string()),
                 }
                 n += step;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(CHANGE_INTERVAL).await;
             }
         };
         let (result, ..) = tokio::join!(
@@ -232,15 +235,16 @@ impl Testbed {
     }
 
     /// Rotates the Transit key, and waits until the daemon encrypts with the new version. A
-    /// kube-apiserver notices this within a minute, or when it is configured.
+    /// kube-apiserver notices this within a minute, or when it reloads its EncryptionConfiguration.
     pub async fn rotate(&self) -> Result {
         let kms = self.daemon.kms().v2();
         let old = kms.status().await?.key_id;
         self.bao.admin().rotate(KEY).await?;
-        kms.wait_other_key_id(&old, PATIENCE).await.map(drop)
+        kms.wait_key_id_change(&old, WAIT_TIMEOUT).await.map(drop)
     }
 
-    /// Returns `reencrypt` or another command, which finds everything in its environment.
+    /// Returns a `vault-kms-proxy` subcommand such as `reencrypt`, with the environment variables
+    /// that connect it to this cluster.
     pub fn command(&self, name: &str) -> Command {
         let mut command = Command::new(&self.binary);
         command.arg(name).env_clear().kill_on_drop(true);
@@ -253,8 +257,8 @@ impl Testbed {
         command
     }
 
-    /// Lets a kube-apiserver decrypt the objects of [`Testbed::create`] again. Returns them without what
-    /// each write changes.
+    /// Reads the objects from [`Testbed::create`] through a kube-apiserver, which must decrypt them
+    /// again. Fields that change on every write are removed.
     pub async fn read(&self, count: usize) -> Result<Vec<Value>> {
         self.kubernetes.reload_encryption_config().await?;
         let mut objects = Vec::new();
@@ -267,11 +271,11 @@ impl Testbed {
         Ok(objects)
     }
 
-    /// The values of all objects of [`ENCRYPTED`] in etcd, by key.
+    /// The values of all objects of [`ENCRYPTED_RESOURCES`] in etcd, by key.
     pub async fn stored(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         let mut stored = BTreeMap::new();
-        for (.., folder) in RESOURCES {
-            for key in self.etcd.client().keys(&format!("/registry/{folder}/")).await? {
+        for (.., directory) in RESOURCES {
+            for key in self.etcd.client().keys(&format!("/registry/{directory}/")).await? {
                 let value = self.etcd.client().get(&key).await?.context("an object was deleted")?;
                 stored.insert(key, value);
             }
@@ -300,6 +304,6 @@ fn changes(object: &Value) -> u64 {
 impl Changes {
     /// The number of changes that are missing in the result of [`Testbed::read`].
     pub fn lost(&self, objects: &[Value]) -> u64 {
-        self.made.saturating_sub(objects.iter().map(changes).sum())
+        self.succeeded.saturating_sub(objects.iter().map(changes).sum())
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates for tests, valid and invalid ones.
+//! Certificates for tests, both valid and invalid.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), pem })
     }
 
-    /// The certificate of the authority.
+    /// The CA certificate, in PEM format.
     pub fn pem(&self) -> &str {
         &self.pem
     }
@@ -152,9 +152,9 @@ impl Identity {
     }
 
     /// Atomically writes `<stem>.pem` and `<stem>-key.pem` (0600).
-    pub fn write(&self, folder: &Path, stem: &str) -> Result<IdentityFiles> {
-        let cert = folder.join(format!("{stem}.pem"));
-        let key = folder.join(format!("{stem}-key.pem"));
+    pub fn write(&self, directory: &Path, stem: &str) -> Result<IdentityFiles> {
+        let cert = directory.join(format!("{stem}.pem"));
+        let key = directory.join(format!("{stem}-key.pem"));
         replace_file(&cert, &self.cert_pem)?;
         replace_file(&key, &self.key_pem)?;
         Ok(IdentityFiles { cert, key })
@@ -210,15 +210,15 @@ fn params(name: &str, sans: &[&str], validity: Validity) -> Result<CertificatePa
 
 /// Atomically writes a file (0600): creates a temporary file and renames it.
 pub(crate) fn replace_file(path: &Path, content: &str) -> Result {
-    let folder = path.parent().unwrap_or_else(|| Path::new("."));
-    let temporary = tempfile::NamedTempFile::new_in(folder)?;
+    let directory = path.parent().unwrap_or_else(|| Path::new("."));
+    let temporary = tempfile::NamedTempFile::new_in(directory)?;
     std::fs::write(temporary.path(), content)?;
     temporary.persist(path).context(format!("cannot write {}", path.display()))?;
     Ok(())
 }
 
 /// A TLS client configuration without trusted authorities, for plain HTTP.
-pub(crate) fn untrusting_client() -> Result<rustls::ClientConfig> {
+pub(crate) fn client_config_without_roots() -> Result<rustls::ClientConfig> {
     Ok(client_builder(RootCertStore::empty())?.with_no_client_auth())
 }
 

@@ -1,5 +1,5 @@
-//! Signed tokens (JWT), and a fake of kube-apiserver's TokenReview endpoint, which Vault's
-//! Kubernetes auth method calls.
+//! Signed tokens (JWT), and a fake TokenReview endpoint, which Vault's Kubernetes auth method
+//! calls.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -90,18 +90,18 @@ impl FakeTokenReview {
     }
 
     /// Rejects all tokens.
-    pub fn forget_all(&self) {
+    pub fn reject_all(&self) {
         lock(&self.state).good.clear();
     }
 
-    /// The number of requests.
+    /// The number of TokenReview requests received so far.
     pub fn reviews(&self) -> usize {
         lock(&self.state).reviews
     }
 }
 
 fn review(state: &mut State, request: &Request<Bytes>) -> Result<Response<Full<Bytes>>, Hangup> {
-    let answer = |status: u16, body: &Value| {
+    let respond = |status: u16, body: &Value| {
         Response::builder()
             .status(status)
             .header("Content-Type", "application/json")
@@ -109,7 +109,7 @@ fn review(state: &mut State, request: &Request<Bytes>) -> Result<Response<Full<B
             .map_err(|_| Hangup)
     };
     if request.uri().path() != PATH {
-        return answer(404, &json!({ "kind": "Status", "status": "Failure", "code": 404 }));
+        return respond(404, &json!({ "kind": "Status", "status": "Failure", "code": 404 }));
     }
     state.reviews += 1;
     let mut review: Value = serde_json::from_slice(request.body()).unwrap_or_default();
@@ -127,7 +127,7 @@ fn review(state: &mut State, request: &Request<Bytes>) -> Result<Response<Full<B
         }),
         None => json!({ "authenticated": false, "error": "invalid bearer token" }),
     };
-    answer(201, &review)
+    respond(201, &review)
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {

@@ -7,13 +7,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Error, Result};
 
-/// How long a test waits for something that it expects to happen. It is generous, so that a busy machine does not
-/// fail the test; only a failing test waits this long. Where the time is the subject, use a limit with its own name.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The default timeout for a condition that a test expects to become true. It is generous so that a
+/// busy machine does not fail the test; only a failing test waits this long. If timing is the
+/// subject of a test, define a separate named limit.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shortest and the longest pause between two attempts. It grows with the time already waited, so
-/// that a long wait does not use the processor that others need.
-const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
+/// The minimum and maximum interval between two attempts. The interval grows with the elapsed time,
+/// so that a long wait does not take CPU time from other tests.
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
 /// Calls `poll` repeatedly until it returns `Some`, for at most `within`.
 ///
@@ -37,6 +38,6 @@ where
         if Instant::now() >= deadline {
             return Err(Error::new(format!("{what}: timed out after {within:?}{last}")));
         }
-        sleep((start.elapsed() / 20).clamp(PAUSES[0], PAUSES[1])).await;
+        sleep((start.elapsed() / 20).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1])).await;
     }
 }

@@ -1,7 +1,9 @@
-# Install this file on every server in /etc/rancher/k3s/config.yaml.d. See docs/get-started/k3s-rke2.md.
+# Install this file on every server node in /etc/rancher/k3s/config.yaml.d. See
+# docs/get-started/k3s-rke2.md.
 #
-# The `+` appends to the values from config.yaml and from earlier drop-ins. A later drop-in that sets the same key without
-# `+` removes these values, and kube-apiserver can then no longer read Secrets.
+# The `+` appends to the values from config.yaml and from earlier drop-ins. Do not set the same
+# option without `+` in a later drop-in. That would remove these values, and kube-apiserver would no
+# longer be able to read Secrets.
 kube-apiserver-arg+:
   - encryption-provider-config=/etc/kubernetes/encryption/config.yaml
   - encryption-provider-config-automatic-reload=true

@@ -5,8 +5,8 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::super::RewriteAuthority;
-use super::Pieces;
-use super::client::{Request, traffic, write};
+use super::ChunkedReader;
+use super::client::{Request, encode_requests, traffic};
 
 /// A request as the server decodes it.
 #[derive(Debug, PartialEq, Eq)]
@@ -20,8 +20,11 @@ struct Decoded {
 fn expected(request: &Request) -> Decoded {
     let authority = String::from_utf8(request.authority.clone()).unwrap();
     let authority = authority.replace(['/', '%'], "-").into_bytes();
-    let mut headers: Vec<_> =
-        request.headers.iter().map(|(n, v)| ((*n).to_owned(), v.clone().into_bytes())).collect();
+    let mut headers: Vec<_> = request
+        .headers
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), value.clone().into_bytes()))
+        .collect();
     headers.sort_by(|a, b| a.0.cmp(&b.0)); // stable: equal names keep their order
     Decoded { authority, path: "/v2.KeyManagementService/Status".to_owned(), headers }
 }
@@ -31,7 +34,7 @@ fn decode(request: &http::Request<h2::RecvStream>) -> Decoded {
     let mut headers: Vec<_> = request
         .headers()
         .iter()
-        .map(|(n, v)| (n.as_str().to_owned(), v.as_bytes().to_vec()))
+        .map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()))
         .collect();
     headers.sort_by(|a, b| a.0.cmp(&b.0));
     Decoded {
@@ -42,15 +45,20 @@ fn decode(request: &http::Request<h2::RecvStream>) -> Decoded {
 }
 
 /// Returns the requests that an `h2` server accepts, up to the first one that it rejects.
-async fn serve(input: Vec<u8>, sizes: &[usize], count: usize) -> Vec<Decoded> {
-    let mut pieces = Pieces::new(input, sizes);
-    // At the end of the stream, h2 drops requests that were not accepted yet.
-    pieces.stay_open = true;
-    let timeout = Duration::from_secs(1); // of paused time
-    let stream = tokio::io::join(RewriteAuthority::new(pieces), tokio::io::sink());
+async fn decode_with_h2(
+    input: Vec<u8>,
+    chunk_sizes: &[usize],
+    request_count: usize,
+) -> Vec<Decoded> {
+    let mut chunks = ChunkedReader::new(input, chunk_sizes);
+    // Keep the stream open, because at the end of the stream, h2 drops the requests that it has not
+    // accepted yet.
+    chunks.stay_open = true;
+    let timeout = Duration::from_secs(1); // virtual time
+    let stream = tokio::io::join(RewriteAuthority::new(chunks), tokio::io::sink());
     let mut server = h2::server::handshake(stream).await.unwrap();
     let mut requests = Vec::new();
-    while requests.len() < count {
+    while requests.len() < request_count {
         match tokio::time::timeout(timeout, server.accept()).await {
             Ok(Some(Ok((request, _respond)))) => requests.push(decode(&request)),
             Ok(Some(Err(_)) | None) | Err(_) => break,
@@ -65,7 +73,7 @@ proptest! {
     #[test]
     fn the_server_decodes_what_the_client_sent(
         traffic in traffic(),
-        sizes in proptest::collection::vec(1_usize..600, 1..5),
+        chunk_sizes in proptest::collection::vec(1_usize..600, 1..5),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -73,7 +81,7 @@ proptest! {
             .build()
             .unwrap();
         let expected: Vec<_> = traffic.iter().map(expected).collect();
-        let decoded = runtime.block_on(serve(write(&traffic), &sizes, traffic.len()));
+        let decoded = runtime.block_on(decode_with_h2(encode_requests(&traffic), &chunk_sizes, traffic.len()));
         prop_assert_eq!(decoded, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! An OTLP receiver.
+//! An OTLP receiver that stores the spans it receives.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -19,9 +19,11 @@ use tonic::{Request, Response, Status};
 
 use crate::task::OwnedTask;
 
+/// The export requests received so far.
 #[derive(Clone, Default)]
 pub(super) struct Inbox(Arc<Mutex<Vec<ExportTraceServiceRequest>>>);
 
+/// A running OTLP/gRPC server. It stops when dropped.
 pub(super) struct Receiver {
     pub(super) address: SocketAddr,
     pub(super) inbox: Inbox,
@@ -30,37 +32,42 @@ pub(super) struct Receiver {
 
 /// A self-signed certificate for 127.0.0.1.
 pub(super) struct Certificate {
-    pub(super) cert: String,
-    pub(super) key: String,
+    pub(super) cert_pem: String,
+    pub(super) key_pem: String,
 }
 
 impl Certificate {
-    pub(super) fn make() -> Self {
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        Self { cert: made.cert.pem(), key: made.signing_key.serialize_pem() }
+    pub(super) fn generate() -> Self {
+        let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        Self { cert_pem: generated.cert.pem(), key_pem: generated.signing_key.serialize_pem() }
     }
 }
 
 impl Inbox {
-    fn put(&self, request: ExportTraceServiceRequest) {
+    fn push(&self, request: ExportTraceServiceRequest) {
         self.0.lock().unwrap().push(request);
     }
 
+    /// Returns all spans received so far.
     pub(super) fn spans(&self) -> Vec<Span> {
         let requests = self.0.lock().unwrap();
-        let resources = requests.iter().flat_map(|r| &r.resource_spans);
-        resources.flat_map(|r| &r.scope_spans).flat_map(|s| s.spans.clone()).collect()
+        let resources = requests.iter().flat_map(|request| &request.resource_spans);
+        resources
+            .flat_map(|resource| &resource.scope_spans)
+            .flat_map(|scope| scope.spans.clone())
+            .collect()
     }
 
-    pub(super) fn resource(&self) -> Vec<KeyValue> {
+    /// Returns the attributes that identify the exporting process, from the first request.
+    pub(super) fn resource_attributes(&self) -> Vec<KeyValue> {
         let requests = self.0.lock().unwrap();
         requests[0].resource_spans[0].resource.clone().unwrap().attributes
     }
 }
 
-/// The value of an attribute, as text.
-pub(super) fn attribute(attributes: &[KeyValue], key: &str) -> Option<String> {
-    let found = attributes.iter().find(|a| a.key == key)?;
+/// Returns the value of the attribute `key` as a string.
+pub(super) fn find_attribute(attributes: &[KeyValue], key: &str) -> Option<String> {
+    let found = attributes.iter().find(|attribute| attribute.key == key)?;
     match found.value.clone()?.value? {
         Value::StringValue(text) => Some(text),
         Value::IntValue(number) => Some(number.to_string()),
@@ -74,19 +81,20 @@ impl TraceService for Inbox {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        self.put(request.into_inner());
+        self.push(request.into_inner());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
 impl Receiver {
+    /// Starts a receiver on a free port. It uses TLS if `certificate` is set.
     pub(super) async fn start(certificate: Option<&Certificate>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let inbox = Inbox::default();
         let mut server = Server::builder();
-        if let Some(Certificate { cert, key }) = certificate {
-            let identity = Identity::from_pem(cert, key);
+        if let Some(Certificate { cert_pem, key_pem }) = certificate {
+            let identity = Identity::from_pem(cert_pem, key_pem);
             server = server.tls_config(ServerTlsConfig::new().identity(identity)).unwrap();
         }
         let serve = server

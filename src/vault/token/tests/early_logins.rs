@@ -1,51 +1,57 @@
-//! Logins before the token ends: after a denial, and when a proxy hides why the token is rejected.
+//! Logins before the token expires: after a policy denies a request, and when a proxy in front of
+//! Vault hides why the token is rejected.
 
 use secrecy::ExposeSecret as _;
 
 use super::*;
 use crate::vault::Cluster;
-use crate::vault::testing::{Scripted, Seen};
+use crate::vault::testing::{ReceivedRequest, ScriptedVault};
 
+/// The response to the lookup of a secret ID that has no use limit.
 const UNLIMITED: &str = r#"{"data":{"secret_id_num_uses":0}}"#;
 
-/// Vault locks a role after this many failed logins. It resets the count after 15 minutes without one.
+/// Vault locks a role after this many failed logins. It resets the count after 15 minutes without a
+/// failed login.
 const LOCKOUT_THRESHOLD: usize = 5;
 
-fn hidden_403() -> Reply {
+/// A proxy's error page, which does not show whether the token is invalid.
+fn ambiguous_403() -> Reply {
     Reply::Http(403, "<html>Forbidden</html>".to_owned())
 }
 
-/// A cluster that has a token, and whose further requests are served by `script`.
-async fn after_the_first_login(
-    secret_id: Reply,
-    script: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
-) -> (Arc<Cluster>, Arc<Scripted>) {
+/// Creates a Vault client that has logged in and received `secret_id_lookup` as the response to its
+/// secret ID lookup. `script` serves all later requests.
+async fn cluster_after_first_login(
+    secret_id_lookup: Reply,
+    script: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
+) -> (Arc<Cluster>, Arc<ScriptedVault>) {
     let start = Instant::now();
-    let (cluster, scripted) = testing::cluster(app_role(), move |seen| match seen.verb {
-        _ if start.elapsed() > NEW => script(seen),
+    let (cluster, scripted) = testing::cluster(app_role(), move |request| match request.verb {
+        _ if start.elapsed() > REPLICATION_LAG => script(request),
         Verb::Login => testing::login("first", 86_400, true),
-        _ => secret_id.clone(),
+        _ => secret_id_lookup.clone(),
     });
-    pass(NEW.as_secs()).await;
+    wait_seconds(REPLICATION_LAG.as_secs()).await;
     (cluster, scripted)
 }
 
 /// Sends a call every ten seconds. Each of them must fail.
 async fn failing_calls(cluster: &Cluster, minutes: u64) {
     for _ in 0..minutes * 6 {
-        let (result, ()) = tokio::join!(cluster.call(decrypt(soon())), pass(10));
+        let (result, ()) =
+            tokio::join!(cluster.call(decrypt(default_deadline())), wait_seconds(10));
         result.unwrap_err();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_logins_stay_below_the_lockout_threshold() {
-    for rejection in [hidden_403(), Reply::FromActive(400, testing::WRONG_SECRET.to_owned())] {
-        let script = move |seen: &Seen| match seen.verb {
+    for rejection in [ambiguous_403(), Reply::FromActive(400, testing::WRONG_SECRET.to_owned())] {
+        let script = move |request: &ReceivedRequest| match request.verb {
             Verb::Login => rejection.clone(),
-            _ => hidden_403(),
+            _ => ambiguous_403(),
         };
-        let (cluster, scripted) = after_the_first_login(ok(UNLIMITED), script).await;
+        let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), script).await;
         failing_calls(&cluster, 19).await;
         let failed = scripted.count(Verb::Login) - 1;
         assert!((1..LOCKOUT_THRESHOLD).contains(&failed), "{failed}");
@@ -56,12 +62,12 @@ async fn rejected_logins_stay_below_the_lockout_threshold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forbidden_token_is_worth_one_use_of_the_secret_id() {
-    let script = |seen: &Seen| match seen.verb {
+async fn an_ambiguous_403_consumes_at_most_one_use_of_the_secret_id() {
+    let script = |request: &ReceivedRequest| match request.verb {
         Verb::Login => testing::login("no better", 86_400, true),
-        _ => hidden_403(),
+        _ => ambiguous_403(),
     };
-    let (cluster, scripted) = after_the_first_login(hidden_403(), script).await;
+    let (cluster, scripted) = cluster_after_first_login(ambiguous_403(), script).await;
     failing_calls(&cluster, 60).await;
     assert_eq!(scripted.count(Verb::Login), 2);
     assert_eq!(cluster.token_state().token().unwrap().value.expose_secret(), "first");
@@ -72,13 +78,14 @@ async fn a_denial_causes_logins_only_if_the_secret_id_has_unlimited_uses() {
     let denied = || Reply::Http(403, POLICY_403.to_owned());
     let limited = ok(r#"{"data":{"secret_id_num_uses":2}}"#);
     for (secret_id, logs_in) in [(ok(UNLIMITED), true), (limited, false), (denied(), false)] {
-        let script = move |seen: &Seen| match seen.verb {
+        let script = move |request: &ReceivedRequest| match request.verb {
             Verb::Login => testing::login("no better", 86_400, true),
             _ => denied(),
         };
-        let (cluster, scripted) = after_the_first_login(secret_id, script).await;
+        let (cluster, scripted) = cluster_after_first_login(secret_id, script).await;
         failing_calls(&cluster, 10).await;
-        // By now the policy also denies the lookup of the secret ID, which does not change what is known of it.
+        // By now the policy also denies the lookup of the secret ID, but the earlier result
+        // still applies.
         let logins = scripted.count(Verb::Login);
         failing_calls(&cluster, 10).await;
         assert_eq!(scripted.count(Verb::Login) > logins, logs_in);
@@ -87,10 +94,11 @@ async fn a_denial_causes_logins_only_if_the_secret_id_has_unlimited_uses() {
     }
 }
 
-/// Vault rejects each new token, so the daemon delays the next login. Calls that wait for it must say why.
+/// Vault rejects each new token, so the daemon delays the next login. If a call times out while it
+/// waits for that login, its error must mention the rejection.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_waits_for_a_login_reports_the_rejected_token() {
-    let (cluster, _) = testing::cluster(app_role(), |seen| match seen.verb {
+    let (cluster, _) = testing::cluster(app_role(), |request| match request.verb {
         Verb::Login => testing::login("t", 3_600, true),
         _ => Reply::Http(403, BARE_403.to_owned()),
     });
@@ -103,42 +111,42 @@ async fn a_call_that_waits_for_a_login_reports_the_rejected_token() {
     }
 }
 
-/// The secret ID cannot be looked up, and a standby needs two seconds to learn of the new token.
+/// The secret ID cannot be looked up, and the new token takes two seconds to reach a standby.
 #[tokio::test(start_paused = true)]
-async fn a_lagging_standby_does_not_cost_the_new_token() {
+async fn a_new_token_survives_rejection_by_a_lagging_standby() {
     let issued = std::sync::OnceLock::new();
-    let script = move |seen: &Seen| {
-        if seen.verb == Verb::Login {
+    let script = move |request: &ReceivedRequest| {
+        if request.verb == Verb::Login {
             issued.get_or_init(Instant::now);
             return testing::login("second", 86_400, true);
         }
         let is_known = issued.get().is_some_and(|at| at.elapsed() > Duration::from_secs(2));
-        match seen.token.as_deref() {
+        match request.token.as_deref() {
             Some("second") if is_known => testing::lookup(86_400, true),
-            _ => hidden_403(),
+            _ => ambiguous_403(),
         }
     };
-    let (cluster, scripted) = after_the_first_login(hidden_403(), script).await;
-    cluster.call(decrypt(soon())).await.unwrap_err();
-    pass(30).await;
-    cluster.call(decrypt(soon())).await.unwrap();
+    let (cluster, scripted) = cluster_after_first_login(ambiguous_403(), script).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    wait_seconds(30).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap();
     assert_eq!(scripted.count(Verb::Login), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_useless_login_does_not_prevent_one_in_the_next_incident() {
+async fn an_ineffective_early_login_is_tried_again_in_the_next_incident() {
     let is_blocked = Arc::new(AtomicBool::new(true));
     let switch = Arc::clone(&is_blocked);
-    let script = move |seen: &Seen| match seen.verb {
+    let script = move |request: &ReceivedRequest| match request.verb {
         Verb::Login => testing::login("no better", 86_400, true),
         Verb::Decrypt if !switch.load(Ordering::Relaxed) => ok(r#"{"data":{}}"#),
-        _ => hidden_403(),
+        _ => ambiguous_403(),
     };
-    let (cluster, scripted) = after_the_first_login(hidden_403(), script).await;
+    let (cluster, scripted) = cluster_after_first_login(ambiguous_403(), script).await;
     failing_calls(&cluster, 2).await;
     is_blocked.store(false, Ordering::Relaxed);
-    cluster.call(decrypt(soon())).await.unwrap();
-    pass(3_600).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap();
+    wait_seconds(3_600).await;
     is_blocked.store(true, Ordering::Relaxed);
     failing_calls(&cluster, 2).await;
     assert_eq!(scripted.count(Verb::Login), 3);

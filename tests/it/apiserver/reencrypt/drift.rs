@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lab::{PATIENCE, Testbed, encryption_config, eventually};
+use lab::{Testbed, WAIT_TIMEOUT, encryption_config, eventually};
 
 use super::{OBJECTS, reencrypt, rotate, run};
 use crate::DAEMON;
@@ -16,7 +16,7 @@ async fn expect_reported(bed: &Testbed, kinds: &[&str], words: &str) -> lab::Res
     let reported: Vec<_> =
         active.filter_map(|line| line.split("kind=\"").nth(1)?.split('"').next()).collect();
     assert_eq!(reported, kinds);
-    eventually(&format!("`status` shows {words}"), PATIENCE, || async {
+    eventually(&format!("`status` shows {words}"), WAIT_TIMEOUT, || async {
         let (_, text) = run(&mut bed.command("status")).await?;
         Ok(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(words).then_some(()))
     })
@@ -36,18 +36,18 @@ async fn is_encrypted(bed: &Testbed, resource: &str) -> lab::Result<Vec<bool>> {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn success_names_only_what_etcd_contains() -> lab::Result {
+async fn the_success_message_lists_only_resources_in_etcd() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 1, "secrets: PLAIN").await?;
         bed.create(OBJECTS).await?;
-        a_misspelt_name_does_not_stop_secrets(&bed).await?;
+        a_misspelled_resource_does_not_block_secrets(&bed).await?;
         a_wildcard_covers_secrets_and_named_resources(&bed).await
     })
     .await
 }
 
 /// `jobs` needs its group, and must not be taken for the Jobs in etcd.
-async fn a_misspelt_name_does_not_stop_secrets(bed: &Testbed) -> lab::Result {
+async fn a_misspelled_resource_does_not_block_secrets(bed: &Testbed) -> lab::Result {
     bed.configure("secrets, configmap, jobs: V2, PLAIN").await?;
     let (code, text) = run(reencrypt(bed).arg("--resource=secret")).await?;
     assert!(code == 1 && text.contains("did you mean `secrets`?"), "{text}");
@@ -62,7 +62,7 @@ async fn a_misspelt_name_does_not_stop_secrets(bed: &Testbed) -> lab::Result {
 
 async fn a_wildcard_covers_secrets_and_named_resources(bed: &Testbed) -> lab::Result {
     bed.configure("secrets: PLAIN, V2").await?;
-    bed.write_again(OBJECTS).await?;
+    bed.reencrypt_objects(OBJECTS).await?;
     bed.configure("'*.*': V2, PLAIN").await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
     assert!(code == 0 && text.ends_with(": secrets (10).\n"), "{text}");
@@ -123,7 +123,7 @@ async fn an_idle_run_reads_only_encrypted_resources(bed: &Testbed) -> lab::Resul
         .put_all(&[("/registry/secrets/default/plain".to_owned(), secret.into())])
         .await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
-    assert!(code == 0 && !text.contains("writes in flight"), "{text}");
+    assert!(code == 0 && !text.contains("in-flight writes"), "{text}");
     assert_eq!(is_encrypted(bed, "secrets").await?, [true]);
 
     rotate(bed).await?;

@@ -1,32 +1,32 @@
 //! Keys that were lost, or replaced by another one.
 
 use lab::apiserver::sample;
-use lab::{PATIENCE, Testbed, eventually};
+use lab::{Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 
 use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn objects_are_saved_after_their_key_was_lost() -> lab::Result {
+async fn objects_are_recovered_after_their_key_is_lost() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;
         let before = bed.read(OBJECTS).await?;
         lose_the_key(&bed).await?;
         rewrite_all(&bed).await?;
         assert_eq!(bed.read(OBJECTS).await?, before);
-        a_restarted_kube_apiserver_delays_no_rescue(&bed).await?;
+        a_restarted_kube_apiserver_does_not_delay_recovery(&bed).await?;
         assert_eq!(bed.read(OBJECTS).await?, before);
         a_lost_version_number_is_used_again(&bed).await?;
         assert_eq!(bed.read(OBJECTS).await?, before);
         // For a while, this removes all Secrets from the memory of each kube-apiserver.
-        an_object_that_nothing_decrypts_is_removed(&bed).await
+        an_undecryptable_object_is_removed(&bed).await
     })
     .await
 }
 
 /// The last way out in docs/disaster-recovery.md.
-async fn an_object_that_nothing_decrypts_is_removed(bed: &Testbed) -> lab::Result {
+async fn an_undecryptable_object_is_removed(bed: &Testbed) -> lab::Result {
     let key = "/registry/secrets/default/lost";
     // It names the current key.
     let key_id = bed.daemon.kms().v2().status().await?.key_id;
@@ -38,7 +38,7 @@ async fn an_object_that_nothing_decrypts_is_removed(bed: &Testbed) -> lab::Resul
     assert!(!text.contains("Done. "), "{text}");
 
     bed.kubernetes.spawn(1, &[])?;
-    eventually("the restarted kube-apiserver is not ready", PATIENCE, || async {
+    eventually("the restarted kube-apiserver is not ready", WAIT_TIMEOUT, || async {
         let (code, text) = bed.kubernetes.send(1, "GET", "/readyz", &Value::Null).await?;
         Ok((code == 500 && text.to_string().contains("informer-sync")).then_some(()))
     })
@@ -46,7 +46,7 @@ async fn an_object_that_nothing_decrypts_is_removed(bed: &Testbed) -> lab::Resul
     let (code, text) = run(bed.command("scan").arg("--verify")).await?;
     assert!(code == 2 && text.contains(&format!("  such as {key}\n")), "{text}");
     bed.etcd.client().delete(key).await?;
-    eventually("the restarted kube-apiserver is ready", PATIENCE, || async {
+    eventually("the restarted kube-apiserver is ready", WAIT_TIMEOUT, || async {
         bed.kubernetes.get(1, "/readyz").await.map(Some)
     })
     .await?;
@@ -71,10 +71,10 @@ async fn assert_unreadable(bed: &Testbed) -> lab::Result {
 }
 
 /// A kube-apiserver that is started after the loss has no objects in memory, and cannot list them.
-async fn a_restarted_kube_apiserver_delays_no_rescue(bed: &Testbed) -> lab::Result {
+async fn a_restarted_kube_apiserver_does_not_delay_recovery(bed: &Testbed) -> lab::Result {
     lose_the_key(bed).await?;
     bed.kubernetes.spawn(1, &[])?;
-    eventually("the restarted kube-apiserver cannot list Secrets", PATIENCE, || async {
+    eventually("the restarted kube-apiserver cannot list Secrets", WAIT_TIMEOUT, || async {
         let (code, _) = bed.kubernetes.send(1, "GET", SECRETS, &Value::Null).await?;
         Ok((code >= 400).then_some(()))
     })
@@ -93,7 +93,7 @@ async fn a_lost_version_number_is_used_again(bed: &Testbed) -> lab::Result {
     rewrite_all(bed).await?;
 
     admin.restore("kube", &backup).await?;
-    bed.daemon.wait_readyz("is lost", PATIENCE).await?;
+    bed.daemon.wait_readyz("is lost", WAIT_TIMEOUT).await?;
     bed.rotate().await?;
     bed.configure(&all("V2, V1, PLAIN")).await?;
     assert_unreadable(bed).await?;

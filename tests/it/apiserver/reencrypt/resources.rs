@@ -1,6 +1,6 @@
-//! Which resources are rewritten, and whether etcd has all of them.
+//! Which resources are re-encrypted, and whether etcd contains all of them.
 
-use lab::{Etcd, PATIENCE, Testbed, eventually};
+use lab::{Etcd, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 
 use super::{OBJECTS, all, reencrypt, rewrite_all, rotate, run};
@@ -8,7 +8,7 @@ use crate::DAEMON;
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn only_encrypted_or_named_resources_are_written() -> lab::Result {
+async fn only_encrypted_or_selected_resources_are_written() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
         bed.create(OBJECTS).await?;
@@ -16,8 +16,8 @@ async fn only_encrypted_or_named_resources_are_written() -> lab::Result {
         unencrypted_resources_are_not_written(&bed).await?;
         only_the_selected_resources_are_written(&bed).await?;
         another_etcd_is_rejected(&bed).await?;
-        a_resource_in_a_second_etcd_is_named(&bed).await?;
-        an_object_without_an_api_is_named(&bed).await
+        a_resource_in_a_second_etcd_is_reported(&bed).await?;
+        an_object_without_an_api_is_reported(&bed).await
     })
     .await
 }
@@ -73,7 +73,7 @@ async fn another_etcd_is_rejected(bed: &Testbed) -> lab::Result {
     Ok(())
 }
 
-async fn a_resource_in_a_second_etcd_is_named(bed: &Testbed) -> lab::Result {
+async fn a_resource_in_a_second_etcd_is_reported(bed: &Testbed) -> lab::Result {
     let second = Etcd::start().await?;
     let elsewhere = [format!("--etcd-servers-overrides=/configmaps#{}", second.endpoint())];
     for n in 0..2 {
@@ -87,7 +87,7 @@ async fn a_resource_in_a_second_etcd_is_named(bed: &Testbed) -> lab::Result {
     rewrite_all(bed).await
 }
 
-async fn an_object_without_an_api_is_named(bed: &Testbed) -> lab::Result {
+async fn an_object_without_an_api_is_reported(bed: &Testbed) -> lab::Result {
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/gadgets.example.com";
     let mut definition = bed.kubernetes.get(0, path).await?;
     let versions = &mut definition["spec"]["versions"];
@@ -98,7 +98,7 @@ async fn an_object_without_an_api_is_named(bed: &Testbed) -> lab::Result {
     next["storage"] = false.into();
     versions.as_array_mut().unwrap().push(next);
     bed.kubernetes.call(0, "PUT", path, &definition).await?;
-    eventually("only the new version is served", PATIENCE, || async {
+    eventually("only the new version is served", WAIT_TIMEOUT, || async {
         let (old, _) =
             bed.kubernetes.send(0, "GET", "/apis/example.com/v1/gadgets", &Value::Null).await?;
         bed.kubernetes.get(0, "/apis/example.com/v2/gadgets").await?;
@@ -109,6 +109,9 @@ async fn an_object_without_an_api_is_named(bed: &Testbed) -> lab::Result {
     let (code, text) = run(&mut reencrypt(bed)).await?;
     let outdated = bed.outdated().await?;
     assert_eq!((code, outdated.len()), (2, 10), "{text}");
-    assert!(text.contains("does not serve the version in which etcd stores it"), "{text}");
+    assert!(
+        text.contains("does not serve the API version in which the object is stored"),
+        "{text}"
+    );
     Ok(())
 }

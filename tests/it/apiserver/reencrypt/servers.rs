@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lab::{PATIENCE, Testbed, encryption_config, eventually};
+use lab::{Testbed, WAIT_TIMEOUT, encryption_config, eventually};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -16,19 +16,19 @@ async fn configure(bed: &Testbed, n: usize, entries: &str) -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn nothing_is_written_before_all_store_alike() -> lab::Result {
+async fn nothing_is_written_until_all_kube_apiservers_agree() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, &all("V2, PLAIN")).await?;
         bed.create(OBJECTS).await?;
-        another_file_is_noticed(&bed).await?;
-        an_old_key_is_noticed(&bed).await?;
+        a_different_configuration_is_detected(&bed).await?;
+        an_old_key_is_detected(&bed).await?;
         nothing_is_decrypted_without_a_goal(&bed).await?;
-        kms_v1_is_refused(&bed).await
+        kms_v1_is_rejected(&bed).await
     })
     .await
 }
 
-async fn another_file_is_noticed(bed: &Testbed) -> lab::Result {
+async fn a_different_configuration_is_detected(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let before = bed.stored().await?;
     // It can read everything, and writes plain text.
@@ -41,12 +41,12 @@ async fn another_file_is_noticed(bed: &Testbed) -> lab::Result {
 }
 
 /// kube-apiserver asks for the current key once a minute.
-async fn an_old_key_is_noticed(bed: &Testbed) -> lab::Result {
-    eventually("a kube-apiserver still uses the old key", PATIENCE, || async {
+async fn an_old_key_is_detected(bed: &Testbed) -> lab::Result {
+    eventually("a kube-apiserver still uses the old key", WAIT_TIMEOUT, || async {
         bed.rotate().await?;
         let (code, text) = run(reencrypt(bed).arg("--wait=0s")).await?;
         assert!(code == 1 || bed.outdated().await?.is_empty(), "{text}");
-        Ok(text.contains(" does not use kube:v").then_some(()))
+        Ok(text.contains(" is not using kube:v").then_some(()))
     })
     .await?;
     bed.kubernetes.reload_encryption_config().await?;
@@ -63,7 +63,7 @@ async fn nothing_is_decrypted_without_a_goal(bed: &Testbed) -> lab::Result {
     Ok(())
 }
 
-async fn kms_v1_is_refused(bed: &Testbed) -> lab::Result {
+async fn kms_v1_is_rejected(bed: &Testbed) -> lab::Result {
     bed.configure(&all("V1, V2, PLAIN")).await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
     assert!(code == 2 && text.contains("`vault-kms-proxy enable --apply`"), "{text}");
@@ -72,34 +72,34 @@ async fn kms_v1_is_refused(bed: &Testbed) -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn a_frozen_kube_apiserver_is_awaited() -> lab::Result {
+async fn reencrypt_waits_for_a_frozen_kube_apiserver() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start().await?;
-        another_one_continues_the_work(&bed).await?;
-        waits_for_a_frozen_one(&bed).await?;
+        another_kube_apiserver_takes_over(&bed).await?;
+        waits_for_a_frozen_server(&bed).await?;
 
         rotate(&bed).await?;
         bed.kubernetes.signal(1, lab::Signal::STOP)?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 1 && text.contains("on node-1 does not respond"), "{text}");
+        assert!(code == 1 && text.contains("on node-1 is not responding"), "{text}");
 
         // After three minutes, it has no key that it could use.
         expire_lease(&bed, "node-1").await?;
         bed.kubernetes.wait_listed(1).await?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 0 && text.contains("kube-apiserver on node-1 is off"), "{text}");
+        assert!(code == 0 && text.contains("kube-apiserver on node-1 is down"), "{text}");
         Ok(())
     })
     .await
 }
 
 /// The kube-apiserver that rewrites the objects is killed.
-async fn another_one_continues_the_work(bed: &Testbed) -> lab::Result {
+async fn another_kube_apiserver_takes_over(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let mut command = reencrypt(bed);
     command.args(["--wait=3s", "--rate=10"]);
     let kill = async {
-        eventually("some objects are rewritten", PATIENCE, || async {
+        eventually("some objects are rewritten", WAIT_TIMEOUT, || async {
             Ok((bed.outdated().await?.len() <= 35).then_some(()))
         })
         .await?;
@@ -108,12 +108,12 @@ async fn another_one_continues_the_work(bed: &Testbed) -> lab::Result {
     };
     let ((code, text), ()) = tokio::try_join!(run(&mut command), kill)?;
     assert_eq!((code, bed.outdated().await?), (1, Vec::new()), "{text}");
-    assert!(text.contains("on node-1 does not respond"), "{text}");
+    assert!(text.contains("on node-1 is not responding"), "{text}");
     bed.kubernetes.restart(1, &[]).await
 }
 
 /// When it continues, it still writes with the old key, until it asks for the current one.
-async fn waits_for_a_frozen_one(bed: &Testbed) -> lab::Result {
+async fn waits_for_a_frozen_server(bed: &Testbed) -> lab::Result {
     configure(bed, 1, &all("V2, V1, PLAIN")).await?;
     bed.kubernetes.signal(1, lab::Signal::STOP)?;
     bed.rotate().await?;

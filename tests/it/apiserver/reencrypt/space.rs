@@ -1,6 +1,6 @@
-//! An etcd in which the old and the new revisions of all objects have no room at the same time.
+//! Re-encryption when etcd's quota cannot hold both the old and the new revision of every object.
 
-use lab::{Etcd, PATIENCE, Testbed, eventually};
+use lab::{Etcd, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use super::{SECRETS, reencrypt, run};
@@ -10,7 +10,7 @@ const QUOTA: u64 = 56 << 20;
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn etcds_quota_is_not_used_up() -> lab::Result {
+async fn the_etcd_quota_is_not_exhausted() -> lab::Result {
     lab::with_kubernetes(async || {
         let etcd = Etcd::start_with_quota(QUOTA).await?;
         let bed = Testbed::start_on(etcd, DAEMON, 1, "secrets: V2, PLAIN").await?;
@@ -27,7 +27,7 @@ async fn etcds_quota_is_not_used_up() -> lab::Result {
         bed.kubernetes.reload_encryption_config().await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert!(code == 0 && text.contains("Re-encrypted secrets: 300"), "{text}");
-        eventually("etcd accepts writes", PATIENCE, || async {
+        eventually("etcd accepts writes", WAIT_TIMEOUT, || async {
             let secret = json!({ "kind": "Secret", "metadata": { "name": "small" } });
             bed.kubernetes.call(0, "POST", SECRETS, &secret).await.map(Some)
         })

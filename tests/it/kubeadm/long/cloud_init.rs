@@ -82,15 +82,15 @@ async fn no_node_can_be_created_while_vault_is_down() -> lab::Result {
         let site = Site::start(DAEMON).await?;
         let mut cluster = ControlPlane::new(&site, 1).await?;
         let user_data = first_user_data(&site).await?;
-        site.set_away(true).await?;
+        site.set_vault_unreachable(true).await?;
         let mut failed = site.boot_with_cloud_init(1, &user_data).await?;
         let (init_code, init_output) = failed.wait_for_cloud_init().await?;
         failed.power_cut().await?;
 
-        site.set_away(false).await?;
+        site.set_vault_unreachable(false).await?;
         cluster.add_node(&user_data).await?;
         let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
-        site.set_away(true).await?;
+        site.set_vault_unreachable(true).await?;
         let mut stuck = site.boot_with_cloud_init(2, &user_data).await?;
         let (join_code, join_output) = stuck.wait_for_cloud_init().await?;
         remove_voting_member(cluster.oldest(), "cp2").await?;

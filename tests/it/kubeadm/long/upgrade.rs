@@ -1,6 +1,6 @@
 //! A node that was set up with an earlier package, a seal key bound to PCR 7, and the shared mount `auth/cert`.
 
-use lab::{PATIENCE, Site};
+use lab::{Site, WAIT_TIMEOUT};
 
 use super::survive_firmware_update_without_vault;
 use crate::DAEMON;
@@ -36,7 +36,7 @@ async fn an_earlier_setup_keeps_working_and_can_move_to_its_own_mount() -> lab::
         let seal_key = node.path("run/vault-kms-proxy-seal/key")?;
         let key_before = std::fs::read(&seal_key)?;
         let socket = node.path("run/vault-kms-proxy/kms.sock")?;
-        let mut callers = GrpcCallers::start(&socket, PATIENCE).await?;
+        let mut callers = GrpcCallers::start(&socket, WAIT_TIMEOUT).await?;
         node.run("dpkg --install --force-confold vault-kms-proxy_0.deb").await?;
         callers.expect_no_failure().await?;
         drop(callers);

@@ -3,7 +3,7 @@
 use super::example;
 
 #[test]
-fn the_examples_contain_the_constant_encryption_configuration() -> lab::Result {
+fn the_examples_contain_the_shipped_encryption_configuration() -> lab::Result {
     let constant = include_str!("../../../../config/kubernetes/encryption.yaml");
     assert_eq!(example("k3s/encryption.yaml")?, constant);
     assert_eq!(example("rke2/encryption.yaml")?, constant);

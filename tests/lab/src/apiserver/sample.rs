@@ -6,11 +6,12 @@ use prost::Message as _;
 
 use super::v2::{EncryptedObject, SEED};
 
-/// The size of an object. Most secrets are smaller, those of Helm are larger.
+/// The size of an object. Most Secrets are smaller, but Helm release Secrets are larger.
 const OBJECT: usize = 2_048;
 
-/// Returns key and value of object number `n`. The kind alternates: KMS v2 secrets on `kube-2026`,
-/// KMS v2 secrets on `kube-2025`, KMS v1 secrets on `kube-2025`, and unencrypted pods.
+/// Returns the etcd key and value of object number `n`. Objects cycle through four kinds: KMS v2
+/// Secrets under `kube-2026`, KMS v2 Secrets under `kube-2025`, KMS v1 Secrets under `kube-2025`,
+/// and unencrypted Pods.
 pub fn object(n: usize) -> (String, Vec<u8>) {
     let wrapped = |kek: &str| format!("{kek}:v1:{}", BASE64_STANDARD.encode([n as u8; 60]));
     let data = vec![n as u8; OBJECT];
@@ -27,7 +28,7 @@ pub fn object(n: usize) -> (String, Vec<u8>) {
     (format!("/registry/{resource}/namespace-{:03}/object-{n:08}", n % 500), value)
 }
 
-/// A KMS v2 value of the provider `vault`, whose data key is `ciphertext`.
+/// A KMS v2 value of the provider `vault`, whose encrypted seed is `ciphertext`.
 pub fn v2(data: &[u8], key_id: &str, ciphertext: Vec<u8>) -> Vec<u8> {
     let kek = key_id.split(':').next().unwrap_or_default();
     let object = EncryptedObject {

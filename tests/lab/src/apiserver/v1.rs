@@ -1,4 +1,5 @@
-//! KMS v1: kube-apiserver creates a data key for each write and lets the plugin encrypt it.
+//! A model of a KMS v1 provider. kube-apiserver generates a data encryption key (DEK) for each
+//! write, and sends it to the plugin to be encrypted.
 
 use super::{KEY, KeyCache, Object, Store, open, random, seal, stored, without_prefix};
 use crate::kms;
@@ -19,7 +20,8 @@ impl Server {
     /// Models a newly started kube-apiserver. `provider` is the name in the
     /// EncryptionConfiguration.
     pub fn new(kms: kms::V1, provider: &str) -> Self {
-        let (version_checked, data_keys) = (false, KeyCache::new());
+        let version_checked = false;
+        let data_keys = KeyCache::new();
         Self { kms, provider: provider.to_owned(), version_checked, data_keys }
     }
 
@@ -28,7 +30,7 @@ impl Server {
         format!("k8s:enc:kms:v1:{}:", self.provider)
     }
 
-    /// Uses another connection, for example after a restart of the plugin.
+    /// Switches to another connection, for example after a restart of the plugin.
     pub fn connect(&mut self, kms: kms::V1) {
         self.kms = kms;
     }
@@ -48,7 +50,7 @@ impl Server {
         Ok(())
     }
 
-    /// Writes an object with a new data key, which the plugin encrypts.
+    /// Writes an object with a new DEK, which the plugin encrypts.
     pub async fn write(&mut self, store: &mut Store, etcd_key: &str, value: &[u8]) -> Result {
         let data_key = random::<KEY>()?.to_vec();
         let cipher = self.encrypt(&data_key).await?;
@@ -58,8 +60,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reads an object and lets the plugin decrypt an unknown data key. With KMS v1 it is never stale,
-    /// because kube-apiserver does not know which key the plugin uses.
+    /// Reads an object, and calls Decrypt if its DEK is not cached. With KMS v1, an object is never
+    /// stale, because the plugin does not report which key it uses.
     pub async fn read(&mut self, store: &Store, etcd_key: &str) -> Result<Object> {
         let (cipher, sealed) = self.parts(etcd_key, stored(store, etcd_key)?)?;
         let data_key = match self.data_keys.get(cipher) {
@@ -74,12 +76,12 @@ impl Server {
         Ok(Object { value, stale: false })
     }
 
-    /// The encrypted data key of a stored object.
-    pub fn stored_cipher<'a>(&self, store: &'a Store, etcd_key: &str) -> Result<&'a [u8]> {
+    /// The encrypted DEK of a stored object.
+    pub fn stored_encrypted_dek<'a>(&self, store: &'a Store, etcd_key: &str) -> Result<&'a [u8]> {
         Ok(self.parts(etcd_key, stored(store, etcd_key)?)?.0)
     }
 
-    /// The encrypted data key and the encrypted object.
+    /// The encrypted DEK and the encrypted object.
     fn parts<'a>(&self, etcd_key: &str, stored: &'a [u8]) -> Result<(&'a [u8], &'a [u8])> {
         parse(without_prefix(stored, etcd_key, &self.prefix())?)
             .context(format!("{etcd_key} is not in the format of KMS v1"))
@@ -101,9 +103,12 @@ impl Server {
 
     async fn check_version(&mut self) -> Result {
         if !self.version_checked {
-            let answer = self.kms.version().await.context("KMS v1 Version")?;
-            if answer.version != "v1beta1" {
-                fail!("Version returned {:?}; kube-apiserver requires \"v1beta1\"", answer.version);
+            let response = self.kms.version().await.context("KMS v1 Version")?;
+            if response.version != "v1beta1" {
+                fail!(
+                    "Version returned {:?}; kube-apiserver requires \"v1beta1\"",
+                    response.version
+                );
             }
             self.version_checked = true;
         }
@@ -111,8 +116,8 @@ impl Server {
     }
 }
 
-/// The storage format: prefix, length of the encrypted data key (big-endian u16), encrypted data
-/// key, encrypted object.
+/// The storage format: prefix, length of the encrypted DEK (big-endian u16), encrypted DEK,
+/// encrypted object.
 fn layout(prefix: &str, cipher: &[u8], sealed: &[u8]) -> Result<Vec<u8>> {
     let words = format!("a cipher of {} bytes does not fit its 16-bit length", cipher.len());
     let length = u16::try_from(cipher.len()).context(words)?;

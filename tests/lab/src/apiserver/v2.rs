@@ -1,5 +1,5 @@
-//! KMS v2: kube-apiserver creates one seed per key_id, lets the plugin encrypt it, and derives a
-//! data key per object from it.
+//! A model of a KMS v2 provider. kube-apiserver generates one seed per key_id and sends it to the
+//! plugin to be encrypted. It derives a data encryption key (DEK) for each object from that seed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::kms;
 use crate::proto::v2::{DecryptRequest, EncryptResponse, StatusResponse};
 use crate::{Context, Result, fail};
 
-/// How long kube-apiserver keeps writing after the last good Status.
-pub const STATE_LIFE: Duration = Duration::from_secs(3 * 60);
+/// How long kube-apiserver keeps writing after the last successful Status call.
+pub const SEED_VALIDITY: Duration = Duration::from_secs(3 * 60);
 
 const MAX_KEY_ID: usize = 1024;
 const MAX_CIPHERTEXT: usize = 1024;
@@ -56,7 +56,8 @@ pub struct EncryptedObject {
     /// The annotations that Encrypt returned.
     #[prost(btree_map = "string, bytes", tag = "4")]
     pub annotations: BTreeMap<String, Vec<u8>>,
-    /// Always 1, because the data key is derived from a seed. Up to Kubernetes 1.27, there was none.
+    /// Always 1, which means that the DEK is derived from a seed. Kubernetes 1.27 and earlier did
+    /// not use a seed.
     #[prost(int32, tag = "5")]
     pub encrypted_dek_source_type: i32,
 }
@@ -75,7 +76,7 @@ impl Server {
         format!("k8s:enc:kms:v2:{}:", self.provider)
     }
 
-    /// Uses another connection, for example after a restart of the plugin.
+    /// Switches to another connection, for example after a restart of the plugin.
     pub fn connect(&mut self, kms: kms::V2) {
         self.kms = kms;
     }
@@ -96,12 +97,12 @@ impl Server {
         self.state.as_ref().map(|state| state.encrypted.ciphertext.as_slice())
     }
 
-    /// Calls Status, as kube-apiserver does at startup and every minute. For a new key_id, it lets
-    /// the plugin encrypt a new seed. Returns the key_id.
+    /// Calls Status, as kube-apiserver does at startup and every minute. If the key_id has changed,
+    /// generates a new seed and calls Encrypt. Returns the key_id.
     pub async fn probe(&mut self) -> Result<String> {
         let status = self.kms.status().await.context("KMS v2 Status")?;
         check_status(&status)?;
-        let uses_until = Instant::now() + STATE_LIFE;
+        let uses_until = Instant::now() + SEED_VALIDITY;
         match &mut self.state {
             Some(state) if state.encrypted.key_id == status.key_id => state.uses_until = uses_until,
             _ => {
@@ -127,7 +128,7 @@ impl Server {
         }
         let state = self.state.as_ref().context("there was no successful probe")?;
         if Instant::now() > state.uses_until {
-            fail!("{etcd_key}: no good Status for {STATE_LIFE:?}; writes are rejected");
+            fail!("{etcd_key}: no good Status for {SEED_VALIDITY:?}; writes are rejected");
         }
         let info: [u8; INFO] = random()?;
         let sealed = seal(&expand(&state.seed, &info)?, value, etcd_key)?;
@@ -143,8 +144,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reads an object and lets the plugin decrypt unknown seeds. The object is stale if its key_id
-    /// is not the current one.
+    /// Reads an object and calls Decrypt if its seed is not cached. The object is stale if its
+    /// key_id is not the current one.
     pub async fn read(&mut self, store: &Store, etcd_key: &str) -> Result<Object> {
         let object = self.stored_object(store, etcd_key)?;
         let source = &object.encrypted_dek_source;
@@ -188,7 +189,7 @@ fn uid() -> Result<String> {
 
 // === kube-apiserver's checks ===
 
-/// Checks a Status answer as kube-apiserver does.
+/// Checks a Status response as kube-apiserver does.
 fn check_status(status: &StatusResponse) -> Result {
     if !matches!(status.version.as_str(), "v2" | "v2beta1") {
         fail!("Status: version is {:?}, not v2 or v2beta1", status.version);
@@ -199,13 +200,14 @@ fn check_status(status: &StatusResponse) -> Result {
     check_key_id(&status.key_id).context("Status")
 }
 
-/// Checks an Encrypt answer as kube-apiserver does. Status has reported `key_id`.
-fn check_encrypted(answer: &EncryptResponse, key_id: &str) -> Result {
-    if answer.key_id != key_id {
-        fail!("Encrypt returned key_id {:?}, but Status reported {key_id:?}", answer.key_id);
+/// Checks an Encrypt response as kube-apiserver does. `key_id` is the value from the last Status
+/// call.
+fn check_encrypted(response: &EncryptResponse, key_id: &str) -> Result {
+    if response.key_id != key_id {
+        fail!("Encrypt returned key_id {:?}, but Status reported {key_id:?}", response.key_id);
     }
-    check_ciphertext(&answer.ciphertext).context("Encrypt")?;
-    check_annotations(answer.annotations.iter()).context("Encrypt")
+    check_ciphertext(&response.ciphertext).context("Encrypt")?;
+    check_annotations(response.annotations.iter()).context("Encrypt")
 }
 
 fn check_object(object: &EncryptedObject) -> Result {
@@ -265,12 +267,13 @@ mod tests {
     }
 
     fn status(version: &str, healthz: &str, key_id: usize) -> StatusResponse {
-        let (version, healthz) = (version.to_owned(), healthz.to_owned());
+        let version = version.to_owned();
+        let healthz = healthz.to_owned();
         StatusResponse { version, healthz, key_id: "k".repeat(key_id) }
     }
 
     #[test]
-    fn answers_that_kube_apiserver_rejects_are_errors() {
+    fn responses_that_kube_apiserver_rejects_are_errors() {
         check_encrypted(&encrypted(1024, "kek.vault-kms-proxy.io", 4), "k").unwrap();
         check_encrypted(&encrypted(1, "a.io", 1), "another").unwrap_err();
         for (ciphertext, annotation, size) in [

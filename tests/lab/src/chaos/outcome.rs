@@ -7,29 +7,29 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Allowed, DEADLINE, RecoveryFrom, Row, WithVault, timeline};
-use crate::{Failure, Seen};
+use crate::{CallStats, Failure};
 
-/// How late a client's timeout may fire on a busy machine.
-const LATE: Duration = Duration::from_millis(500);
+/// How much later than its deadline a client's timeout may fire on a busy machine.
+const TIMEOUT_SLACK: Duration = Duration::from_millis(500);
 
-/// A call may fail only after this time, because a node may return earlier.
-const WAITED: Duration = Duration::from_millis(2500);
+/// A call must wait at least this long before it fails, because a node may recover in the meantime.
+const MIN_WAIT_BEFORE_FAILURE: Duration = Duration::from_millis(2500);
 
 /// A call that has this much time left when a node returns must succeed.
-const ENOUGH: Duration = Duration::from_secs(2);
+const SUFFICIENT_TIME_LEFT: Duration = Duration::from_secs(2);
 
-/// A call may take this much longer than normal for each hanging node. This limit and the next three
-/// are for an otherwise idle machine.
-const HANGING: Duration = Duration::from_millis(500);
+/// A call may take this much longer than normal for each hanging node. This limit and the next
+/// three are for an otherwise idle machine.
+const HANGING_NODE_ALLOWANCE: Duration = Duration::from_millis(500);
 
-/// The same for a node that causes an election when it returns.
-const ELECTION: Duration = Duration::from_millis(2_500);
+/// The extra latency allowed when a returning node causes an election.
+const ELECTION_ALLOWANCE: Duration = Duration::from_millis(2_500);
 
 /// The limit for the return to normal latency.
-const AS_BEFORE: Duration = Duration::from_secs(2);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(2);
 
-/// The limit for the first answer after an outage.
-const FIRST_ANSWER: Duration = Duration::from_millis(1500);
+/// The limit for the first response after an outage.
+const FIRST_RESPONSE_LIMIT: Duration = Duration::from_millis(1500);
 
 /// The result of a row.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub struct Outcome {
     recovery: Duration,
     fault: Instant,
     back: Instant,
-    has_hit: bool,
+    had_effect: bool,
     addresses: Vec<String>,
 }
 
@@ -55,8 +55,8 @@ pub struct Outcome {
 pub(super) struct Times {
     pub(super) fault: Instant,
     pub(super) undo: Instant,
-    /// When a node answered again, with [`RecoveryFrom::Return`]. In other rows, when the fault was
-    /// injected completely.
+    /// When a node responded again, with [`RecoveryFrom::Return`]. In other rows, when the fault
+    /// was injected completely.
     pub(super) back: Instant,
     pub(super) end: Instant,
 }
@@ -75,10 +75,10 @@ pub(super) struct Load {
 impl Outcome {
     pub(super) fn new(
         row: &Row,
-        seen: Seen,
+        seen: CallStats,
         times: Times,
         load: Load,
-        has_hit: bool,
+        had_effect: bool,
         addresses: Vec<String>,
     ) -> Self {
         let before = seen.calls.iter().filter(|call| call.end() < times.fault);
@@ -89,8 +89,8 @@ impl Outcome {
             RecoveryFrom::Injected => after(times.back),
             RecoveryFrom::Undo => after(times.undo),
             RecoveryFrom::Return => {
-                let good = seen.calls.iter().filter(|call| call.is_good);
-                let first = good.map(crate::Timed::end).filter(|end| *end >= times.back).min();
+                let good = seen.calls.iter().filter(|call| call.succeeded);
+                let first = good.map(crate::CallTiming::end).filter(|end| *end >= times.back).min();
                 first.map_or(Duration::MAX, |first| first - times.back)
             }
         };
@@ -106,32 +106,32 @@ impl Outcome {
             recovery,
             fault: times.fault,
             back: times.back,
-            has_hit,
+            had_effect,
             addresses,
             failures: seen.failures,
         }
     }
 
     /// Whether any request was affected by the fault. If not, the row proves nothing.
-    pub fn has_hit(&self) -> bool {
-        self.has_hit
+    pub fn had_effect(&self) -> bool {
+        self.had_effect
     }
 
-    /// The violations of the row's limits, except for latency.
+    /// Returns the violations of the row's limits, other than the latency limits.
     pub fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         let allowed = |failure: &&Failure| match self.row.allowed {
             Allowed::NoFailure => false,
-            Allowed::Unavailable => self.is_outage_error(failure) || failure.is_late(),
+            Allowed::Unavailable => self.is_outage_error(failure) || failure.is_client_timeout(),
         };
         let wrong = self.failures.iter().filter(|failure| !allowed(failure));
         violations.extend(wrong.map(ToString::to_string));
-        if self.worst >= DEADLINE + LATE {
+        if self.worst >= DEADLINE + TIMEOUT_SLACK {
             violations.push(format!("a call took {:.0?}", self.worst));
         }
         let Load { per_call, per_second } = self.load;
-        let (limit, rate_limit) =
-            (self.row.max_requests_per_call, self.row.max_requests_per_second);
+        let limit = self.row.max_requests_per_call;
+        let rate_limit = self.row.max_requests_per_second;
         if per_call >= limit {
             violations.push(format!("{per_call:.2} Vault requests per call; the limit is {limit}"));
         }
@@ -147,23 +147,28 @@ impl Outcome {
         violations
     }
 
-    /// The exceeded latency limits. A busy machine can cause them too.
+    /// Returns the latency limits that were exceeded. A busy machine can also exceed them.
     pub fn exceeded_limits(&self) -> Vec<String> {
         let mut exceeded_limits = Vec::new();
-        let mut limit = |what: &str, took: Duration, limit: Duration| {
-            if took > limit {
-                exceeded_limits.push(format!("{what} took {took:.0?}; the limit is {limit:.0?}"));
+        let mut limit = |what: &str, latency: Duration, limit: Duration| {
+            if latency > limit {
+                exceeded_limits
+                    .push(format!("{what} took {latency:.0?}; the limit is {limit:.0?}"));
             }
         };
         if self.row.hanging > 0 {
             let is_elected = !self.row.standbys_serve && self.row.with_vault == WithVault::Election;
-            let extra = if is_elected { ELECTION } else { HANGING * self.row.hanging };
+            let extra = if is_elected {
+                ELECTION_ALLOWANCE
+            } else {
+                HANGING_NODE_ALLOWANCE * self.row.hanging
+            };
             limit("the slowest call", self.worst, self.normal + extra);
         }
         match self.row.recovery {
-            RecoveryFrom::Return => limit("the first answer", self.recovery, FIRST_ANSWER),
+            RecoveryFrom::Return => limit("the first answer", self.recovery, FIRST_RESPONSE_LIMIT),
             RecoveryFrom::Fault | RecoveryFrom::Injected | RecoveryFrom::Undo => {
-                limit("the return to normal latency", self.recovery, AS_BEFORE);
+                limit("the return to normal latency", self.recovery, RECOVERY_LIMIT);
             }
         }
         exceeded_limits
@@ -175,11 +180,11 @@ impl Outcome {
             let authority = address.split("://").last().unwrap_or(address);
             failure.message.contains(authority)
         };
-        // The code is DEADLINE_EXCEEDED if no node answered at all.
+        // The code is DEADLINE_EXCEEDED if no node responded at all.
         matches!(failure.code, Some(Code::Unavailable | Code::DeadlineExceeded))
-            && failure.took >= WAITED
-            && failure.began + failure.took >= self.fault
-            && failure.began + failure.took <= self.back + ENOUGH
+            && failure.latency >= MIN_WAIT_BEFORE_FAILURE
+            && failure.started_at + failure.latency >= self.fault
+            && failure.started_at + failure.latency <= self.back + SUFFICIENT_TIME_LEFT
             && self.addresses.iter().all(names)
     }
 

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Allowed, CROWD, Group, KEY, RecoveryFrom, Route, Row, Stage, Step, Victim, WithVault};
+use super::{
+    Allowed, Group, HIGH_CONCURRENCY_CALLERS, KEY, RecoveryFrom, Route, Row, Stage, Step, Victim,
+    WithVault,
+};
 use crate::{Authority, Gate, Node, Result};
 
-/// Faults of nodes. The daemon connects directly to them.
+/// Faults in Vault nodes, to which the daemon connects directly.
 pub(super) fn nodes() -> Vec<Row> {
     let row = |name, victim, inject| Row::new(name, Group::Nodes, victim, inject);
     vec![
@@ -49,14 +52,14 @@ pub(super) fn nodes() -> Vec<Row> {
             recovery: RecoveryFrom::Undo, // v2 Encrypt waits 250 ms for the leader meanwhile
             with_vault: WithVault::Outage,
             ..row("SIGSTOP of the leader", Victim::Leader, |stage| {
-                Box::pin(async { stage.victim()?.stop() })
+                Box::pin(async { stage.victim()?.freeze() })
             })
         },
         Row {
             hanging: 1,
             with_vault: WithVault::Election,
             ..row("SIGSTOP of a standby", Victim::Standby, |stage| {
-                Box::pin(async { stage.victim()?.stop() })
+                Box::pin(async { stage.victim()?.freeze() })
             })
         },
         Row {
@@ -65,8 +68,8 @@ pub(super) fn nodes() -> Vec<Row> {
             with_vault: WithVault::Outage,
             ..row("SIGSTOP of two nodes", Victim::Leader, |stage| {
                 Box::pin(async {
-                    stage.cluster().standby().await?.stop()?;
-                    stage.victim()?.stop()
+                    stage.cluster().standby().await?.freeze()?;
+                    stage.victim()?.freeze()
                 })
             })
         },
@@ -116,8 +119,8 @@ pub(super) fn network() -> Vec<Row> {
             })
         },
         Row {
-            // All nodes are slow, so hedged requests do not help. At most three calls send them at the
-            // same time.
+            // All nodes are slow, so hedged requests do not help. At most three calls send them at
+            // the same time.
             max_requests_per_call: 3.0,
             recovery: RecoveryFrom::Undo,
             ..row("all answer 600 ms late", Victim::Nobody, |stage| {
@@ -131,15 +134,15 @@ pub(super) fn network() -> Vec<Row> {
         },
         row("one address resets during answers", Victim::InUse, |stage| {
             Box::pin(async {
-                // Enough for a TLS handshake and one or two answers.
-                stage.proxy()?.cut_answers_after(4000);
+                // Enough for a TLS handshake and one or two responses.
+                stage.proxy()?.reset_after_response_bytes(4000);
                 Ok(())
             })
         }),
     ]
 }
 
-/// Changes of tokens, certificates and keys.
+/// Changes to tokens, certificates and keys.
 pub(super) fn trust() -> Vec<Row> {
     let row = |name, victim, inject| Row::new(name, Group::Trust, victim, inject);
     vec![
@@ -186,7 +189,8 @@ pub(super) fn trust() -> Vec<Row> {
             },
             ..row("the authority changes, with overlap", Victim::Nobody, |stage| {
                 Box::pin(async {
-                    let (old, new) = (stage.cluster().ca(), Authority::new("next")?);
+                    let old = stage.cluster().ca();
+                    let new = Authority::new("next")?;
                     stage.trust(&format!("{}{}", old.pem(), new.pem())).await?;
                     change_certificates(stage, &new).await?;
                     stage.trust(new.pem()).await
@@ -217,7 +221,7 @@ async fn change_certificates(stage: &Stage, authority: &Authority) -> Result {
     Ok(())
 }
 
-/// Outages: no node can answer for some time.
+/// Outages: no node can respond for some time.
 pub(super) fn outage() -> Vec<Row> {
     let row = |name, victim, inject| Row::new(name, Group::Outage, victim, inject).as_outage();
     vec![
@@ -251,11 +255,11 @@ pub(super) fn outage() -> Vec<Row> {
 }
 
 /// A load balancer hides the nodes, or a firewall blocks health checks.
-pub(super) fn balanced() -> Vec<Row> {
+pub(super) fn load_balancer() -> Vec<Row> {
     let row = |name, route, victim, inject: Step| Row {
         route,
         with_vault: WithVault::Outage,
-        ..Row::new(name, Group::Balanced, victim, inject)
+        ..Row::new(name, Group::LoadBalancer, victim, inject)
     };
     vec![
         Row {
@@ -265,7 +269,7 @@ pub(super) fn balanced() -> Vec<Row> {
             recovery: RecoveryFrom::Undo,
             ..row(
                 "leader killed behind a load balancer",
-                Route::Balanced,
+                Route::LoadBalancer,
                 Victim::Nobody,
                 |stage| {
                     Box::pin(async {
@@ -285,12 +289,12 @@ pub(super) fn balanced() -> Vec<Row> {
 }
 
 /// Many callers at the same time.
-pub(super) fn crowd() -> Vec<Row> {
+pub(super) fn high_concurrency() -> Vec<Row> {
     let row = |name, inject: Step| Row {
-        callers: CROWD,
+        callers: HIGH_CONCURRENCY_CALLERS,
         recovery: RecoveryFrom::Undo,
         max_requests_per_call: 3.0,
-        ..Row::new(name, Group::Crowd, Victim::Nobody, inject)
+        ..Row::new(name, Group::HighConcurrency, Victim::Nobody, inject)
     };
     vec![
         Row {

@@ -9,11 +9,11 @@ use super::outcome::{Load, Times};
 use super::{DEADLINE, KEY, Outcome, Phases, RecoveryFrom, Row, Setup, Stage};
 use crate::{Callers, Context, Result, eventually};
 
-/// The time limit for nodes to return and for the daemon to use them.
-const RETURN: Duration = Duration::from_secs(60);
+/// The timeout for nodes to return and for the daemon to use them.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout of one request to a returning node.
-const ONE_TRY: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a row: calls, the fault, the undo, and calls after it.
 ///
@@ -25,11 +25,11 @@ pub async fn run(row: &Row, setup: &Arc<Setup>, phases: Phases) -> Result<Outcom
     let before = stage.vault_requests().await?;
     sleep(phases.before).await;
 
-    let played = play(row, &stage).await;
+    let played = inject_and_undo(row, &stage).await;
     if let Ok((_, _, back, _)) = &played {
         sleep(phases.after).await;
         // If no call succeeds, the outcome reports it.
-        let _ = callers.answered_since(*back, RETURN).await;
+        let _ = callers.wait_for_success_since(*back, RECOVERY_TIMEOUT).await;
     }
     let end = Instant::now();
     let seen = callers.finish().await;
@@ -37,14 +37,14 @@ pub async fn run(row: &Row, setup: &Arc<Setup>, phases: Phases) -> Result<Outcom
     let requests = stage.vault_requests().await?;
     let times = Times { fault, undo, back, end };
     let per_call = requests.per_call(&before);
-    let has_hit = requests.has_hit(row, &before);
+    let had_effect = requests.had_effect(row, &before);
     let load = Load { per_call, per_second };
-    Ok(Outcome::new(row, seen, times, load, has_hit, stage.addresses()))
+    Ok(Outcome::new(row, seen, times, load, had_effect, stage.addresses()))
 }
 
 /// Injects the fault and undoes it. Returns the requests per second to Vault during the fault, and
 /// the times `fault`, `undo` and `back` of [`Times`].
-async fn play(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f64)> {
+async fn inject_and_undo(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f64)> {
     let before = stage.vault_requests().await?;
     let fault = Instant::now();
     let injected = (row.inject)(stage).await;
@@ -61,7 +61,7 @@ async fn play(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f6
         Ok::<_, crate::Error>((undo, per_second))
     };
     let (undone, back) = if row.recovery == RecoveryFrom::Return {
-        tokio::join!(hold, first_answer(stage))
+        tokio::join!(hold, first_response(stage))
     } else {
         (hold.await, Ok(complete))
     };
@@ -71,11 +71,11 @@ async fn play(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f6
 }
 
 /// Waits for the first successful Transit request that is sent directly to a node.
-async fn first_answer(stage: &Stage) -> Result<Instant> {
+async fn first_response(stage: &Stage) -> Result<Instant> {
     let admins = stage.admins();
-    eventually("a node answers again", RETURN, || async {
+    eventually("a node responds again", RECOVERY_TIMEOUT, || async {
         for admin in &admins {
-            let asked = timeout(ONE_TRY, admin.encrypt(KEY, b"probe")).await;
+            let asked = timeout(REQUEST_TIMEOUT, admin.encrypt(KEY, b"probe")).await;
             if matches!(asked, Ok(Ok(_))) {
                 return Ok(Some(Instant::now()));
             }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use super::{KEY, Phases, Route, Row, Setup, Victim};
 use crate::{
-    Admin, Callers, Cluster, Config, Context, Daemon, FaultProxy, Filter, Gateway, Node, PATIENCE,
-    Result, policy_for,
+    Admin, Callers, Cluster, Config, Context, Daemon, FaultProxy, Filter, Gateway, Node, Result,
+    WAIT_TIMEOUT, policy_for,
 };
 
 /// The metric that counts requests to Vault by endpoint and outcome.
 const REQUESTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";
 
-/// The maximum number of daemon starts until the daemon uses the node that gets the fault.
-const TRIES: usize = 5;
+/// How many times to start the daemon in an attempt to make it use the victim node.
+const MAX_DAEMON_STARTS: usize = 5;
 
 /// A node counts as used if it gets this share of the requests.
-const USED: f64 = 0.2;
+const IN_USE_SHARE: f64 = 0.2;
 
 /// The environment of a row, passed to each of its steps.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Stage {
 pub(super) struct VaultRequests {
     requests: f64,
     calls: f64,
-    /// Requests to the faulty node that got no answer.
+    /// Requests to the faulty node that got no response.
     failed: f64,
     /// Hedged requests.
     hedges: f64,
@@ -58,7 +58,8 @@ impl Stage {
             daemon: None,
             victim: None,
         };
-        let (nodes, ca) = (setup.cluster.addresses(), setup.cluster.ca());
+        let nodes = setup.cluster.addresses();
+        let ca = setup.cluster.ca();
         match row.route {
             Route::Direct => {}
             Route::Proxied => {
@@ -66,7 +67,7 @@ impl Stage {
                     stage.proxies.push(FaultProxy::start(address).await?);
                 }
             }
-            Route::Balanced => stage.gateways.push(Gateway::start(&nodes, ca).await?),
+            Route::LoadBalancer => stage.gateways.push(Gateway::start(&nodes, ca).await?),
             Route::NoHealth => {
                 for node in nodes {
                     let gateway = Gateway::start(&[node], ca).await?;
@@ -75,7 +76,7 @@ impl Stage {
                 }
             }
         }
-        for _ in 0..TRIES {
+        for _ in 0..MAX_DAEMON_STARTS {
             if stage.start_daemon(row).await? {
                 break;
             }
@@ -90,7 +91,7 @@ impl Stage {
         addresses.rotate_left(wanted.unwrap_or_default());
         let config = self.config.clone().addresses(&addresses);
         let daemon = Daemon::start(&self.setup.binary, config).await?;
-        daemon.wait_ready(PATIENCE).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
         self.daemon = Some(daemon);
         if row.victim == Victim::Nobody {
             return Ok(true);
@@ -99,7 +100,7 @@ impl Stage {
         let busiest = (0..shares.len()).max_by(|a, b| shares[*a].total_cmp(&shares[*b]));
         let victim = wanted.or(busiest).context("the cluster has no nodes")?;
         self.victim = Some(victim);
-        Ok(shares[victim] >= USED)
+        Ok(shares[victim] >= IN_USE_SHARE)
     }
 
     async fn wanted(&self, victim: Victim) -> Result<Option<usize>> {
@@ -115,9 +116,9 @@ impl Stage {
     /// The share of requests that the daemon sends to each address under load.
     async fn shares(&self) -> Result<Vec<f64>> {
         let callers = Callers::start(&self.daemon()?.kms(), super::CALLERS, &[]);
-        callers.more(40, PATIENCE).await?;
+        callers.wait_for_successes(40, WAIT_TIMEOUT).await?;
         let before = self.attempts().await?;
-        callers.more(80, PATIENCE).await?;
+        callers.wait_for_successes(80, WAIT_TIMEOUT).await?;
         let after = self.attempts().await?;
         callers.finish().await;
         let more = std::iter::zip(&after, &before).map(|(after, before)| after - before);
@@ -151,12 +152,12 @@ impl Stage {
         addresses.iter().map(|address| self.cluster().admin().at(address)).collect()
     }
 
-    /// The cluster.
+    /// The Vault cluster.
     pub fn cluster(&self) -> &Cluster {
         &self.setup.cluster
     }
 
-    /// The daemon.
+    /// The daemon under test.
     pub fn daemon(&self) -> Result<&Daemon> {
         self.daemon.as_ref().context("the daemon has not been started")
     }
@@ -166,12 +167,12 @@ impl Stage {
         self.phases
     }
 
-    /// The node that gets the fault.
+    /// The node into which the fault is injected.
     pub fn victim(&self) -> Result<&Node> {
         Ok(self.cluster().node(self.victim.context("the row has no victim")?))
     }
 
-    /// The proxy in front of the node that gets the fault.
+    /// The proxy in front of the node into which the fault is injected.
     pub fn proxy(&self) -> Result<&FaultProxy> {
         let victim = self.victim.context("the row has no victim")?;
         self.proxies.get(victim).context("the daemon connects directly to the nodes")
@@ -210,7 +211,7 @@ impl Stage {
     // --- trusted authorities
 
     fn ca_file(&self) -> Result<PathBuf> {
-        Ok(self.daemon()?.folder().join("trusted.pem"))
+        Ok(self.daemon()?.directory().join("trusted.pem"))
     }
 
     /// The certificates that [`Stage::trust`] configured last.
@@ -227,7 +228,7 @@ impl Stage {
         let config = self.config.clone().addresses(&self.addresses());
         daemon.write_config(config.with("vaultCACert", file.display().to_string()))?;
         daemon.sighup()?;
-        daemon.wait_for_log_after(mark, "Reloaded; the new", PATIENCE).await.map(drop)
+        daemon.wait_for_log_after(mark, "Reloaded; the new", WAIT_TIMEOUT).await.map(drop)
     }
 
     // --- requests to Vault
@@ -276,7 +277,7 @@ impl VaultRequests {
 
     /// Whether any request was affected by the fault since `before`. If not, the row proves
     /// nothing.
-    pub(super) fn has_hit(&self, row: &Row, before: &Self) -> bool {
+    pub(super) fn had_effect(&self, row: &Row, before: &Self) -> bool {
         self.failed > before.failed || row.hanging > 0 && self.hedges > before.hedges
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::Timed;
+use crate::CallTiming;
 
 /// The length of the sliding window.
 const WINDOW: Duration = Duration::from_millis(500);
@@ -13,47 +13,47 @@ const WINDOW: Duration = Duration::from_millis(500);
 const STEP: Duration = Duration::from_millis(50);
 
 /// Recovery is complete after this time with normal latency.
-const CALM: Duration = Duration::from_secs(1);
+const STABLE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A window is normal if its p99 is at most this multiple of the p99 before the fault, or at most
-/// [`NOISE`].
+/// [`NOISE_FLOOR`].
 const FACTOR: u32 = 2;
 
 /// Latencies up to this limit always count as normal, because callers, daemon and nodes share a few
 /// cores.
-const NOISE: Duration = Duration::from_millis(50);
+const NOISE_FLOOR: Duration = Duration::from_millis(50);
 
 /// The latency quantile in per mille; zero if there are no calls.
 pub(super) fn quantile<'a>(
-    calls: impl IntoIterator<Item = &'a Timed>,
+    calls: impl IntoIterator<Item = &'a CallTiming>,
     per_mille: usize,
 ) -> Duration {
-    let mut times: Vec<Duration> = calls.into_iter().map(|call| call.took).collect();
+    let mut times: Vec<Duration> = calls.into_iter().map(|call| call.latency).collect();
     times.sort_unstable();
     let at = (times.len() * per_mille).div_ceil(1000).saturating_sub(1);
     times.get(at).copied().unwrap_or_default()
 }
 
-/// The time from `from` until latency is normal for at least [`CALM`]; zero if it is normal from
-/// the start. `normal` is the p99 before the fault.
+/// The time from `from` until latency is normal for at least [`STABLE_PERIOD`]; zero if it is
+/// normal from the start. `normal` is the p99 before the fault.
 ///
 /// A call counts in every window that it overlaps, so that a hanging call is noticed while it
 /// hangs.
 pub(super) fn recovery(
-    calls: &[Timed],
+    calls: &[CallTiming],
     from: Instant,
     until: Instant,
     normal: Duration,
 ) -> Duration {
-    let limit = (normal * FACTOR).max(NOISE);
+    let limit = (normal * FACTOR).max(NOISE_FLOOR);
     let mut trouble_until = from;
     let mut begin = from;
-    while begin < until && begin < trouble_until + CALM {
+    while begin < until && begin < trouble_until + STABLE_PERIOD {
         let end = begin + WINDOW;
-        let within = calls.iter().filter(|call| call.began < end && call.end() > begin);
-        let within: Vec<&Timed> = within.collect();
+        let within = calls.iter().filter(|call| call.started_at < end && call.end() > begin);
+        let within: Vec<&CallTiming> = within.collect();
         let is_bad = within.is_empty()
-            || within.iter().any(|call| !call.is_good)
+            || within.iter().any(|call| !call.succeeded)
             || quantile(within.iter().copied(), 990) > limit;
         if is_bad {
             trouble_until = last_slow(&within, limit).unwrap_or(end).min(until).max(trouble_until);
@@ -64,8 +64,8 @@ pub(super) fn recovery(
 }
 
 /// The end of the last call that failed or took longer than `limit`.
-fn last_slow(calls: &[&Timed], limit: Duration) -> Option<Instant> {
-    let slow = calls.iter().filter(|call| !call.is_good || call.took > limit);
+fn last_slow(calls: &[&CallTiming], limit: Duration) -> Option<Instant> {
+    let slow = calls.iter().filter(|call| !call.succeeded || call.latency > limit);
     slow.map(|call| call.end()).max()
 }
 
@@ -76,16 +76,18 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// `count` successive calls of 5 ms.
-    fn steady(from: Instant, count: u32) -> Vec<Timed> {
-        let call = |n| Timed { began: from + n * 5 * MS, took: 5 * MS, is_good: true };
+    fn steady(from: Instant, count: u32) -> Vec<CallTiming> {
+        let call =
+            |n| CallTiming { started_at: from + n * 5 * MS, latency: 5 * MS, succeeded: true };
         (0..count).map(call).collect()
     }
 
     #[test]
     fn quantiles_of_100_calls() {
         let now = Instant::now();
-        let calls: Vec<_> =
-            (1..=100).map(|n| Timed { began: now, took: n * MS, is_good: true }).collect();
+        let calls: Vec<_> = (1..=100)
+            .map(|n| CallTiming { started_at: now, latency: n * MS, succeeded: true })
+            .collect();
         assert_eq!(quantile(&calls, 500), 50 * MS);
         assert_eq!(quantile(&calls, 990), 99 * MS);
         assert_eq!(quantile(&calls, 1000), 100 * MS);
@@ -106,8 +108,8 @@ mod tests {
         let fault = now + 1000 * MS;
         let mut calls = steady(now, 200);
         // Two successive slow calls, then three seconds without any.
-        calls.push(Timed { began: fault, took: 300 * MS, is_good: true });
-        calls.push(Timed { began: fault + 300 * MS, took: 400 * MS, is_good: true });
+        calls.push(CallTiming { started_at: fault, latency: 300 * MS, succeeded: true });
+        calls.push(CallTiming { started_at: fault + 300 * MS, latency: 400 * MS, succeeded: true });
         calls.extend(steady(fault + 700 * MS, 600));
         assert_eq!(recovery(&calls, fault, now + 4700 * MS, 5 * MS), 700 * MS);
     }
@@ -116,7 +118,7 @@ mod tests {
     fn a_failed_call_delays_recovery() {
         let now = Instant::now();
         let mut calls = steady(now, 600);
-        calls.push(Timed { began: now + 100 * MS, took: MS, is_good: false });
+        calls.push(CallTiming { started_at: now + 100 * MS, latency: MS, succeeded: false });
         assert_eq!(recovery(&calls, now, now + 3000 * MS, 5 * MS), 101 * MS);
     }
 
@@ -125,7 +127,7 @@ mod tests {
         let now = Instant::now();
         let mut calls = steady(now, 100);
         calls.extend(steady(now + 2500 * MS, 400));
-        let took = recovery(&calls, now, now + 4500 * MS, 5 * MS);
-        assert!(took >= 2450 * MS && took <= 2550 * MS, "{took:?}");
+        let latency = recovery(&calls, now, now + 4500 * MS, 5 * MS);
+        assert!(latency >= 2450 * MS && latency <= 2550 * MS, "{latency:?}");
     }
 }

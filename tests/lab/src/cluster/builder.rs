@@ -9,7 +9,7 @@ use super::Cluster;
 use crate::admin::Admin;
 use crate::dev::{ALLOW_AUDIT, enable_audit};
 use crate::node::{Launch, Node};
-use crate::process::storage_folder;
+use crate::process::storage_directory;
 use crate::tls::Authority;
 use crate::{Context, FaultProxy, Result, free_port, install};
 
@@ -53,7 +53,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Routes the raft traffic to the last node through a fault proxy, for [`Cluster::stop_replication`].
+    /// Routes the raft traffic to the last node through a fault proxy, for
+    /// [`Cluster::stop_replication`].
     #[must_use]
     pub fn replication_proxy(mut self) -> Self {
         self.replication_proxy = true;
@@ -75,11 +76,11 @@ impl ClusterBuilder {
 
     async fn try_start(&self) -> Result<Cluster> {
         let program = tokio::task::spawn_blocking(install::bao).await??;
-        let folder = storage_folder("lab-cluster-")?;
+        let directory = storage_directory("lab-cluster-")?;
         let authority = Arc::new(Authority::new("lab")?);
-        let ca = folder.path().join("ca.pem");
+        let ca = directory.path().join("ca.pem");
         std::fs::write(&ca, authority.pem())?;
-        authority.server()?.write(folder.path(), "server")?;
+        authority.server()?.write(directory.path(), "server")?;
 
         let mut nodes = Vec::new();
         let mut leader = None;
@@ -93,7 +94,7 @@ impl ClusterBuilder {
                 replication_proxy = Some(proxy);
             }
             let node =
-                self.node(index, ports, &program, folder.path(), &authority, leader.as_deref())?;
+                self.node(index, ports, &program, directory.path(), &authority, leader.as_deref())?;
             leader.get_or_insert_with(|| node.address().to_owned());
             nodes.push(node);
         }
@@ -101,10 +102,11 @@ impl ClusterBuilder {
 
         nodes[0].start_sealed().await?;
         let keys = json!({ "secret_shares": 1, "secret_threshold": 1 });
-        let answer = nodes[0].admin().write("sys/init", keys).await?;
+        let response = nodes[0].admin().write("sys/init", keys).await?;
         let part = |value: &Value| value.as_str().map(str::to_owned);
-        let root_token = part(&answer["root_token"]).context("sys/init returned no root token")?;
-        let key = part(&answer["keys_base64"][0]).context("sys/init returned no unseal key")?;
+        let root_token =
+            part(&response["root_token"]).context("sys/init returned no root token")?;
+        let key = part(&response["keys_base64"][0]).context("sys/init returned no unseal key")?;
         for node in &mut nodes {
             node.set_root_token(&root_token);
             node.set_unseal_key(&key);
@@ -117,7 +119,7 @@ impl ClusterBuilder {
             enable_audit(&admin).await?;
         }
         let cluster =
-            Cluster { nodes, authority, admin, ca, root_token, replication_proxy, folder };
+            Cluster { nodes, authority, admin, ca, root_token, replication_proxy, directory };
         crate::tls::replace_file(&cluster.root_token_file(), &cluster.root_token)?;
         cluster.join_all().await?;
         Ok(cluster)
@@ -128,12 +130,12 @@ impl ClusterBuilder {
         index: usize,
         ClusterPorts { listen, advertised }: ClusterPorts,
         program: &Path,
-        folder: &Path,
+        directory: &Path,
         authority: &Arc<Authority>,
         leader: Option<&str>,
     ) -> Result<Node> {
         let name = format!("n{index}");
-        let own = folder.join(&name);
+        let own = directory.join(&name);
         std::fs::create_dir_all(own.join("raft"))?;
         let port = free_port()?;
         let address = format!("https://127.0.0.1:{port}");
@@ -164,7 +166,7 @@ impl ClusterBuilder {
 
         let args = vec!["server".to_owned(), format!("-config={}", config.display())];
         let log = own.join("server.log");
-        let launch = Launch { program: program.to_owned(), args, folder: own, log };
+        let launch = Launch { program: program.to_owned(), args, directory: own, log };
         Node::new(&name, address, launch, authority)
     }
 }

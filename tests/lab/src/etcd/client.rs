@@ -1,4 +1,4 @@
-//! An etcd client with what the tests need.
+//! A minimal etcd client for tests.
 
 use tonic::transport::Channel;
 
@@ -11,7 +11,7 @@ use crate::proto::etcd::{
 use crate::{Context, Result};
 
 /// etcd's limit of operations per transaction.
-const AT_ONCE: usize = 128;
+const MAX_TXN_OPERATIONS: usize = 128;
 
 /// A client of the lab's etcd.
 #[derive(Debug, Clone)]
@@ -34,7 +34,8 @@ impl EtcdClient {
     pub async fn keys(&self, prefix: &str) -> Result<Vec<String>> {
         let mut end = prefix.as_bytes().to_vec();
         *end.last_mut().context("an empty prefix")? += 1;
-        let (key, keys_only) = (prefix.into(), true);
+        let key = prefix.into();
+        let keys_only = true;
         let request = RangeRequest { key, range_end: end, keys_only, ..Default::default() };
         let keys = self.range(request).await?.kvs.into_iter();
         keys.map(|kv| Ok(String::from_utf8(kv.key)?)).collect()
@@ -42,7 +43,7 @@ impl EtcdClient {
 
     /// Writes many values, in large transactions.
     pub async fn put_all(&self, values: &[(String, Vec<u8>)]) -> Result {
-        for some in values.chunks(AT_ONCE) {
+        for some in values.chunks(MAX_TXN_OPERATIONS) {
             let success = some.iter().map(|(key, value)| put(key, value)).collect();
             let request = TxnRequest { success };
             self.0.clone().txn(request).await.context("etcd's Txn")?;

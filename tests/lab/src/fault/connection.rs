@@ -49,7 +49,8 @@ pub(super) async fn connection(
     let down = pump(node_read, client_write, plan.clone(), Direction::ToClient);
     tokio::pin!(up, down);
     // Leaving the loop early drops the pumps, which resets both connections.
-    let (mut up_done, mut down_done) = (None, None);
+    let mut up_done = None;
+    let mut down_done = None;
     while up_done.is_none() || down_done.is_none() {
         let (end, _) = tokio::select! {
             done = &mut up, if up_done.is_none() => up_done.insert(done),

@@ -8,22 +8,22 @@ use crate::{Context, Error, Result, fail};
 
 /// A Debian package with programs that the lab runs.
 pub(super) struct Package {
-    /// Its name, which is also the installation folder below the lab's folder.
+    /// Its name, which is also the installation directory under the lab's directory.
     pub(super) name: &'static str,
     /// The programs that are taken from it.
     pub(super) programs: &'static [&'static str],
-    /// What else to do if it cannot be downloaded.
+    /// The advice to print if the package cannot be downloaded.
     pub(super) remedy: &'static str,
 }
 
 // === impl Package ===
 
 impl Package {
-    /// Unpacks the programs into `folder`. If apt has no package lists, they are downloaded into a
-    /// temporary folder; the system is not changed.
-    pub(super) fn unpack(&self, folder: &Path) -> Result {
+    /// Unpacks the programs into `directory`. If apt has no package lists, they are downloaded into
+    /// a temporary directory; the system is not changed.
+    pub(super) fn unpack(&self, directory: &Path) -> Result {
         let Self { name, programs, remedy } = self;
-        let work = tempfile::Builder::new().prefix("fetching-").tempdir_in(folder)?;
+        let work = tempfile::Builder::new().prefix("fetching-").tempdir_in(directory)?;
         let archive = match fetch(name, work.path(), &[]) {
             Ok(archive) => archive,
             Err(first) => fetch_with_own_lists(name, work.path()).map_err(|second| {
@@ -37,39 +37,40 @@ impl Package {
         unpacking.arg("--extract").arg(&archive).arg(work.path().join("root"));
         run(unpacking)?;
         for program in *programs {
-            let (from, to) = (work.path().join("root").join(program), folder.join(program));
-            fs::create_dir_all(to.parent().unwrap_or(folder))?;
+            let from = work.path().join("root").join(program);
+            let to = directory.join(program);
+            fs::create_dir_all(to.parent().unwrap_or(directory))?;
             fs::rename(&from, &to).context(format!("{name} does not contain {program}"))?;
         }
         Ok(())
     }
 }
 
-fn fetch_with_own_lists(package: &str, folder: &Path) -> Result<PathBuf> {
-    let state = folder.join("state");
+fn fetch_with_own_lists(package: &str, directory: &Path) -> Result<PathBuf> {
+    let state = directory.join("state");
     fs::create_dir_all(state.join("lists/partial"))?;
-    fs::create_dir_all(folder.join("cache/archives/partial"))?;
+    fs::create_dir_all(directory.join("cache/archives/partial"))?;
     let options = [
         format!("Dir::State={}", state.display()),
         "Dir::State::status=/var/lib/dpkg/status".to_owned(),
-        format!("Dir::Cache={}", folder.join("cache").display()),
+        format!("Dir::Cache={}", directory.join("cache").display()),
     ];
-    run(apt(folder, &options, &["update"]))?;
-    fetch(package, folder, &options)
+    run(apt(directory, &options, &["update"]))?;
+    fetch(package, directory, &options)
 }
 
-/// Downloads the package into `folder`.
-fn fetch(package: &str, folder: &Path, options: &[String]) -> Result<PathBuf> {
-    run(apt(folder, options, &["download", package]))?;
-    let files = fs::read_dir(folder)?.filter_map(|entry| Some(entry.ok()?.path()));
+/// Downloads the package into `directory`.
+fn fetch(package: &str, directory: &Path, options: &[String]) -> Result<PathBuf> {
+    run(apt(directory, options, &["download", package]))?;
+    let files = fs::read_dir(directory)?.filter_map(|entry| Some(entry.ok()?.path()));
     let mut archives = files.filter(|path| path.extension().is_some_and(|e| e == "deb"));
     archives.next().context("apt-get download left no .deb file")
 }
 
-fn apt(folder: &Path, options: &[String], words: &[&str]) -> Command {
+fn apt(directory: &Path, options: &[String], words: &[&str]) -> Command {
     let mut command = Command::new("apt-get");
-    command.current_dir(folder).arg("--quiet=2");
-    // apt's download user has no permission to write into this folder.
+    command.current_dir(directory).arg("--quiet=2");
+    // apt's download user has no permission to write into this directory.
     command.args(["-o", "APT::Sandbox::User=root"]);
     for option in options {
         command.args(["-o", option]);

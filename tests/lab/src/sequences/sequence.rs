@@ -1,4 +1,5 @@
-//! Plays one sequence with real servers: does the steps, ends all faults, and finds lost objects.
+//! Runs one sequence against real servers: performs the steps, repairs all faults, and looks for
+//! lost objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,13 +13,13 @@ use super::step::{Key, NODES, Policy, Step, Stop, World};
 use crate::control_plane::is_config_map;
 use crate::kms::APISERVER_TIMEOUT;
 use crate::{
-    Admin, Cluster, ClusterBuilder, Config, ControlPlane, Daemon, DevNode, FaultProxy, PATIENCE,
-    REFUSED, Result, eventually, fail, install, policy_for,
+    Admin, Cluster, ClusterBuilder, Config, ControlPlane, Daemon, DevNode, FaultProxy,
+    RELOAD_FAILED, Result, WAIT_TIMEOUT, eventually, fail, install, policy_for,
 };
 
-/// `/readyz` says this while a key is reported as lost or replaced, or while kube-apiserver needs an
-/// archived version.
-const ADVICE: &str = "it has all objects in memory";
+/// `/readyz` contains this text while a key is reported as lost or replaced, or while
+/// kube-apiserver needs an archived version.
+const ADVICE: &str = "now to save the cached objects";
 
 // Why an object may be lost.
 const REPORTED: &str = "the daemon had reported the loss before";
@@ -26,11 +27,11 @@ const KMS_V1: &str = "KMS v1 used a recreated key";
 const NO_READ: &str = "the token could not read the metadata of a recreated key";
 const NO_ACTIVE_NODE: &str = "no active Vault node could tell that the key was recreated";
 
-/// A Vault cluster. Sequences use it one after the other.
+/// The Vault servers and fault proxies on which sequences run, one at a time.
 #[derive(Debug)]
 pub struct Site {
     cluster: Cluster,
-    /// A Vault that has nothing to do with the cluster, but keys with the same names.
+    /// An unrelated Vault that has keys with the same names.
     other: DevNode,
     /// For each daemon, a proxy in front of each Vault node.
     proxies: Vec<Vec<FaultProxy>>,
@@ -44,8 +45,8 @@ struct Sequence<'a> {
     began: Instant,
     world: World,
     plane: ControlPlane,
-    /// State folders and tokens of the daemons.
-    folder: tempfile::TempDir,
+    /// State directories and tokens of the daemons.
+    directory: tempfile::TempDir,
     /// What the configurations of all daemons have in common.
     config: Config,
     /// `min_decryption_version` of each key before it was raised too early.
@@ -55,12 +56,12 @@ struct Sequence<'a> {
     backups: [String; 2],
     /// Backups of the keys that had the name of an original one for a while.
     recreated: Vec<String>,
-    /// A daemon has advised the operator to rewrite all objects.
-    must_rewrite: bool,
-    /// When and where each object was written last, and whether the daemon had reported that its key
-    /// was lost.
+    /// A daemon has advised the operator to re-encrypt all objects.
+    must_reencrypt: bool,
+    /// When and where each object was written last, and whether the daemon had reported that its
+    /// key was lost.
     writes: BTreeMap<String, (String, bool)>,
-    /// The known gap that applied when each data key and seed was encrypted.
+    /// The known limitation that applied when each DEK and seed was encrypted.
     gaps: BTreeMap<String, Option<&'static str>>,
 }
 
@@ -89,9 +90,14 @@ impl Site {
         self.cluster.nodes().len()
     }
 
-    /// Plays `steps`, each followed by a pause. The names of the Transit keys begin with `name`, which
-    /// must be new.
-    pub async fn play(&self, binary: &Path, name: &str, steps: &[(Step, Duration)]) -> Outcome {
+    /// Runs `steps`, each followed by its delay. The names of the Transit keys start with `name`,
+    /// which must not have been used before.
+    pub async fn run_steps(
+        &self,
+        binary: &Path,
+        name: &str,
+        steps: &[(Step, Duration)],
+    ) -> Outcome {
         let mut outcome = Outcome::default();
         let result = async {
             self.cluster.heal().await?;
@@ -127,7 +133,8 @@ impl Site {
 
 impl<'a> Sequence<'a> {
     async fn start(site: &'a Site, binary: &'a Path, name: &str) -> Result<Self> {
-        let (admin, names) = (site.cluster.admin(), [format!("{name}-a"), format!("{name}-b")]);
+        let admin = site.cluster.admin();
+        let names = [format!("{name}-a"), format!("{name}-b")];
         site.create_key(&names[0]).await?;
         let config = site.cluster.config(&[]).await?.token("").without("token");
         let mut sequence = Self {
@@ -137,14 +144,14 @@ impl<'a> Sequence<'a> {
             began: Instant::now(),
             world: World::new(site.vaults()),
             plane: ControlPlane::start(binary, &[]).await?,
-            folder: crate::process::temporary_folder("sequence-")?,
+            directory: crate::process::temporary_directory("sequence-")?,
             // The defaults are 120 s and 15 s.
             config: config.with("status", json!({ "grace": "5s" })).with("reloadTimeout", "3s"),
             minimum: [1; 2],
             backups: [admin.backup(&names[0]).await?, String::new()],
             names,
             recreated: Vec::new(),
-            must_rewrite: false,
+            must_reencrypt: false,
             writes: BTreeMap::new(),
             gaps: BTreeMap::new(),
         };
@@ -166,33 +173,34 @@ impl<'a> Sequence<'a> {
     async fn run(&mut self, steps: &[(Step, Duration)], outcome: &mut Outcome) -> Result {
         let writes = || (0..NODES).map(Step::Write);
         for step in writes() {
-            self.play(step, outcome).await?;
+            self.run_step(step, outcome).await?;
         }
-        for (n, (step, pause)) in steps.iter().enumerate() {
-            self.play(*step, outcome).await?;
-            sleep(*pause).await;
+        for (n, (step, delay)) in steps.iter().enumerate() {
+            self.run_step(*step, outcome).await?;
+            sleep(*delay).await;
             self.probe(n % NODES).await; // kube-apiserver calls Status every minute
         }
-        // Each kube-apiserver still uses the seed that it has got during the steps.
+        // Each kube-apiserver still uses the seed that it obtained during the steps.
         for step in self.world.repairs().into_iter().chain(writes()) {
-            self.play(step, outcome).await?;
+            self.run_step(step, outcome).await?;
         }
         self.wait_newest_versions().await?;
         self.read_reports().await;
-        self.play(Step::RestartApiserver(0), outcome).await?;
+        self.run_step(Step::RestartApiserver(0), outcome).await?;
         self.read_reports().await;
-        if self.must_rewrite {
-            self.play(Step::Rewrite, outcome).await?;
+        if self.must_reencrypt {
+            self.run_step(Step::Reencrypt, outcome).await?;
         }
         outcome.objects = self.writes.len();
         outcome.lost = self.lost_objects().await?;
         Ok(())
     }
 
-    /// Does a step if it is possible, and adds it to the list.
-    async fn play(&mut self, step: Step, outcome: &mut Outcome) -> Result {
+    /// Performs a step if it is possible, and records it in `outcome`.
+    async fn run_step(&mut self, step: Step, outcome: &mut Outcome) -> Result {
         self.read_reports().await;
-        let (at, before) = (self.began.elapsed().as_secs_f32(), self.world.clone());
+        let at = self.began.elapsed().as_secs_f32();
+        let before = self.world.clone();
         let result = if before.allows(step) {
             self.world = before.after(step);
             self.act(step, &before).await
@@ -211,13 +219,14 @@ impl<'a> Sequence<'a> {
         Ok(())
     }
 
-    /// Does a step. Returns the reason if the operator must leave it out, or a daemon rejects it.
+    /// Performs a step. Returns the reason if the operator must skip the step, or if a daemon
+    /// rejects it.
     async fn act(&mut self, step: Step, before: &World) -> Result<Option<String>> {
         let cluster = &self.site.cluster;
         match step {
             Step::Write(node) => self.write_new(node).await,
             Step::List(node) => drop(self.plane.list(node).await),
-            Step::RestartApiserver(..) if self.must_rewrite => {
+            Step::RestartApiserver(..) if self.must_reencrypt => {
                 return Ok(Some("a daemon has advised against it".to_owned()));
             }
             Step::RestartApiserver(node) => {
@@ -237,7 +246,7 @@ impl<'a> Sequence<'a> {
                 let latest = self.admin.key(&self.names[key]).await?.latest_version;
                 self.admin.set_min_encryption_version(&self.names[key], latest).await?;
             }
-            Step::Rewrite => self.rewrite().await?,
+            Step::Reencrypt => self.reencrypt().await?,
             Step::SetKey(key, state) => self.set_key(key, before.keys[key], state).await?,
             Step::SetPolicy(policy) => self.write_policy(policy).await?,
             Step::SetToken(node, true) => self.new_token(node).await?,
@@ -246,7 +255,7 @@ impl<'a> Sequence<'a> {
                 self.admin.revoke_token(&token).await?;
             }
             Step::StopVault(vault, Stop::Kill) => cluster.node(vault).kill(),
-            Step::StopVault(vault, Stop::Freeze) => cluster.node(vault).stop()?,
+            Step::StopVault(vault, Stop::Freeze) => cluster.node(vault).freeze()?,
             Step::StopVault(vault, Stop::Seal) => cluster.node(vault).seal().await?,
             Step::HealVault => cluster.heal().await?,
             Step::CutOff(node, vaults) => self.site.cut_off(node, vaults).await?,
@@ -268,7 +277,7 @@ impl<'a> Sequence<'a> {
             Step::PowerCut(node) => self.cut_power(node).await?,
             Step::AnotherVault(node) => {
                 let other = &self.site.other;
-                let token = self.folder.path().join("other-token");
+                let token = self.directory.path().join("other-token");
                 crate::tls::replace_file(&token, other.root_token())?;
                 let wrong = self.config(node).addresses(&[other.address()]);
                 let wrong = wrong.with("vaultCACert", other.ca_file().display().to_string());
@@ -288,8 +297,8 @@ impl<'a> Sequence<'a> {
 // === impl Sequence: power cuts ===
 
 impl Sequence<'_> {
-    /// Restarts a node without Vault. If its kube-apiserver cannot start then, the daemon must not call
-    /// itself protected.
+    /// Restarts a node without Vault. If its kube-apiserver cannot start then, the daemon must not
+    /// report that it is protected.
     async fn cut_power(&mut self, node: usize) -> Result {
         self.site.cut_off(node, usize::MAX).await?;
         self.plane.daemon(node).kill();
@@ -308,7 +317,7 @@ impl Sequence<'_> {
         self.site.cut_off(node, 0).await
     }
 
-    /// Gives a node its state file of before a rotation, as if it had been off since then.
+    /// Gives a node the state file that it had before a rotation, as if it had been off since then.
     async fn be_off_for_weeks(&mut self, node: usize) -> Result<Option<String>> {
         let file = self.file("state", node).join("state.json");
         let before = std::fs::read(&file)?;
@@ -361,8 +370,8 @@ impl Sequence<'_> {
         }
     }
 
-    /// The known gap that applies to an Encrypt now. There is none while all keys are the original
-    /// ones.
+    /// The known limitation that applies to an Encrypt now. There is none while all keys are the
+    /// original ones.
     async fn gap(&self, node: usize, is_v1: bool) -> Option<&'static str> {
         if !self.world.keys.contains(&Key::Recreated) {
             return None;
@@ -386,7 +395,7 @@ impl Sequence<'_> {
     async fn lost_objects(&mut self) -> Result<Vec<(Option<&'static str>, String)>> {
         for node in 0..NODES {
             self.restart_daemon(node).await?;
-            self.plane.daemon(node).wait_ready(PATIENCE).await?;
+            self.plane.daemon(node).wait_ready(WAIT_TIMEOUT).await?;
         }
         let mut unreadable = self.plane.unreadable_after_restart().await;
         for _ in 0..2 {
@@ -411,7 +420,7 @@ impl Sequence<'_> {
         Ok(lost)
     }
 
-    /// Whether one of the recreated keys has made a ciphertext.
+    /// Whether one of the recreated keys produced `ciphertext`.
     async fn is_of_recreated_key(&self, ciphertext: &str) -> Result<bool> {
         let parts = ciphertext.split(':').skip(1).filter(|part| !part.starts_with("local"));
         let ciphertext = format!("vault:{}", parts.take(2).collect::<Vec<_>>().join(":"));
@@ -431,7 +440,7 @@ impl Sequence<'_> {
 impl Sequence<'_> {
     async fn read_reports(&mut self) {
         for node in 0..NODES {
-            self.must_rewrite |= !self.reported(node).await.is_empty();
+            self.must_reencrypt |= !self.reported(node).await.is_empty();
         }
     }
 
@@ -443,7 +452,7 @@ impl Sequence<'_> {
     }
 
     fn file(&self, kind: &str, node: usize) -> PathBuf {
-        self.folder.path().join(format!("{kind}-{node}"))
+        self.directory.path().join(format!("{kind}-{node}"))
     }
 
     fn config(&self, node: usize) -> Config {
@@ -483,7 +492,7 @@ impl Sequence<'_> {
     /// Returns the error if the daemon rejects its new configuration.
     async fn reload(&self, node: usize) -> Result<Option<String>> {
         let line = self.plane.daemon(node).reload(self.config(node), "Reload").await?;
-        Ok(line.split_once(REFUSED).map(|(_, why)| why.to_owned()))
+        Ok(line.split_once(RELOAD_FAILED).map(|(_, why)| why.to_owned()))
     }
 
     async fn change_key_names(&mut self, before: &World) -> Result<Option<String>> {
@@ -496,7 +505,7 @@ impl Sequence<'_> {
         if self.world.key_changes(node) < 3 {
             return self.reload(node).await;
         }
-        self.rewrite().await?;
+        self.reencrypt().await?;
         if !self.versions_in_use(0).is_empty() {
             return Ok(Some("the first key is in use".to_owned()));
         }
@@ -511,10 +520,10 @@ impl Sequence<'_> {
             let name = &self.names[usize::from(self.world.key_changes(node) >= 2)];
             let version = format!("{name}:v{}:", self.admin.key(name).await?.latest_version);
             let v2 = self.plane.daemon(node).kms().v2();
-            eventually(&format!("daemon {node} uses {version}"), PATIENCE, || async {
+            eventually(&format!("daemon {node} uses {version}"), WAIT_TIMEOUT, || async {
                 let status = v2.status().await?;
-                let is_it = status.healthz == "ok" && status.key_id.starts_with(&version);
-                if is_it { Ok(Some(())) } else { fail!("{status:?}") }
+                let predicate = status.healthz == "ok" && status.key_id.starts_with(&version);
+                if predicate { Ok(Some(())) } else { fail!("{status:?}") }
             })
             .await?;
         }
@@ -556,7 +565,8 @@ impl Sequence<'_> {
 
     /// The versions of a key that objects and kube-apiservers use, as `scan` counts them.
     fn versions_in_use(&self, key: usize) -> BTreeSet<u32> {
-        let (prefix, objects) = (format!("{}:v", self.names[key]), self.plane.keys());
+        let prefix = format!("{}:v", self.names[key]);
+        let objects = self.plane.keys();
         let seeds = (0..NODES).filter_map(|node| self.plane.seed(node));
         let ciphertexts = objects.iter().filter_map(|object| self.plane.ciphertext(object).ok());
         let version = |text: String| text.strip_prefix(&prefix)?.split(':').next()?.parse().ok();
@@ -565,7 +575,7 @@ impl Sequence<'_> {
 
     /// Forbids the versions that nothing uses, and removes them with `trim`.
     async fn raise_minimum(&mut self, key: usize, trim: bool) -> Result<Option<String>> {
-        self.rewrite().await?;
+        self.reencrypt().await?;
         let Some(oldest) = self.versions_in_use(key).pop_first().filter(|oldest| *oldest > 1)
         else {
             return Ok(Some("no version can be removed".to_owned()));
@@ -591,11 +601,11 @@ impl Sequence<'_> {
         self.admin.configure_key(name, minimum).await
     }
 
-    /// Rewrites all objects, as `reencrypt` does. After a loss, first rotates the keys. In the end,
-    /// every daemon and kube-apiserver uses the latest version.
-    async fn rewrite(&mut self) -> Result {
+    /// Re-encrypts all objects, as `reencrypt` does. After a loss, first rotates the keys. In the
+    /// end, every daemon and kube-apiserver uses the latest version.
+    async fn reencrypt(&mut self) -> Result {
         self.wait_newest_versions().await?;
-        if self.must_rewrite {
+        if self.must_reencrypt {
             for key in (0..2).filter(|key| self.world.is_in_use(*key)).collect::<Vec<_>>() {
                 self.rotate(key).await?;
             }
@@ -614,7 +624,7 @@ impl Sequence<'_> {
                 break;
             }
         }
-        self.must_rewrite = false;
+        self.must_reencrypt = false;
         Ok(())
     }
 
@@ -638,8 +648,8 @@ impl Sequence<'_> {
     }
 }
 
-/// Lets the next key version have another creation time, which is in whole seconds. The daemons tell
-/// versions with the same number apart by it.
+/// Waits so that the next key version gets a different creation time, which has a resolution of one
+/// second. The daemons use it to distinguish versions with the same number.
 async fn next_second() {
     sleep(Duration::from_secs(1)).await;
 }

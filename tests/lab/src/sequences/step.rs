@@ -1,12 +1,12 @@
-//! The steps of a sequence, and what is possible after them.
+//! The steps of a sequence, and the state that determines which steps can follow.
 
 use std::time::Duration;
 
-/// The number of control-plane nodes.
+/// The number of control plane nodes.
 pub(super) const NODES: usize = 3;
 
-/// A step. The first number names a control-plane node, a Vault node or a Transit key: 0 is the
-/// first key, 1 its successor.
+/// One step of a sequence. The first field is the index of a control plane node, a Vault node or a
+/// Transit key. Key 0 is the first key, and key 1 is its successor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// A kube-apiserver writes a Secret (KMS v2) and a ConfigMap (KMS v1).
@@ -21,14 +21,14 @@ pub enum Step {
     KillDaemon(usize),
     /// Rotates a key, and takes a backup.
     Rotate(usize),
-    /// Rewrites all objects, and removes the versions of a key that nothing needs.
+    /// Re-encrypts all objects, and removes the versions of a key that no object needs.
     Trim(usize),
-    /// Rewrites all objects, and raises `min_decryption_version` to the oldest version in use.
+    /// Re-encrypts all objects, and raises `min_decryption_version` to the oldest version in use.
     RaiseDecryption(usize),
     /// Raises `min_encryption_version` to the latest version.
     RaiseEncryption(usize),
-    /// Rewrites all objects, as the documents say.
-    Rewrite,
+    /// Re-encrypts all objects, as the documentation describes.
+    Reencrypt,
     /// Deletes a key, creates another one with its name, or restores the newest backup.
     SetKey(usize, Key),
     /// Changes the policy of the daemons.
@@ -41,25 +41,25 @@ pub enum Step {
     HealVault,
     /// Cuts a daemon off from the Vault nodes whose bits are set, and connects it to the others.
     CutOff(usize, usize),
-    /// Raises `min_decryption_version` to the latest version although objects need older ones, or sets it
-    /// back (`false`).
+    /// Raises `min_decryption_version` to the latest version although objects need older ones, or
+    /// sets it back (`false`).
     Archive(usize, bool),
     /// Rotates a key, and removes all older versions although objects need them.
     TrimEarly(usize),
-    /// A node starts before Vault. It was off while the first key was rotated and its older versions were
-    /// removed.
+    /// A node starts before Vault. It was off while the first key was rotated and its older
+    /// versions were removed.
     OffForWeeks(usize),
     /// After a power cut, a node starts without Vault.
     PowerCut(usize),
-    /// The next reload of a daemon brings the address of another Vault, whose key has the same name and
-    /// age. After a write, the operator corrects it.
+    /// The next reload of a daemon applies the address of another Vault, whose key has the same
+    /// name and age. After a write, the operator corrects it.
     AnotherVault(usize),
     /// A daemon restarts a day later.
     NextDay(usize),
     /// Turns the outage protection of a daemon on or off.
     Protect(usize, bool),
-    /// Changes `keyNames` on the next node: appends the second key; when all nodes have it, moves it to
-    /// the front; when all nodes encrypt with it, removes the first key if nothing needs it.
+    /// Changes `keyNames` on the next node: appends the second key; when all nodes have it, moves
+    /// it to the front; when all nodes encrypt with it, removes the first key if nothing needs it.
     ChangeKeyNames,
 }
 
@@ -68,18 +68,18 @@ pub enum Step {
 pub enum Key {
     Original,
     Missing,
-    /// Another key has its name.
+    /// The key was deleted, and a different key was created with the same name.
     Recreated,
 }
 
 /// What the daemons' policy allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Everything that they need.
+    /// The policy allows everything that the daemons need.
     Full,
-    /// To encrypt and decrypt, but not to read the metadata of the keys.
+    /// The policy allows encryption and decryption, but not reading key metadata.
     NoRead,
-    /// Nothing.
+    /// The policy denies everything.
     Nothing,
 }
 
@@ -91,7 +91,7 @@ pub enum Stop {
     Seal,
 }
 
-/// What the steps so far have changed.
+/// The state of the system after the steps so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct World {
     pub(super) keys: [Key; 2],
@@ -114,11 +114,13 @@ pub(super) struct World {
 /// A seeded generator (SplitMix64).
 struct Random(u64);
 
-/// Draws the 8 to 25 steps of a sequence, each with the pause after it. With an even seed, all daemons
-/// begin with outage protection.
-pub fn draw(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
-    let (mut random, mut world) = (Random(seed), World::new(vaults));
-    let (favourites, length) = (random.next(), 8 + random.below(18));
+/// Generates a random sequence of 8 to 25 steps, each with the delay that follows it. With an even
+/// seed, all daemons begin with outage protection.
+pub fn random_steps(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
+    let mut random = Random(seed);
+    let mut world = World::new(vaults);
+    let favorites = random.next();
+    let length = 8 + random.below(18);
     let mut steps = Vec::new();
     if seed.is_multiple_of(2) {
         for node in 0..NODES {
@@ -127,9 +129,9 @@ pub fn draw(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
         }
     }
     for _ in 0..length {
-        let step = random.step(favourites, &world);
+        let step = random.step(favorites, &world);
         world = world.after(step);
-        // Most pauses are short, because a daemon notices a replaced key after some seconds.
+        // Most delays are short, because a daemon notices a replaced key after some seconds.
         let longest = [200, 400, 400, 800, 800, 2_000, 2_000, 6_000][random.below(8)];
         steps.push((step, Duration::from_millis(random.below(longest) as u64)));
     }
@@ -179,7 +181,7 @@ impl World {
             Step::Rotate(key) | Step::SetKey(key, _) if self.is_archived[key] => false,
             Step::Rotate(key) => has_leader && self.keys[key] != Key::Missing,
             Step::RaiseEncryption(key) => has_leader && self.keys[key] == Key::Original,
-            Step::Rewrite => self.repairs().is_empty(),
+            Step::Reencrypt => self.repairs().is_empty(),
             Step::Trim(key) | Step::RaiseDecryption(key) => {
                 self.is_in_use(key) && self.repairs().is_empty()
             }
@@ -209,7 +211,7 @@ impl World {
             }
             Step::Archive(key, on) => next.is_archived[key] = on,
             Step::TrimEarly(_) | Step::OffForWeeks(_) => next.needs_local_keys = true,
-            Step::Rewrite | Step::Trim(_) | Step::RaiseDecryption(_) => {
+            Step::Reencrypt | Step::Trim(_) | Step::RaiseDecryption(_) => {
                 next.is_covered = self.is_protected.iter().all(|is_protected| *is_protected);
                 next.needs_local_keys = false;
             }
@@ -267,12 +269,15 @@ impl Random {
         usize::try_from(self.next() % limit as u64).unwrap_or_default()
     }
 
-    /// Draws a possible step. `favourites` has a bit for each line of the list: a sequence that often
-    /// does the same things gets deeper into them.
-    fn step(&mut self, favourites: u64, world: &World) -> Step {
+    /// Picks a random step that is possible in `world`. `favorites` has one bit for each kind of
+    /// step: a sequence that repeats a few kinds of step explores them more deeply.
+    fn step(&mut self, favorites: u64, world: &World) -> Step {
         let vaults = world.is_vault_up.len();
-        let (node, vault, key) = (self.below(NODES), self.below(vaults), self.below(2));
-        let (on, cut_off) = (self.below(2) == 0, 1 + self.below((1 << vaults) - 1));
+        let node = self.below(NODES);
+        let vault = self.below(vaults);
+        let key = self.below(2);
+        let on = self.below(2) == 0;
+        let cut_off = 1 + self.below((1 << vaults) - 1);
         let how = [Stop::Kill, Stop::Freeze, Stop::Seal][self.below(3)];
         let weighted = [
             (8, Step::Write(node)),
@@ -284,7 +289,7 @@ impl Random {
             (1, Step::Trim(key)),
             (1, Step::RaiseDecryption(key)),
             (1, Step::RaiseEncryption(key)),
-            (1, Step::Rewrite),
+            (1, Step::Reencrypt),
             (1, Step::SetKey(key, Key::Missing)),
             (6, Step::SetKey(key, Key::Recreated)),
             (1, Step::SetPolicy(if on { Policy::NoRead } else { Policy::Nothing })),
@@ -300,7 +305,7 @@ impl Random {
             (2, Step::Protect(node, on)),
             (4, Step::ChangeKeyNames),
         ];
-        let weight = |n: usize, weight| if favourites >> n & 1 == 1 { 4 * weight } else { weight };
+        let weight = |n: usize, weight| if favorites >> n & 1 == 1 { 4 * weight } else { weight };
         let steps =
             weighted.iter().enumerate().map(|(n, (least, step))| (weight(n, *least), *step));
         let repairs = world.repairs().into_iter().map(|step| (8, step));

@@ -211,7 +211,7 @@ async fn a_cluster_moves_from_the_static_key_to_vault() -> lab::Result {
 }
 
 #[test]
-fn the_example_has_the_constant_files() -> lab::Result {
+fn the_example_matches_the_shipped_encryption_configurations() -> lab::Result {
     for name in ["encryption.yaml", "encryption-1-read.yaml", "encryption-2-write.yaml"] {
         let constant = example(&format!("../kubernetes/{name}"))?;
         assert_eq!(example(&format!("kubespray/files/{name}"))?, constant, "{name}");

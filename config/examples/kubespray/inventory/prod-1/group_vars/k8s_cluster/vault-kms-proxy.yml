@@ -1,16 +1,19 @@
 # Variables for the playbook vault-kms-proxy.yml.
 
-# The name that was given to vault.sh. It selects the Transit key and the auth mount.
+# The cluster name that you passed to vault.sh. It selects the Transit key and the auth mount.
 vault_kms_proxy_cluster: prod-1
 # Every Vault node, or the load balancer.
 vault_kms_proxy_addresses: [https://vault.example:8200]
-# A file in files/. This one is only for a new cluster.
+# The EncryptionConfiguration to install, from the playbook's files/ directory. Use encryption.yaml
+# for a new cluster. For an existing cluster, follow "Encrypt an existing cluster" in
+# docs/get-started/kubespray.md.
 vault_kms_proxy_encryption_config: encryption.yaml
 
-# Variables for Kubespray. Ansible does not merge variables, so if your inventory already sets one of them, combine both
-# values in one place.
+# Variables for Kubespray. Ansible does not merge variables, so if your inventory already sets one
+# of them, combine both values in one place.
 
-# With `true`, Kubespray would pass its own EncryptionConfiguration too.
+# Keep this `false`. Otherwise, Kubespray also passes its own EncryptionConfiguration to
+# kube-apiserver.
 kube_encrypt_secret_data: false
 
 kube_kubeadm_apiserver_extra_args:

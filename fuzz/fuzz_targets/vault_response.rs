@@ -1,0 +1,3 @@
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| vault_kms_proxy::fuzz_targets::vault_response(input));

@@ -1,0 +1,162 @@
+//! The state shared by the daemon's tasks: the running generation, and diagnostics about startup
+//! and the last reload.
+//!
+//! A [`Generation`] holds the Vault clients and key encryption keys (KEKs) built from one version
+//! of the configuration.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::generation::Generation;
+use crate::config::load::{Flags, Sources};
+use crate::config::redacted::RedactedConfig;
+use crate::keyring::Keyring;
+use crate::server::{CurrentKeyring, NotServing};
+use crate::telemetry::findings::Finding;
+
+/// The state shared by the daemon's tasks, including the running generation. Each Encrypt or
+/// Decrypt call uses the generation that was running when the call started, so a reload does not
+/// affect in-flight calls.
+pub(super) struct SharedState {
+    generation: ArcSwapOption<Generation>,
+    /// The absolute path of the configuration file.
+    pub(super) file: Option<String>,
+    /// The daemon's command-line flags, which override the file.
+    pub(super) flags: Flags,
+    pub(super) state_dir: PathBuf,
+    pub(super) started: Instant,
+    /// The configuration that the process started with, without secrets.
+    pub(super) started_with: RedactedConfig,
+    pub(super) diagnostics: Mutex<Diagnostics>,
+    /// Used as a latch: canceled when the first attempt to build a generation has finished, whether
+    /// or not it succeeded.
+    pub(super) first_build_attempted: CancellationToken,
+}
+
+/// State that background tasks record for the admin endpoints to report.
+#[derive(Debug)]
+pub(super) struct Diagnostics {
+    /// Why the first generation has not been built yet.
+    pub(super) start_error: String,
+    /// Whether a reload is in progress.
+    pub(super) is_reloading: bool,
+    pub(super) last_reload: Option<LastReload>,
+    /// KEKs that this control plane node has used but that are no longer configured.
+    pub(super) missing_keks: Vec<String>,
+    /// The problem with the state directory (the `stateDir` setting), if any.
+    pub(super) state_dir: Option<Finding>,
+    /// The problem that the hourly `reencrypt` run reported, if any. For example, its scan of etcd
+    /// failed, or the control plane's encryption settings have drifted since `enable` was run.
+    pub(super) encryption: Option<Finding>,
+}
+
+/// The result of a reload, for `/configz` and `/statusz`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LastReload {
+    /// The Unix time at which the reload finished, according to this node's clock.
+    pub time: i64,
+    /// Why the new configuration was rejected. `None` if the reload succeeded.
+    #[serde(rename = "refused")]
+    pub rejection: Option<String>,
+}
+
+// === impl SharedState ===
+
+impl SharedState {
+    /// Creates the state, with no generation yet. `started_with` is the configuration that was read
+    /// from `sources` at startup.
+    pub(super) fn new(started_with: RedactedConfig, sources: &Sources, state_dir: PathBuf) -> Self {
+        Self {
+            generation: ArcSwapOption::empty(),
+            file: sources.file.as_ref().map(|path| {
+                std::path::absolute(path).as_ref().unwrap_or(path).display().to_string()
+            }),
+            flags: sources.flags.clone(),
+            state_dir,
+            started: Instant::now(),
+            started_with,
+            diagnostics: Mutex::new(Diagnostics {
+                start_error: "loading the configuration".to_owned(),
+                is_reloading: false,
+                last_reload: None,
+                missing_keks: Vec::new(),
+                state_dir: None,
+                encryption: None,
+            }),
+            first_build_attempted: CancellationToken::new(),
+        }
+    }
+
+    /// The running generation. `None` until the first one is built.
+    pub(super) fn generation(&self) -> Option<Arc<Generation>> {
+        self.generation.load_full()
+    }
+
+    /// Replaces the running generation. In-flight calls finish with the old one. `missing_keks` are
+    /// the KEKs that this node has used but that are no longer configured.
+    pub(super) fn swap(&self, next: Generation, missing_keks: Vec<String>) {
+        self.diagnostics.lock().missing_keks = missing_keks;
+        self.generation.store(Some(Arc::new(next)));
+        self.first_build_attempted.cancel();
+    }
+
+    /// Drops the running generation at shutdown, after the last call has finished.
+    pub(super) fn clear(&self) {
+        self.generation.store(None);
+    }
+
+    /// Records why the first generation cannot be built yet.
+    pub(super) fn report_start_error(&self, error: String) {
+        self.diagnostics.lock().start_error = error;
+        self.first_build_attempted.cancel();
+    }
+}
+
+#[cfg(test)]
+impl Default for SharedState {
+    fn default() -> Self {
+        Self::new(RedactedConfig::default(), &Sources::default(), PathBuf::new())
+    }
+}
+
+impl CurrentKeyring for SharedState {
+    fn current(&self) -> Result<Arc<Keyring>, NotServing> {
+        match &*self.generation.load() {
+            Some(generation) => Ok(Arc::clone(&generation.keyring)),
+            None => Err(NotServing(self.diagnostics.lock().start_error.clone())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_first_build_releases_the_startup_latch() {
+        let shared = SharedState::default();
+        let limit = std::time::Duration::from_secs(60);
+        assert!(
+            tokio::time::timeout(limit, shared.first_build_attempted.cancelled()).await.is_err()
+        );
+        shared.report_start_error("ca.pem: no such file".into());
+        assert!(
+            tokio::time::timeout(limit, shared.first_build_attempted.cancelled()).await.is_ok()
+        );
+    }
+
+    #[test]
+    fn calls_before_the_first_generation_fail_with_the_reason() {
+        let shared = SharedState::default();
+        shared.report_start_error("ca.pem: no such file".into());
+        let error = CurrentKeyring::current(&shared).err().unwrap();
+        assert_eq!(error.to_string(), "vault-kms-proxy is starting: ca.pem: no such file");
+    }
+}

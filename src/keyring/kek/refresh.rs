@@ -1,0 +1,315 @@
+//! The background task that keeps a key encryption key (KEK) up to date.
+//!
+//! The task periodically fetches the Transit key's metadata from Vault, and checks that the key is
+//! still the one that this control plane node has been using. It also tests and derives the local
+//! keys (see [`crate::keyring::outage`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future;
+use opentelemetry::KeyValue;
+use tokio::time::{Instant, sleep};
+
+use super::{INITIAL_BACKOFF, Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY, State, TEST_VALUE};
+use crate::clock::{Deadline, backoff, jitter};
+use crate::config::settings::KekSettings;
+use crate::keyring::KeyLoss;
+use crate::keyring::history::CONFIRMATION_DELAY;
+use crate::secret::Plaintext;
+use crate::task::OwnedTask;
+use crate::telemetry::metrics::{self, Metric};
+use crate::transit::{KeyMetadata, Node, Refusal, TransitCause, TransitError, VaultCiphertext};
+
+/// The minimum interval between metadata fetches, even if many RPCs trigger a refresh.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The maximum backoff between fetches while no metadata is available.
+const MAX_BACKOFF_WITHOUT_METADATA: Duration = Duration::from_secs(5);
+
+// === impl Kek: the refresh task ===
+
+impl Kek {
+    /// Returns the refresh task, spawning it if it is not running.
+    ///
+    /// Every keyring that contains this KEK shares ownership of the task, which stops when the last
+    /// keyring is dropped. This keeps the task running during a reload, for in-flight calls that
+    /// are waiting for metadata.
+    pub(in crate::keyring) fn refresh_task(self: &Arc<Self>) -> Arc<OwnedTask> {
+        let mut state = self.state.lock();
+        if let Some(task) = state.refresh_task.upgrade() {
+            return task;
+        }
+
+        let kek = Arc::clone(self);
+        let run = move || Arc::clone(&kek).refresh_loop();
+        let task = Arc::new(OwnedTask::spawn_restartable("key refresh", run));
+        state.refresh_task = Arc::downgrade(&task);
+        task
+    }
+
+    async fn refresh_loop(self: Arc<Self>) {
+        let mut failures = 0;
+        loop {
+            self.refresh_progress.send_modify(|progress| progress.started += 1);
+            let (is_authoritative, ()) =
+                future::join(self.update_metadata(), self.test_local_keys()).await;
+            failures = if is_authoritative { 0 } else { failures + 1 };
+            self.refresh_progress.send_modify(|progress| progress.finished = progress.started);
+
+            self.update_local_keys().await;
+            self.refresh_progress.send_modify(|progress| progress.local_keys_initialized = true);
+
+            let next_test_delay = self.state.lock().local_keys.next_test_delay();
+            let delay =
+                self.next_refresh_delay(failures).min(next_test_delay).max(MIN_REFRESH_INTERVAL);
+            tokio::select! {
+                () = sleep(delay) => {}
+                () = self.wake_refresh.notified() => sleep(MIN_REFRESH_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns the delay before the next metadata fetch, given the number of consecutive failures.
+    fn next_refresh_delay(&self, failures: u32) -> Duration {
+        let history = &self.state.lock().history;
+        let interval = self.rotation.refresh;
+
+        if failures > 0 {
+            let max_backoff = match history.metadata {
+                Some(_) => interval,
+                None => MAX_BACKOFF_WITHOUT_METADATA.min(interval),
+            };
+            // Without jitter, all daemons would retry at the same time after an outage.
+            return jitter::half_to_full(backoff(INITIAL_BACKOFF, failures, max_backoff));
+        }
+        match history.suspected_loss {
+            Some((_, since)) => {
+                (since + CONFIRMATION_DELAY).saturating_duration_since(Instant::now())
+            }
+            None => jitter::around(interval),
+        }
+    }
+
+    /// Fetches the metadata once and updates the state with the result.
+    ///
+    /// Returns whether the result is authoritative: Vault's active node either returned the
+    /// metadata or reported the key missing.
+    async fn update_metadata(&self) -> bool {
+        use Refusal::{KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied};
+
+        let requested_at = Instant::now();
+        let (node, result) = self.fetch_metadata(Deadline::after(METADATA_TIMEOUT)).await;
+
+        let refusal = result.as_ref().err().and_then(TransitError::refusal);
+        let is_key_missing = matches!(refusal, Some(KeyNotFound | KeyDeleted | Misconfigured(_)));
+        let is_mount_missing = matches!(refusal, Some(Misconfigured(_)));
+        let is_conclusive = result.is_ok() || is_key_missing;
+        let is_denied = refusal == Some(&PolicyDenied);
+        let is_encrypt_only =
+            if is_denied { self.can_encrypt_without_metadata().await } else { None };
+
+        let outcome = if result.is_ok() { "ok" } else { "error" };
+        let [kek_label] = self.metric_labels();
+        metrics::add(Metric::MetadataReads, 1, &[kek_label, KeyValue::new("result", outcome)]);
+
+        let (metadata, error) = match result {
+            Ok(metadata) => (metadata, None),
+            Err(error) => (None, Some(error)),
+        };
+        let mut state = self.state.lock();
+        let was_lost = state.history.record.fault.is_some();
+        if is_conclusive {
+            state.loss_cause = self.classify_loss(&state, is_mount_missing);
+            if error.is_none() && self.transit.has_cloned_cluster() {
+                state.history.observe_with_cloned_cluster(metadata);
+            } else {
+                state.history.observe(metadata, node, requested_at);
+            }
+        }
+        self.clear_fault_if_version_retired(&mut state);
+        // If the capabilities are unknown, keep the previous value until a fetch succeeds.
+        state.is_encrypt_only = is_encrypt_only.unwrap_or(state.is_encrypt_only && error.is_some());
+        state.metadata_error = error;
+        let is_lost = state.history.record.fault.is_some();
+        drop(state);
+
+        metrics::set(Metric::KeyLost, f64::from(u8::from(is_lost)), &self.metric_labels());
+        if is_lost != was_lost {
+            self.wake_self_test.notify_one();
+        }
+        node == Node::Active && is_conclusive
+    }
+
+    /// Fetches the metadata from the active node, or from any Vault node if the active node is
+    /// unavailable.
+    ///
+    /// Returns the Vault node that was queried, and the result. The result is `Ok(None)` if the key
+    /// in Vault has the right name but is not the one that the daemon has been using. That case is
+    /// treated like a missing key.
+    async fn fetch_metadata(
+        &self,
+        deadline: Deadline,
+    ) -> (Node, Result<Option<KeyMetadata>, TransitError>) {
+        let has_metadata = self.state.lock().history.metadata.is_some();
+        let active_node_timeout = if has_metadata { METADATA_TIMEOUT / 2 } else { MIN_HEDGE_DELAY };
+
+        let mut node = Node::Active;
+        let mut response = self.transit.read(node, Deadline::after(active_node_timeout)).await;
+        if response.as_ref().is_err_and(TransitError::is_outage) {
+            node = Node::Any;
+            response = self.transit.read(node, deadline).await;
+        }
+
+        let result = match response {
+            Ok(metadata) => {
+                let is_same = self.is_same_key(&metadata, deadline).await;
+                is_same.map(|is_same| is_same.then_some(metadata))
+            }
+            Err(error) => Err(error),
+        };
+        (node, result)
+    }
+
+    /// Determines which cause to report if the key turns out to be lost.
+    fn classify_loss(&self, state: &State, is_mount_missing: bool) -> KeyLoss {
+        let cluster_ids = state.history.record.cluster_id.as_ref().zip(self.transit.cluster_id());
+        match cluster_ids {
+            Some((expected, actual)) if *expected != actual => KeyLoss::Cluster,
+            _ if is_mount_missing => KeyLoss::Mount,
+            _ => KeyLoss::Key,
+        }
+    }
+
+    /// Clears the lost-version fault if the operator has listed that version in the `retired`
+    /// setting as no longer needed.
+    ///
+    /// [`Kek::retire`] only clears a fault that already exists. If the version was lost and retired
+    /// while the daemon was not running, the fault is raised after that call.
+    fn clear_fault_if_version_retired(&self, state: &mut State) {
+        let lost_version = state.history.lost_version();
+        if lost_version.is_some_and(|version| self.is_retired(version, &state.retired)) {
+            state.history.record.fault = None;
+        }
+    }
+
+    /// Whether the Vault token is allowed to encrypt but not to create the key. Returns `None` if
+    /// the token's capabilities cannot be queried.
+    ///
+    /// With the `create` capability, an encrypt request would silently recreate a deleted key. Such
+    /// a token is safe to use only after the metadata has shown that the key exists.
+    async fn can_encrypt_without_metadata(&self) -> Option<bool> {
+        let capabilities =
+            self.transit.encrypt_capabilities(Deadline::after(METADATA_TIMEOUT)).await.ok()?;
+        let has_capability = |name| capabilities.iter().any(|capability| capability == name);
+        Some(has_capability("update") && !has_capability("create") && !has_capability("root"))
+    }
+}
+
+// === impl Kek: checking that the key has not been replaced ===
+
+impl Kek {
+    /// Whether the key in Vault is the one that the daemon has been using.
+    ///
+    /// The metadata cannot establish this if the Vault cluster has changed, or if the key is in an
+    /// HSM, where a different key can be given the same name. In those cases, the key is verified
+    /// by decrypting the canary, a ciphertext that the daemon saved earlier for this purpose.
+    async fn is_same_key(
+        &self,
+        metadata: &KeyMetadata,
+        deadline: Deadline,
+    ) -> Result<bool, TransitError> {
+        if metadata.is_external() && !self.state.lock().has_authenticated_cipher {
+            self.check_authenticated_cipher(deadline).await?;
+            self.state.lock().has_authenticated_cipher = true;
+        }
+
+        let current_cluster = self.transit.cluster_id();
+        let (previous_cluster, canary) = {
+            let history = &self.state.lock().history;
+            (history.record.cluster_id.clone(), history.canary.clone())
+        };
+        let is_same_cluster = previous_cluster == current_cluster;
+        let needs_proof =
+            metadata.is_external() || (previous_cluster.is_some() && !is_same_cluster);
+        if let Some(canary) = canary.filter(|_| needs_proof)
+            && !self.matches_canary(&canary, is_same_cluster, deadline).await?
+        {
+            return Ok(false);
+        }
+
+        self.state.lock().history.record.cluster_id = current_cluster.or(previous_cluster);
+        Ok(true)
+    }
+
+    /// Asks Vault to decrypt `canary`. Returns `false` only if the result shows that the key in
+    /// Vault is not the one that produced the canary.
+    async fn matches_canary(
+        &self,
+        canary: &VaultCiphertext,
+        is_same_cluster: bool,
+        deadline: Deadline,
+    ) -> Result<bool, TransitError> {
+        let error = match self.transit.decrypt(canary, Node::Any, deadline).await {
+            Ok(plaintext) => return Ok(plaintext.expose() == TEST_VALUE),
+            Err(error) => error,
+        };
+        match error.refusal() {
+            // The canary's version is below `min_decryption_version`, so the failure proves
+            // nothing.
+            Some(Refusal::TooOld) => Ok(true),
+            // Vault was restored from a backup. `History` detects that from the list of versions,
+            // so do not treat the key as a different one.
+            Some(Refusal::TooNew) if is_same_cluster => Ok(true),
+            Some(Refusal::WrongKey | Refusal::TooNew) => Ok(false),
+            // An HSM's error does not indicate whether the key has changed, so probe further.
+            Some(Refusal::BadRequest(_)) => {
+                // If the canary's version can encrypt and decrypt a new value, the canary must have
+                // come from a different key.
+                if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
+                    return Ok(false);
+                }
+                // If only a newer version works, the canary's version was deleted from the HSM,
+                // and the failure proves nothing.
+                match self.round_trip(None, deadline).await {
+                    Ok(latest) if latest.version() > canary.version() => Ok(true),
+                    _ => Err(error),
+                }
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Checks that the key rejects a tampered ciphertext.
+    ///
+    /// An HSM may use an unauthenticated cipher such as AES-CBC. Such a key must not be used,
+    /// because decrypting with the wrong key could return the wrong plaintext instead of an error.
+    async fn check_authenticated_cipher(&self, deadline: Deadline) -> Result<(), TransitError> {
+        let ciphertext = self.round_trip(None, deadline).await?;
+        match self.transit.decrypt(&ciphertext.tampered(), Node::Any, deadline).await {
+            Err(error) if error.refusal().is_some() => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => {
+                let KekSettings { mount, transit_key, .. } = &*self.settings;
+                let reason = "the key decrypts a tampered ciphertext, so its cipher is not \
+                              authenticated; use an AES-GCM key in the HSM";
+                let refusal = Refusal::BadRequest(reason.to_owned());
+                let cause =
+                    TransitCause::Refused { refusal, address: self.settings.cluster.to_string() };
+                Err(TransitError { mount: mount.clone(), key: transit_key.clone(), cause })
+            }
+        }
+    }
+
+    /// Encrypts and decrypts the test value, and returns its ciphertext.
+    async fn round_trip(
+        &self,
+        version: Option<u32>,
+        deadline: Deadline,
+    ) -> Result<VaultCiphertext, TransitError> {
+        let plaintext = Plaintext::new(TEST_VALUE.to_vec());
+        let ciphertext = self.transit.encrypt(&plaintext, version, deadline).await?;
+        self.transit.decrypt(&ciphertext, Node::Any, deadline).await?;
+        Ok(ciphertext)
+    }
+}

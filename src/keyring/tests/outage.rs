@@ -1,0 +1,239 @@
+//! Tests for outage protection: when local keys may encrypt and decrypt. Both terms are explained
+//! in [`crate::keyring::outage`].
+
+use super::{HOUR, V2, outage_finding_text, recreate_key, start_protected};
+use crate::config::settings::KekName;
+use crate::keyring::fake::{Harness, call_deadline, dek_seed};
+use crate::keyring::{EncryptCaller, Encrypted, KeyringError, local_key};
+use crate::secret::Plaintext;
+use crate::transit::{Refusal, TransitKey as _};
+
+/// Returns the number of encrypt and decrypt requests that Vault has received.
+fn vault_request_counts(harness: &Harness) -> (usize, usize) {
+    let vault = harness.fake_vault(0);
+    (vault.encrypt_versions.len(), vault.decrypt_count)
+}
+
+fn is_local(encrypted: &Encrypted) -> bool {
+    encrypted.ciphertext.starts_with(b"kube:v1:local2:")
+        || encrypted.ciphertext.starts_with(b"kube:v2:local2:")
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_key_works_without_vault() {
+    let harness = start_protected().await;
+    let other = harness.other_daemon();
+    other.wait_seconds(5).await;
+    let requests_before = vault_request_counts(&harness);
+    let mut responses = Vec::new();
+    for caller in [EncryptCaller::V1, V2] {
+        responses.push(harness.encrypt(caller).await.unwrap());
+    }
+    harness.fake_vault(0).is_down = true;
+    responses.push(harness.encrypt_v2().await.unwrap());
+    for encrypted in &responses {
+        assert!(is_local(encrypted) && encrypted.annotations.is_empty());
+        assert_eq!(encrypted.key_id, harness.keyring.status().unwrap().key_id);
+        for daemon in [&harness, &other] {
+            assert_eq!(daemon.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+        }
+    }
+    assert_eq!(vault_request_counts(&harness), requests_before);
+
+    harness.wait_seconds(11 * HOUR).await;
+    assert_eq!(harness.healthz(), "ok");
+    assert!(
+        outage_finding_text(&harness).starts_with("local keys encrypt and decrypt without Vault"),
+        "{}",
+        outage_finding_text(&harness)
+    );
+    let last = harness.encrypt_v2().await.unwrap();
+    harness.wait_seconds(HOUR).await;
+    assert!(
+        harness.healthz().contains("no endpoint could serve the request"),
+        "{}",
+        harness.healthz()
+    );
+    harness.encrypt_v2().await.unwrap_err();
+    harness.decrypt(&last.ciphertext).await.unwrap_err();
+
+    harness.fake_vault(0).is_down = false;
+    harness.wait_seconds(15).await;
+    assert!(outage_finding_text(&harness).starts_with("ready, with the local keys of v1;"));
+    let mut unprotected = harness.other_daemon();
+    unprotected.settings.outage = None;
+    let unprotected = unprotected.other_daemon();
+    assert_eq!(unprotected.decrypt(&last.ciphertext).await.unwrap(), dek_seed());
+    assert_ne!(
+        unprotected.encrypt_v2().await.unwrap().key_id,
+        last.key_id,
+        "disabling protection changes the key_id"
+    );
+}
+
+/// The delay gives the operator time to fix a policy that was overwritten by mistake.
+#[tokio::test(start_paused = true)]
+async fn denied_local_key_is_erased_after_15_minutes() {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.wait_seconds(70).await;
+    harness.fake_vault(0).decrypt_error = None;
+    harness.wait_seconds(15).await;
+    assert!(
+        outage_finding_text(&harness).starts_with("ready"),
+        "a fixed policy is detected quickly"
+    );
+
+    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.wait_seconds(14 * 60).await;
+    assert!(
+        outage_finding_text(&harness).contains("it will be erased in "),
+        "{}",
+        outage_finding_text(&harness)
+    );
+    assert!(is_local(&harness.encrypt_v2().await.unwrap()));
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+    harness.wait_seconds(3 * 60).await;
+    harness.fake_vault(0).is_down = true;
+    harness.encrypt_v2().await.unwrap_err();
+    harness.decrypt(&encrypted.ciphertext).await.unwrap_err();
+    harness.fake_vault(0).is_down = false;
+    harness.fake_vault(0).decrypt_error = None;
+    harness.wait_seconds(30).await;
+    assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_key_of_an_archived_version_only_decrypts() {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.fake_vault(0).decrypt_error = Some(Refusal::TooOld);
+    harness.wait_seconds(61).await;
+    harness.encrypt_v2().await.unwrap_err();
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+    harness.wait_seconds(12 * HOUR).await;
+    harness.decrypt(&encrypted.ciphertext).await.unwrap_err();
+}
+
+/// The local key may be the only remaining way to decrypt some objects.
+#[tokio::test(start_paused = true)]
+async fn local_key_keeps_decrypting_while_a_loss_is_reported() {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    recreate_key(&harness);
+    harness.wait_seconds(30).await; // the loss is confirmed, but the local key is not retested yet
+    for is_down in [true, false] {
+        harness.fake_vault(0).is_down = is_down;
+        harness.wait_seconds(13 * HOUR).await;
+        harness.encrypt_v2().await.unwrap_err();
+        assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_is_unhealthy_while_a_local_key_is_missing() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).is_hmac_down = true;
+    let harness = harness.restart();
+    harness.wait_seconds(5).await;
+    harness.encrypt_v2().await.unwrap_err();
+    assert!(harness.healthz().contains("not been able to derive it since the restart"));
+
+    harness.fake_vault(0).is_hmac_down = false;
+    harness.wait_seconds(30).await;
+    assert_eq!(harness.healthz(), "ok");
+    assert!(is_local(&harness.encrypt_v2().await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn falls_back_to_vault_if_derivation_is_denied() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).hmac_error = Some(Refusal::PolicyDenied);
+    harness.fakes[0].rotate();
+    harness.wait_seconds(120).await;
+    assert_eq!(harness.status_version(), "v2");
+    assert!(
+        outage_finding_text(&harness).starts_with("not protected: no local key"),
+        "{}",
+        outage_finding_text(&harness)
+    );
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    assert!(!is_local(&encrypted));
+    assert_eq!(encrypted.key_id, harness.keyring.status().unwrap().key_id);
+
+    harness.fake_vault(0).hmac_error = None;
+    harness.wait_seconds(60).await;
+    let local = harness.encrypt_v2().await.unwrap();
+    assert!(is_local(&local) && local.key_id != encrypted.key_id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn does_not_activate_a_new_version_during_an_outage() {
+    let harness = start_protected().await;
+    harness.fakes[0].rotate();
+    harness.wait_seconds(40).await; // other daemons may not have seen the new version yet
+    harness.fake_vault(0).is_down = true;
+    harness.wait_seconds(HOUR).await;
+    assert_eq!((harness.status_version().as_str(), harness.healthz().as_str()), ("v1", "ok"));
+
+    harness.fake_vault(0).is_down = false;
+    harness.wait_seconds(60).await;
+    assert_eq!(harness.status_version(), "v2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn decrypt_never_returns_a_local_key() {
+    let harness = start_protected().await;
+    let encrypted = String::from_utf8(harness.encrypt_v2().await.unwrap().ciphertext).unwrap();
+    // Extract the wrapped local key, and submit it as an ordinary Vault ciphertext.
+    let wrapped = encrypted.split(':').nth(3).unwrap();
+    for text in [format!("kube:v1:{wrapped}"), format!("vault:v1:{wrapped}")] {
+        let error = harness.decrypt(text.as_bytes()).await.unwrap_err();
+        assert!(matches!(error, KeyringError::LocalKey), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn caches_the_local_key_of_another_node() {
+    let harness = start_protected().await;
+    let key = local_key::LocalKey::derive(&Plaintext::new(vec![9; 32]));
+    let wrapped =
+        harness.fakes[0].encrypt(&key.to_plaintext(), Some(1), call_deadline()).await.unwrap();
+    let seal = || key.seal(&KekName::try_new("kube").unwrap(), &wrapped, &dek_seed()).unwrap();
+    assert_eq!(harness.decrypt(seal().as_str().as_bytes()).await.unwrap(), dek_seed());
+    assert!(outage_finding_text(&harness).starts_with("ready, with the local keys of v1, v1;"));
+
+    harness.fake_vault(0).is_down = true;
+    assert_eq!(harness.decrypt(seal().as_str().as_bytes()).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn recreated_key_stops_local_encryption_within_a_minute() {
+    let harness = start_protected().await;
+
+    // Vault has no active node to confirm that the key was replaced.
+    harness.fake_vault(0).is_leaderless = true;
+    harness.fake_vault(0).key_material = 99;
+    harness.wait_seconds(62).await;
+    harness.encrypt_v2().await.unwrap_err();
+
+    // The active node lists this key version, so a new local key is derived.
+    harness.fake_vault(0).is_leaderless = false;
+    harness.wait_seconds(15).await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    assert_eq!(harness.other_daemon().decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn explains_why_an_expired_local_key_was_erased() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).is_down = true;
+    harness.wait_seconds(13 * HOUR).await;
+    let error = harness.encrypt_v2().await.unwrap_err().to_string();
+    for text in [outage_finding_text(&harness), error] {
+        let reason =
+            "no local key: it was erased because Vault has not confirmed it within outage.maxAge";
+        assert!(text.contains(reason), "{text}");
+    }
+}

@@ -1,0 +1,346 @@
+//! Builds the login request for each auth method, and explains why a login failed.
+//!
+//! Credential files are read on every use, so a replaced file takes effect without a reload.
+
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use secrecy::{ExposeSecret as _, SecretString};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use super::error::{CallError, CallErrorKind, Fault, Refusal};
+use super::request::{encode_path, encode_segment};
+use crate::clock::node_time;
+use crate::config::settings::{AuthSettings, Login, SecretSource};
+use crate::file;
+use crate::telemetry::logs::human_duration;
+
+/// The maximum size of a credential file, in bytes.
+const MAX_SECRET_SIZE: u64 = 64 * 1024;
+
+/// Used in place of Vault's error message if a proxy in front of Vault replaced the response to a
+/// rejected login.
+pub(super) const HIDDEN_REJECTION: &str = "a proxy has replaced Vault's error message (HTTP 400)";
+
+/// Appended to the error for a wrong secret ID or password. It explains why a correction in Vault
+/// does not take effect immediately.
+const LOCKOUT_NOTE: &str = "To avoid Vault's lockout, a running daemon retries only when the \
+    secret's file changes, after 20 minutes, or after a restart";
+
+/// Advice for the operator. A hint applies if Vault's error message contains one of the patterns.
+struct Hint {
+    /// Lowercase fragments of Vault's error message.
+    patterns: &'static [&'static str],
+    /// `MOUNT` is a placeholder for the configured mount path.
+    advice: &'static str,
+}
+
+/// Hints for a wrong secret ID or password. A match also classifies the error as
+/// [`AuthError::WrongSecret`].
+const WRONG_SECRET_HINTS: [Hint; 2] = [
+    Hint {
+        patterns: &[
+            "invalid role or secret id",
+            "invalid secret id",
+            "invalid role id",
+            "invalid role_id",
+        ],
+        advice: "the secret ID may have expired or been used up, or its file may contain something \
+                 else: write a new one and check roleID and its mount",
+    },
+    Hint {
+        patterns: &["invalid username or password"],
+        advice: "correct the username or password. If the password was set with `password=@FILE`, \
+                 that file must not end with a line break: Vault keeps the line break, but this \
+                 daemon strips it",
+    },
+];
+
+/// Hints for all other rejected logins. The first match applies.
+const OTHER_LOGIN_HINTS: [Hint; 9] = [
+    Hint {
+        patterns: &["source address"],
+        advice: "if this is the address of a proxy, do not allow it, because that would admit all \
+                 of the proxy's clients: pass on the client's address with the PROXY protocol or \
+                 X-Forwarded-For. Otherwise, check that this node uses its own role and secret ID",
+    },
+    Hint {
+        // Matches `HIDDEN_REJECTION`.
+        patterns: &["a proxy has replaced"],
+        advice: "check the credentials. To see the reason, configure the proxy to pass on Vault's \
+                 error responses (in nginx, set `proxy_intercept_errors off`)",
+    },
+    Hint {
+        patterns: &["namespace not authorized"],
+        advice: "the role does not allow this Kubernetes namespace \
+                 (bound_service_account_namespaces)",
+    },
+    Hint { patterns: &["namespace not found"], advice: "check `namespace` and `auth.namespace`" },
+    Hint {
+        patterns: &["missing client token", "http 404", "http 405"],
+        advice: "there is probably no auth method mounted at MOUNT; run `vault auth list` to find \
+                 the correct path",
+    },
+    Hint {
+        patterns: &["certificate", "tls connection"],
+        advice: "check clientCert against the certificates and names that the role allows. If a \
+                 proxy in front of Vault terminates TLS, Vault never receives the certificate: use \
+                 an address that bypasses the proxy",
+    },
+    Hint {
+        patterns: &["expired", "not yet valid"],
+        advice: "replace the token in its file, and check that the clocks are in sync",
+    },
+    Hint {
+        patterns: &["role", "claim", "audience", "service account"],
+        advice: "check the name of the role, and what it allows",
+    },
+    Hint {
+        patterns: &["http 403"],
+        advice: "Vault gives no reason. Check whether the entity is disabled, and check that the \
+                 auth method is mounted at MOUNT in the namespace of the login \
+                 (`auth.namespace: root` for the root namespace)",
+    },
+];
+
+/// Everything needed to obtain a token, as read from the configuration and its files.
+pub(super) enum Credentials {
+    /// A token from the configuration or a file.
+    Token(SecretString),
+    /// A login request, whose response contains the token.
+    Login { path: String, body: Bytes },
+}
+
+/// Why no token could be obtained. The messages include advice for the operator.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AuthError {
+    /// No endpoint could serve the request.
+    #[error("{0}")]
+    Unavailable(#[source] CallError),
+    /// Vault does not accept the token.
+    #[error("{0}")]
+    InvalidToken(String),
+    /// The secret ID or the password is wrong.
+    #[error("{message}")]
+    WrongSecret {
+        message: String,
+        /// Whether the active node confirmed the rejection. A new secret ID may not have replicated
+        /// to the standbys yet.
+        is_confirmed: bool,
+    },
+    /// Any other failure, such as an empty credential file or a wrong mount path.
+    #[error("{0}")]
+    Other(String),
+}
+
+/// Reads the current credentials from the configuration and its files.
+pub(super) async fn credentials(auth: &AuthSettings) -> Result<Credentials, AuthError> {
+    let login = match auth {
+        AuthSettings::Token(source) => return load_secret(source).await.map(Credentials::Token),
+        AuthSettings::Login(login) => login,
+    };
+
+    let mut path = format!("/v1/auth/{}/login", encode_path(&login.mount));
+    let mut fields = serde_json::Map::new();
+    for (name, source) in &login.fields {
+        let value = load_secret(source).await?;
+        if *name == "username" {
+            path = format!("{path}/{}", encode_segment(value.expose_secret()));
+        } else {
+            fields.insert((*name).to_owned(), value.expose_secret().into());
+        }
+    }
+    Ok(Credentials::Login { path, body: Value::Object(fields).to_string().into() })
+}
+
+/// Whether `auth` logs in with an AppRole secret ID.
+pub(super) fn has_secret_id(auth: &AuthSettings) -> bool {
+    let AuthSettings::Login(login) = auth else { return false };
+    login.fields.iter().any(|(name, _)| *name == "secret_id")
+}
+
+/// Describes how an invalid token gets replaced when this auth method is in use.
+pub(super) fn remedy_for_invalid_token(auth: &AuthSettings) -> &'static str {
+    match auth {
+        AuthSettings::Token(SecretSource::File(_)) => "replace the token in its file",
+        AuthSettings::Token(_) => "set a new token in the configuration and reload",
+        AuthSettings::Login(_) => "the daemon logs in again automatically",
+    }
+}
+
+/// Returns the API path for looking up the secret ID of `auth`. Returns `None` if `auth` has no
+/// secret ID, or if the name of the AppRole is unknown.
+pub(super) fn secret_id_lookup_path(auth: &AuthSettings, role: Option<&str>) -> Option<String> {
+    let AuthSettings::Login(login) = auth else { return None };
+    let mount = encode_path(&login.mount);
+    let role = encode_segment(role?);
+    has_secret_id(auth).then(|| format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
+}
+
+/// Describes the remaining uses and lifetime of a secret ID, given the `data` of its lookup.
+/// Returns `None` if it has no limits.
+pub(super) fn describe_secret_id_limits(data: &Value) -> Option<String> {
+    let mut limits = Vec::new();
+
+    if let Some(uses) = data["secret_id_num_uses"].as_u64().filter(|uses| *uses > 0) {
+        let noun = if uses == 1 { "login" } else { "logins" };
+        limits.push(format!("works for {uses} more {noun}"));
+    }
+
+    // If a secret ID never expires, Vault reports an expiration time in the year 1. That date
+    // precedes the Unix epoch, so `expires_at` is `None`.
+    let expires_at = humantime::parse_rfc3339(data["expiration_time"].as_str().unwrap_or_default())
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    if let Some(expires_at) = expires_at {
+        let now = Duration::from_secs(node_time().0.unsigned_abs());
+        limits.push(format!("expires in {}", human_duration(expires_at.saturating_sub(now))));
+    }
+
+    (!limits.is_empty()).then(|| format!("the secret ID {}", limits.join(" and ")))
+}
+
+/// Returns the warning for a token that is valid for only `uses` requests.
+pub(super) fn use_limit_warning(auth: &AuthSettings, uses: u64) -> String {
+    let remedy = match auth {
+        AuthSettings::Login(Login { method: "appRole", mount, .. }) => {
+            format!("run `vault write auth/{mount}/role/ROLE token_num_uses=0`")
+        }
+        _ => "use tokens whose num_uses is 0".to_owned(),
+    };
+    format!("the token is valid for only {uses} requests; {remedy}")
+}
+
+/// Returns a credential (such as a token, secret ID or password), reading it from its file if
+/// necessary.
+async fn load_secret(source: &SecretSource) -> Result<SecretString, AuthError> {
+    match source {
+        SecretSource::Inline(secret) => Ok(secret.clone()),
+        SecretSource::File(path) => read_secret(path)
+            .await
+            .map_err(|reason| AuthError::Other(format!("{}: {reason}", path.display()))),
+    }
+}
+
+/// Reads a file that contains one credential, and trims the surrounding whitespace.
+async fn read_secret(path: &Path) -> Result<SecretString, String> {
+    let path = path.to_owned();
+    // Read one byte past the limit to detect a file that is too large.
+    let read = move || file::read(&path, MAX_SECRET_SIZE + 1);
+    let result = file::run_blocking(read).await.flatten();
+    let (bytes, _) = result.map_err(|cause| format!("cannot read it: {cause}"))?;
+    if bytes.len() as u64 > MAX_SECRET_SIZE {
+        return Err("too long for a secret".to_owned());
+    }
+
+    // Some Windows editors prepend a byte order mark.
+    match std::str::from_utf8(&bytes).map(|text| text.trim_start_matches('\u{feff}').trim()) {
+        Ok("") => Err("it is empty".to_owned()),
+        Ok(text) => Ok(SecretString::from(text)),
+        Err(_) => Err("it is not text".to_owned()),
+    }
+}
+
+// === impl Credentials ===
+
+impl Credentials {
+    /// Hashes the credentials, so that a change can be detected.
+    pub(super) fn digest(&self) -> [u8; 32] {
+        let hasher = match self {
+            Self::Token(token) => Sha256::new().chain_update(token.expose_secret()),
+            Self::Login { path, body } => Sha256::new().chain_update(path).chain_update(body),
+        };
+        hasher.finalize().into()
+    }
+}
+
+// === impl Hint ===
+
+impl Hint {
+    /// Returns the first of `hints` that matches Vault's error `message`.
+    fn find(hints: &'static [Self], message: &str) -> Option<&'static Self> {
+        let message = message.to_ascii_lowercase();
+        hints.iter().find(|hint| hint.patterns.iter().any(|pattern| message.contains(pattern)))
+    }
+}
+
+// === impl AuthError ===
+
+impl AuthError {
+    /// Builds the error for a token that Vault does not accept.
+    pub(super) fn invalid_token(auth: &AuthSettings) -> Self {
+        let remedy = remedy_for_invalid_token(auth);
+        Self::InvalidToken(format!(
+            "Vault does not accept the token: it has expired, was revoked or is used up, its \
+             entity is disabled, or it is not allowed from this machine (token_bound_cidrs); \
+             {remedy}"
+        ))
+    }
+
+    /// Classifies a failed login, and adds advice to its message.
+    pub(super) fn from_login_error(auth: &AuthSettings, error: CallError) -> Self {
+        // A standby may reject a secret ID that has not replicated to it yet.
+        let unconfirmed = error.attempts.iter().find_map(|attempt| match &attempt.fault {
+            Fault::Stale(refusal) => Some((refusal, &attempt.endpoint, false)),
+            _ => None,
+        });
+        let rejection = match &error.kind {
+            CallErrorKind::Refused { refusal, endpoint } => Some((refusal, endpoint, true)),
+            _ => unconfirmed,
+        };
+        let Some((refusal, endpoint, is_confirmed)) = rejection else {
+            return Self::Unavailable(error);
+        };
+
+        let reason = match refusal {
+            Refusal::BadRequest(reason) | Refusal::Misconfigured(reason) => reason,
+            _ => "permission denied (HTTP 403)",
+        };
+        let wrong_secret_hint = Hint::find(&WRONG_SECRET_HINTS, reason);
+        let hint = wrong_secret_hint.or_else(|| Hint::find(&OTHER_LOGIN_HINTS, reason));
+        let mount =
+            format!("the configured path (auth.{}.mount, or authPath next to addr)", auth.as_str());
+        let advice =
+            hint.map_or("check the auth settings", |hint| hint.advice).replace("MOUNT", &mount);
+        let mut message =
+            format!("{} login refused ({endpoint}): {reason}; {advice}", auth.title());
+
+        let has_lockout = matches!(auth.as_str(), "appRole" | "userpass");
+        if wrong_secret_hint.is_some() || (has_lockout && reason == HIDDEN_REJECTION) {
+            let message = format!("{message}. {LOCKOUT_NOTE}");
+            return Self::WrongSecret { message, is_confirmed };
+        }
+        if *refusal == Refusal::PolicyDenied
+            && let Some(cause) = other_cause_of_denial(auth)
+        {
+            message = format!("{message}. {cause}");
+        }
+        Self::Other(message)
+    }
+}
+
+/// Describes another reason why this auth method may reject a login with only "permission denied".
+fn other_cause_of_denial(auth: &AuthSettings) -> Option<String> {
+    let AuthSettings::Login(Login { method, mount, .. }) = auth else { return None };
+    match *method {
+        "kubernetes" => Some(format!(
+            "It is also possible that Vault could not verify the service account token: check \
+             kubernetes_host, its CA and token_reviewer_jwt in auth/{mount}/config"
+        )),
+        "appRole" | "userpass" => {
+            let user = if *method == "appRole" { "ROLE_ID" } else { "USER" };
+            Some(format!(
+                "It is also possible that failed logins have locked the role or user for 15 \
+                 minutes: `vault read sys/locked-users` shows this, and `vault write -f \
+                 sys/locked-users/$(vault read -field=accessor sys/auth/{mount})/unlock/{user}` \
+                 unlocks it"
+            ))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

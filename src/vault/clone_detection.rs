@@ -1,0 +1,209 @@
+//! Detects when the `addr` setting lists both a Vault cluster and a clone of that cluster.
+//!
+//! A *clone* is a second cluster that was restored from a snapshot of the first. Messages for the
+//! operator call it a copy. It has the same cluster ID as the original, the same Transit keys, and
+//! often the same host names. If both keep running, each key rotation creates a key version that
+//! exists in only one of them. Data encrypted with a version that only the clone has is lost when
+//! the next snapshot overwrites the clone. Therefore only the cluster that comes first in `addr`
+//! may encrypt.
+//!
+//! `sys/leader` distinguishes the two clusters, because their active nodes report different
+//! `active_time`s.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tower::ServiceExt as _;
+
+use super::endpoint_name::EndpointName;
+use super::endpoints::{Endpoint, Endpoints};
+use super::request::{Call, Verb};
+use super::role::Role;
+use crate::clock::Deadline;
+
+/// The interval between checks for a clone.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long the set of active nodes must stay the same before a clone is reported, or the report is
+/// cleared. After an election, a former active node whose process was suspended still claims to be
+/// active for a moment.
+const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often [`wait_for_detection`] checks whether the first health checks have completed.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The active nodes of a Vault cluster and its clone, in the order of `addr`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "{first} and {second} are the active nodes of two Vaults, and one is a copy of the other. Only \
+     the first one encrypts. Do not rotate the key now. Make sure that the Vault that you want to \
+     keep comes first in `addr`. Then run `vault-kms-proxy reencrypt`, and remove the other Vault \
+     from `addr` or DNS"
+)]
+pub(crate) struct ClonedCluster {
+    pub(super) first: EndpointName,
+    pub(super) second: EndpointName,
+}
+
+/// A node that reports itself as the active node, which `sys/leader` calls the leader.
+#[derive(PartialEq, Eq)]
+struct Leader {
+    endpoint: EndpointName,
+    /// When the node became active: the `active_time` in `sys/leader`.
+    active_time: String,
+}
+
+/// Keeps `endpoints.cloned_cluster` up to date until the task is dropped.
+pub(super) async fn watch(endpoints: Arc<Endpoints>) {
+    let mut previous_leaders = Vec::new();
+    let mut unchanged_since = Instant::now();
+    loop {
+        let leaders = competing_leaders(&endpoints).await;
+        if leaders != previous_leaders {
+            previous_leaders = leaders;
+            unchanged_since = Instant::now();
+        } else if unchanged_since.elapsed() >= CONFIRMATION_PERIOD {
+            publish(&endpoints, &leaders);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Updates `endpoints.cloned_cluster` from `leaders`, the distinct active nodes.
+fn publish(endpoints: &Endpoints, leaders: &[Leader]) {
+    let is_up = |endpoint: &Arc<Endpoint>| {
+        let health = endpoint.health.state();
+        health.role != Role::Unknown && !health.is_down()
+    };
+    if let [first, second, ..] = leaders {
+        let cloned =
+            ClonedCluster { first: first.endpoint.clone(), second: second.endpoint.clone() };
+        endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
+    } else if endpoints.current().iter().all(is_up) {
+        // Clear the report only if every endpoint is up, because one that is down could still
+        // belong to the clone.
+        endpoints.cloned_cluster.store(None);
+    }
+}
+
+/// Waits until [`watch`] has had the chance to detect a clone. If two nodes are active, this takes
+/// about a minute. It never takes more than two minutes.
+pub(crate) async fn wait_for_detection(endpoints: &Endpoints) {
+    let detection = async {
+        // Whether a node is active is unknown before its first health check.
+        while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
+            sleep(POLL_INTERVAL).await;
+        }
+        while !endpoints.has_cloned_cluster() && competing_leaders(endpoints).await.len() > 1 {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let _ = timeout(2 * CONFIRMATION_PERIOD, detection).await;
+}
+
+/// Returns the distinct active nodes; a node that two endpoints reach counts once. If fewer than
+/// two endpoints appear to be active, returns an empty list without sending a request.
+async fn competing_leaders(endpoints: &Endpoints) -> Vec<Leader> {
+    let current = endpoints.current();
+    let cluster_id = endpoints.cluster_id();
+    let is_active = |endpoint: &&Arc<Endpoint>| {
+        let health = endpoint.health.state();
+        health.role == Role::Active && health.cluster_id == cluster_id
+    };
+    let active: Vec<_> = current.iter().filter(is_active).collect();
+    if active.len() < 2 {
+        return Vec::new();
+    }
+
+    let responses = join_all(active.iter().map(|endpoint| read_leader(endpoint))).await;
+    let mut leaders: Vec<Leader> = Vec::new();
+    for leader in responses.into_iter().flatten() {
+        if leaders.iter().all(|other| other.active_time != leader.active_time) {
+            leaders.push(leader);
+        }
+    }
+    leaders
+}
+
+/// Reads `sys/leader`. Returns `None` if the request fails, if the node is not active, or if it
+/// runs without high availability.
+async fn read_leader(endpoint: &Endpoint) -> Option<Leader> {
+    let call = Call::new(Verb::Health, "/v1/sys/leader", Deadline::after(REQUEST_TIMEOUT));
+    let response = endpoint.transport.clone().oneshot(call).await.ok()?;
+    (response.body["is_self"] == true).then(|| Leader {
+        endpoint: endpoint.name.clone(),
+        active_time: response.body["active_time"].as_str().unwrap_or_default().to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::settings::ClusterSettings;
+    use crate::task::OwnedTask;
+    use crate::vault::Transport;
+    use crate::vault::testing::{response, settings, static_token};
+
+    /// Maps the elapsed seconds to the node's `active_time`, or to `None` while it is a standby.
+    type Node = fn(u64) -> Option<&'static str>;
+
+    /// Runs clone detection with one endpoint for each of `nodes`. Returns whether it finds a
+    /// clone.
+    async fn has_cloned_cluster(nodes: &'static [Node]) -> bool {
+        let addresses = (0..nodes.len()).map(|n| format!("https://127.0.0.{n}:8200"));
+        let addresses = addresses.map(|url| url.parse().unwrap()).collect();
+        let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
+        let start = Instant::now();
+        let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+            let node: usize = url.host().unwrap().rsplit('.').next().unwrap().parse().unwrap();
+            Transport::new(tower::service_fn(move |call: Call| async move {
+                let since = nodes[node](start.elapsed().as_secs());
+                let body = match (call.path.as_str(), since) {
+                    ("/v1/sys/leader", Some(since)) => {
+                        format!(r#"{{"is_self":true,"active_time":"{since}"}}"#)
+                    }
+                    ("/v1/sys/leader", None) => r#"{"is_self":false}"#.to_owned(),
+                    _ => {
+                        sleep(Duration::from_secs(1)).await;
+                        format!(
+                            r#"{{"initialized":true,"sealed":false,"standby":{},"cluster_id":"c"}}"#,
+                            since.is_none()
+                        )
+                    }
+                };
+                Ok(response(call.verb, 200, &body))
+            }))
+        });
+        let (endpoints, _) = Endpoints::start(&settings, make_transport);
+        let watched = Arc::clone(&endpoints);
+        let _task = OwnedTask::spawn_restartable("test", move || watch(Arc::clone(&watched)));
+        wait_for_detection(&endpoints).await;
+        let has_cloned_cluster = endpoints.has_cloned_cluster();
+        sleep(Duration::from_secs(200)).await;
+        assert_eq!(endpoints.has_cloned_cluster(), has_cloned_cluster, "the result changed later");
+        has_cloned_cluster
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clone_is_reported_only_if_two_leaders_persist() {
+        // A standby, and two nodes that became active at different times.
+        assert!(has_cloned_cluster(&[|_| None, |_| Some("1"), |_| Some("2")]).await);
+        assert!(!has_cloned_cluster(&[|_| Some("1"), |_| None]).await);
+        // A load balancer, and the node behind it.
+        assert!(!has_cloned_cluster(&[|_| Some("1"), |_| Some("1"), |_| None]).await);
+        // A leader was suspended, and has not noticed its successor yet.
+        assert!(!has_cloned_cluster(&[|now| (now < 45).then_some("1"), |_| Some("2")]).await);
+        // Elections in which each leader overlaps with the next one.
+        assert!(
+            !has_cloned_cluster(&[
+                |now| (now % 60 < 35).then_some("1"),
+                |now| (now % 60 >= 25).then_some("2"),
+            ])
+            .await
+        );
+    }
+}

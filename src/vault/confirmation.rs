@@ -1,0 +1,180 @@
+//! Middleware that establishes whether a response came from Vault's active node.
+//!
+//! Standbys are eventually consistent. A standby may reject a Transit key version or an AppRole
+//! secret ID that it has not replicated yet, or serve data that has since been deleted. This layer
+//! therefore reports a rejection as final ([`Fault::Refused`]) only if the active node sent it.
+//! Otherwise it reports [`Fault::Stale`], and failover tries again. If the call requires
+//! [`Node::Active`], a successful response must also come from the active node.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use tokio::time::timeout_at;
+use tower::Service;
+
+use super::attempt::Attempt;
+use super::auth_method::HIDDEN_REJECTION;
+use super::response::NOT_FROM_VAULT;
+use super::role::Role;
+use super::{Fault, Node, Refusal, Response, Verb, health_check};
+
+/// Checks which node sent the responses of `S`. This service returns `Ok` only if Vault performed
+/// the request.
+#[derive(Clone)]
+pub(super) struct Confirmation<S> {
+    inner: S,
+}
+
+impl<S> Confirmation<S> {
+    pub(super) fn new(inner: S) -> Self {
+        Self { inner }
+    }
+}
+
+impl<S> Service<Arc<Attempt>> for Confirmation<S>
+where
+    S: Service<Arc<Attempt>, Response = Response, Error = Fault>,
+    S::Future: Send + 'static,
+{
+    type Response = Response;
+    type Error = Fault;
+    type Future = BoxFuture<'static, Result<Response, Fault>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, attempt: Arc<Attempt>) -> Self::Future {
+        let was_active = attempt.endpoint.health.state().role == Role::Active;
+        let response = self.inner.call(Arc::clone(&attempt));
+        Box::pin(async move {
+            let result = response.await.and_then(|response| {
+                record_forwarding_index(&attempt, &response);
+                response.into_result()
+            });
+            confirm(&attempt, result, was_active).await
+        })
+    }
+}
+
+/// Remembers the [forwarding index](super::forwarding), a header value that makes a standby forward
+/// a request to the active node.
+fn record_forwarding_index(attempt: &Attempt, response: &Response) {
+    if attempt.call.verb.is_served_by_any_node() && response.status.is_success() {
+        attempt.endpoints.forwarding.observe(&response.headers);
+    }
+}
+
+/// Checks that `result` came from the active node, in the cases where a standby could be wrong.
+/// `was_active` is whether the endpoint was known to be the active node before the request.
+async fn confirm(
+    attempt: &Attempt,
+    result: Result<Response, Fault>,
+    was_active: bool,
+) -> Result<Response, Fault> {
+    let call = &attempt.call;
+    let is_login = call.verb == Verb::Login;
+    // If the `addr` setting also lists a clone of the Vault cluster (see `clone_detection`), the
+    // clone may be able to decrypt a ciphertext that this endpoint rejects, so the rejection is not
+    // final.
+    let clone_may_differ = || attempt.endpoints.has_cloned_cluster() && call.may_reach_clone();
+    let is_confirmed =
+        async || !clone_may_differ() && is_from_active_node(attempt, was_active || is_login).await;
+
+    let refusal = match result {
+        Ok(response) if call.node == Node::Any => return Ok(response),
+        Ok(response) if is_confirmed().await => {
+            return Ok(Response { is_from_active: true, ..response });
+        }
+        Ok(_) => {
+            let reason = "may no longer be the active node, which this request requires".into();
+            return Err(Fault::Declined { status: 200, reason, delay: None });
+        }
+        Err(Fault::Refused(refusal)) if is_login || call.node == Node::Active => refusal,
+        Err(Fault::Stale(refusal)) => refusal,
+        Err(fault) if is_hidden_login_failure(attempt, &fault) => {
+            Refusal::BadRequest(HIDDEN_REJECTION.to_owned())
+        }
+        Err(fault) => return Err(fault),
+    };
+    if is_confirmed().await { Err(Fault::Refused(refusal)) } else { Err(Fault::Stale(refusal)) }
+}
+
+/// Whether Vault rejected a login, and a proxy in front of Vault replaced the error message. Such a
+/// login must not be retried, because each failure counts toward Vault's user lockout.
+///
+/// Returns `false` if health checks also get HTTP status 400. In that case, the proxy itself has
+/// rejected the request, for example because of a missing client certificate.
+fn is_hidden_login_failure(attempt: &Attempt, fault: &Fault) -> bool {
+    attempt.call.verb == Verb::Login
+        && matches!(fault, Fault::Declined { status: 400, reason, .. } if reason == NOT_FROM_VAULT)
+        && !attempt.endpoint.health.state().proxy_rejects_client
+}
+
+/// Whether the response certainly came from the active node. That is the case if a standby would
+/// have forwarded the request, or if the endpoint was active both before and after the request.
+async fn is_from_active_node(attempt: &Attempt, was_active: bool) -> bool {
+    if standby_would_forward(attempt) {
+        return true;
+    }
+
+    // If the cluster has only one endpoint, that endpoint may be a load balancer. A health check
+    // may reach a different node than the request did, and would then prove nothing.
+    let health = &attempt.endpoint.health;
+    let reaches_several_nodes =
+        attempt.endpoints.current().len() == 1 && health.was_recently_standby();
+    if !was_active || reaches_several_nodes {
+        return false;
+    }
+
+    let check = health_check::check(health, attempt.endpoint.transport.clone());
+    let is_healthy = timeout_at(attempt.call.deadline.instant(), check).await.unwrap_or(false);
+    if !is_healthy {
+        // Check again soon. The next regular check may be ten seconds away.
+        health.check_trigger.notify_one();
+    }
+
+    // A login that gets here was sent without a forwarding index, for example because the previous
+    // health check failed. If the next login will have an index, leave this response unconfirmed,
+    // because the next response will be definitive.
+    let state = health.state();
+    let can_forward_next_login = attempt.call.verb == Verb::Login && state.forwards_on_request;
+    is_healthy && state.role == Role::Active && !can_forward_next_login
+}
+
+/// Whether a standby that received this request would have forwarded it to the active node.
+fn standby_would_forward(attempt: &Attempt) -> bool {
+    let call = &attempt.call;
+    if call.verb == Verb::Login && call.forwarding_index.is_some() {
+        return true;
+    }
+    match attempt.endpoints.forwarding.header() {
+        Some(index) => call.forwarding_index == Some(index),
+        None => attempt.endpoint.health.state().standbys_forward,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tower::ServiceExt as _;
+
+    use super::*;
+    use crate::vault::testing::{attempt, endpoints, error, response};
+
+    /// Returns the fault that results when a node with `role` rejects a ciphertext's key version as
+    /// too new.
+    async fn rejection_by(role: Role) -> Fault {
+        let endpoints = endpoints(&[role, Role::Standby]).await;
+        let rejects = tower::service_fn(|_| async {
+            Ok(response(Verb::Decrypt, 400, &error("invalid ciphertext: version is too new")))
+        });
+        Confirmation::new(rejects).oneshot(attempt(&endpoints).unwrap()).await.unwrap_err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejection_is_final_only_from_the_active_node() {
+        assert_eq!(rejection_by(Role::Active).await, Fault::Refused(Refusal::TooNew));
+        assert_eq!(rejection_by(Role::Standby).await, Fault::Stale(Refusal::TooNew));
+    }
+}

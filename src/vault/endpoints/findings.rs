@@ -1,0 +1,152 @@
+//! Turns problems with a Vault cluster's endpoints into [`Finding`]s, the health reports that
+//! appear in the `status` command, `/readyz` and the log.
+
+use std::time::Duration;
+
+use super::{Address, Endpoint, Endpoints};
+use crate::telemetry::findings::{Finding, Level};
+use crate::vault::Fault;
+
+/// Describes an endpoint whose Vault cluster ID differs from the first working endpoint's. Either
+/// endpoint may be the misconfigured one.
+pub(crate) const OTHER_CLUSTER: &str = "belongs to a different Vault cluster than the first working \
+    address, which receives all calls. Unless the keys are replicated between the two clusters, find \
+    out which one has your key, and remove the other one from `addr`";
+
+/// The advice if no endpoint works, and at least one does not respond at all.
+const UNREACHABLE_ADVICE: &str = ". Check that Vault is running, and that this node can reach it; \
+    `vault-kms-proxy check --online` tests each endpoint";
+
+impl Endpoints {
+    /// Returns a finding for each endpoint and host name that has a problem. If no endpoint works,
+    /// the first finding is an error about `cluster_subject` that summarizes the others.
+    pub(in crate::vault) fn findings(&self, cluster_subject: &str) -> Vec<Finding> {
+        let current = self.current();
+        let mut problems: Vec<_> =
+            current.iter().filter_map(|endpoint| self.endpoint_finding(endpoint)).collect();
+        let failing = problems.iter().filter(|finding| finding.level == Level::Warning).count();
+
+        let addresses = self.addresses.lock();
+        problems.extend(addresses.iter().filter_map(dns_finding));
+        let is_outage = failing == current.len() && !addresses.iter().any(Address::is_resolving);
+        drop(addresses);
+
+        let mut findings = Vec::new();
+        if is_outage {
+            findings.push(Finding::new(cluster_subject, Level::Error, self.outage_summary()));
+        }
+        findings.extend(problems.into_iter().map(|finding| finding.part_of(cluster_subject)));
+        if let Some(cloned) = self.cloned_cluster.load_full() {
+            let subject = format!("copy of the Vault in cluster {}", self.cluster);
+            findings.push(Finding::new(subject, Level::Error, cloned.to_string()));
+        }
+        findings
+    }
+
+    /// Returns an explanation if `endpoint` is unreachable over IPv6 while its host name responds
+    /// over IPv4, or the reverse. Vault then probably listens on only one IP version, although DNS
+    /// has records for both.
+    pub(crate) fn ip_version_mismatch(
+        &self,
+        endpoint: &Endpoint,
+        responds: impl Fn(&Endpoint) -> bool,
+    ) -> Option<String> {
+        let is_ipv6 = endpoint.ip?.is_ipv6();
+        let current = self.current();
+        let responds_over = |ipv6: bool| {
+            current
+                .iter()
+                .filter(|other| other.url == endpoint.url)
+                .filter(|other| other.ip.is_some_and(|ip| ip.is_ipv6() == ipv6))
+                .any(|other| responds(other))
+        };
+        if responds_over(is_ipv6) || !responds_over(!is_ipv6) {
+            return None;
+        }
+
+        let (failing, working, record) =
+            if is_ipv6 { ("IPv6", "IPv4", "AAAA") } else { ("IPv4", "IPv6", "A") };
+        Some(format!(
+            "The same host name responds over {working}, so calls work, but not over {failing}. \
+             Make Vault reachable over {failing}, or remove the {record} record"
+        ))
+    }
+
+    /// Returns a finding if `endpoint` is failing, belongs to a different Vault cluster, or keeps
+    /// redirecting requests.
+    fn endpoint_finding(&self, endpoint: &Endpoint) -> Option<Finding> {
+        let health = endpoint.health.state();
+        let (level, text) = if let Some((duration, error)) = health.outage() {
+            self.describe_outage(endpoint, duration, error)
+        } else if health.cluster_id.is_some() && health.cluster_id != self.cluster_id() {
+            (Level::Warning, OTHER_CLUSTER.to_owned())
+        } else {
+            let redirect = health.redirects.persistent_redirect()?;
+            let text = format!("serves only some requests, so calls need retries. It {redirect}");
+            (Level::Notice, text)
+        };
+        Some(Finding::new(format!("endpoint {}", endpoint.name), level, text))
+    }
+
+    /// Returns the level and text of the finding for an endpoint that has been failing for
+    /// `duration`.
+    fn describe_outage(
+        &self,
+        endpoint: &Endpoint,
+        duration: Duration,
+        error: &Fault,
+    ) -> (Level, String) {
+        let failure = describe_failure(duration, error);
+        // Add advice only if the endpoint does not respond. The message for an error response
+        // already includes advice.
+        if !error.is_no_response() {
+            return (Level::Warning, failure);
+        }
+
+        let responds = |other: &Endpoint| {
+            let health = other.health.state();
+            health.is_checked && health.passes_checks() && health.outage().is_none()
+        };
+        if let Some(mismatch) = self.ip_version_mismatch(endpoint, responds) {
+            return (Level::Notice, format!("{failure}. {mismatch}"));
+        }
+
+        let source = if endpoint.ip.is_some() { "DNS" } else { "`addr`" };
+        let advice = format!("If the node was decommissioned, remove its address from {source}");
+        (Level::Warning, format!("{failure}. {advice}"))
+    }
+
+    /// Explains why no endpoint works.
+    fn outage_summary(&self) -> String {
+        let mut causes = Vec::new();
+        let mut is_any_unreachable = false;
+        for endpoint in self.current().iter() {
+            if let Some((duration, error)) = endpoint.health.state().outage() {
+                is_any_unreachable |= error.is_no_response();
+                let failure = describe_failure(duration, error);
+                causes.push(format!("endpoint {}: {failure}", endpoint.name));
+            }
+        }
+        for address in self.addresses.lock().iter() {
+            if let Some(error) = &address.dns_error {
+                causes.push(format!("host {}: cannot be resolved: {error}", address.host()));
+            }
+        }
+
+        let advice = if is_any_unreachable { UNREACHABLE_ADVICE } else { "" };
+        format!("no endpoint can serve requests: {}{advice}", causes.join("; "))
+    }
+}
+
+fn dns_finding(address: &Address) -> Option<Finding> {
+    let error = address.dns_error.as_ref()?;
+    let text = format!(
+        "cannot be resolved: {error}. Correct DNS or `addr`. Any IP addresses that were resolved \
+         earlier stay in use"
+    );
+    Some(Finding::new(format!("host {}", address.host()), Level::Warning, text))
+}
+
+fn describe_failure(duration: Duration, error: &Fault) -> String {
+    format!("has been failing for {} s: {error}", duration.as_secs())
+}

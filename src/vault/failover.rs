@@ -1,0 +1,535 @@
+//! Failover between the endpoints of a Vault cluster: retries and request hedging.
+//!
+//! - **Retries.** If an attempt fails, the next endpoint is tried immediately. The endpoint that
+//!   failed becomes eligible again after [`RETRY_DELAY`], because a load balancer may choose a
+//!   different node next time. [`retry_policy`] decides which faults are retried, and when.
+//! - **Hedging.** If an attempt takes longer than the hedge delay, the next endpoint is tried in
+//!   parallel, and the first successful response wins. Slow attempts continue until the deadline,
+//!   so calls still succeed if every endpoint is slow.
+//! - **Stale standbys.** A standby that lags behind the active node may reject a valid request. The
+//!   next attempt then goes to the active node, whose rejection is final.
+//! - **Redirects.** After a redirect, an endpoint that may be a load balancer is retried almost
+//!   immediately. See [`redirects`](super::redirects).
+//! - **Logins** are never hedged, and are retried only if Vault cannot have processed them. An
+//!   AppRole secret ID may be valid only once, and a rejected login counts toward Vault's user
+//!   lockout. To avoid a rejection by a lagging standby, even the first attempt instructs a standby
+//!   to forward the login to the active node.
+//!
+//! # Why not `tower::retry` and `tower::hedge`?
+//!
+//! Both resend a request to the same inner service, and have no concept of endpoints or of Vault's
+//! active node. Here, each attempt must avoid the endpoints that the call has already tried. A
+//! rejection changes which node may serve the next attempt. The final error must list every
+//! endpoint. Retries and hedges also share that state, so they cannot be independent layers.
+
+mod retry_policy;
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use http::HeaderValue;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep_until};
+use tower::{Service, ServiceExt as _};
+
+use self::retry_policy::RETRY_DELAY;
+use super::attempt::{Attempt, Reason};
+use super::endpoint_name::EndpointName;
+use super::endpoints::{Endpoint, Endpoints};
+use super::error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
+use super::forwarding;
+use super::health::{OpenCircuit, Permit, State};
+use super::redirects::ServedBy;
+use super::request::{Call, Node, Verb};
+use super::response::Response;
+use super::role::Role;
+use crate::clock::Deadline;
+
+/// If no attempt is in flight, a call fails this long before its deadline.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+/// How long the active node may take to confirm another node's rejection of a request. If the
+/// active node hangs, another node may still be able to serve the call in the remaining time.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum number of concurrent attempts of one call.
+const MAX_CONCURRENT_ATTEMPTS: usize = 3;
+
+/// The maximum number of calls that hedge at the same time.
+const MAX_HEDGING_CALLS: usize = 3;
+
+/// How often a call that is waiting to hedge checks for a free [permit](Hedging::permits).
+const HEDGE_PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The hedge delay before any latency has been measured.
+const INITIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
+
+/// The lower bound of the hedge delay. It is longer than a garbage collection pause in Vault, so
+/// that such a pause does not trigger a hedge.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(50);
+
+/// The upper bound of the hedge delay.
+const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The factor applied to the hedge delay after a response that was slower than that delay.
+///
+/// One such increase cancels out 20 decreases by [`HEDGE_DELAY_DECAY`], so the delay settles at the
+/// 95th percentile of the latency. A Vault whose nodes are all slow therefore receives few hedges.
+const HEDGE_DELAY_GROWTH: f64 = 1.6;
+
+/// The factor applied to the hedge delay after any other response.
+const HEDGE_DELAY_DECAY: f64 = 0.977;
+
+/// When endpoints are ranked, latencies count as equal if they differ by at most this, or by at
+/// most a factor of two.
+const LATENCY_TOLERANCE: Duration = Duration::from_millis(5);
+
+/// Sends each call to the endpoints of a cluster until one of them serves or rejects it.
+///
+/// If that does not happen before the call's deadline, the error lists each endpoint and its fault.
+#[derive(Clone)]
+pub(super) struct Failover {
+    endpoints: Arc<Endpoints>,
+    hedging: Arc<Hedging>,
+}
+
+/// The hedging state that all calls to a cluster share.
+struct Hedging {
+    /// How long an attempt may take before it is hedged.
+    delay: ArcSwap<Duration>,
+    /// Limits the number of calls that hedge to [`MAX_HEDGING_CALLS`].
+    permits: Semaphore,
+}
+
+/// The failover state of one call.
+struct CallState<'a> {
+    endpoints: &'a Arc<Endpoints>,
+    hedging: &'a Hedging,
+    call: Call,
+    /// The cluster's hedge delay when the call began.
+    hedge_delay: Duration,
+    hedge_permit: Option<SemaphorePermit<'a>>,
+    /// Every attempt so far, in order.
+    attempts: Vec<AttemptRecord>,
+    /// The attempts in flight. Each resolves to its index in `attempts`, and its result.
+    in_flight: FuturesUnordered<BoxFuture<'static, (usize, Result<Response, Fault>)>>,
+    /// When the next attempt starts, unless the call completes first.
+    next_attempt_at: Instant,
+    /// Whether the next attempt is a hedge, because no attempt has failed since the last one began.
+    next_is_hedge: bool,
+    /// Whether the next attempt should be served by the active node.
+    needs_active: bool,
+    /// Whether this call has retried an endpoint after a failure there, and the endpoint rejected
+    /// the retry. If so, waiting is unlikely to help, so a [`Node::Any`] call fails as soon as no
+    /// endpoint is eligible.
+    is_retry_rejected: bool,
+}
+
+/// An attempt that is in flight or has failed.
+struct AttemptRecord {
+    endpoint: Arc<Endpoint>,
+    started_at: Instant,
+    /// Whether any node can serve the attempt, or only the active node.
+    served_by: ServedBy,
+    /// `None` while the attempt is in flight.
+    failure: Option<Failure>,
+}
+
+struct Failure {
+    fault: Fault,
+    /// When this call may try the endpoint again.
+    retry_at: Instant,
+}
+
+// === impl Failover ===
+
+impl Service<Call> for Failover {
+    type Response = Response;
+    type Error = CallError;
+    type Future = BoxFuture<'static, Result<Response, CallError>>;
+
+    /// Always ready: a call waits for a usable endpoint within its own deadline.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), CallError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, call: Call) -> Self::Future {
+        Box::pin(self.clone().send(call))
+    }
+}
+
+impl Failover {
+    pub(super) fn new(endpoints: Arc<Endpoints>) -> Self {
+        let hedging = Hedging {
+            delay: ArcSwap::from_pointee(INITIAL_HEDGE_DELAY),
+            permits: Semaphore::new(MAX_HEDGING_CALLS),
+        };
+        Self { endpoints, hedging: Arc::new(hedging) }
+    }
+
+    async fn send(self, call: Call) -> Result<Response, CallError> {
+        let deadline = call.deadline.instant();
+        let mut state = CallState::new(&self, call);
+        loop {
+            // Subscribe before reading the endpoints, so that no change is missed.
+            let availability_changed = self.endpoints.availability_changed.notified();
+            tokio::pin!(availability_changed);
+            availability_changed.as_mut().enable();
+
+            if state.next_attempt_at <= Instant::now() && !state.start_next_attempt() {
+                return Err(state.take_error());
+            }
+
+            let give_up_at =
+                if state.in_flight.is_empty() { deadline - DEADLINE_MARGIN } else { deadline };
+            tokio::select! {
+                biased;
+                Some((index, result)) = state.in_flight.next() => {
+                    if let Some(outcome) = state.finish_attempt(index, result) {
+                        return outcome;
+                    }
+                }
+                () = availability_changed => if state.in_flight.is_empty() {
+                    state.cancel_retry_delays();
+                },
+                () = sleep_until(state.next_attempt_at.min(give_up_at)) => {
+                    if Instant::now() >= give_up_at {
+                        return Err(state.take_error());
+                    }
+                }
+            }
+        }
+    }
+}
+
+// === impl CallState: starting attempts ===
+
+impl<'a> CallState<'a> {
+    fn new(failover: &'a Failover, call: Call) -> Self {
+        Self {
+            endpoints: &failover.endpoints,
+            hedging: &failover.hedging,
+            needs_active: call.node == Node::Active,
+            call,
+            hedge_delay: **failover.hedging.delay.load(),
+            hedge_permit: None,
+            attempts: Vec::new(),
+            in_flight: FuturesUnordered::new(),
+            next_attempt_at: Instant::now(),
+            next_is_hedge: false,
+            is_retry_rejected: false,
+        }
+    }
+
+    /// Starts an attempt at the best eligible endpoint, or schedules one for later. Returns `false`
+    /// if the call should fail now, because further attempts cannot change its outcome.
+    fn start_next_attempt(&mut self) -> bool {
+        if self.next_is_hedge
+            && let Err(later) = self.try_acquire_hedge()
+        {
+            self.next_attempt_at = later;
+            return true;
+        }
+
+        let now = Instant::now();
+        let mut eligible_times = Vec::new();
+        for (_, endpoint) in self.candidates() {
+            match self.try_acquire(&endpoint, now) {
+                Ok(permit) => {
+                    self.start_attempt(endpoint, permit);
+                    return true;
+                }
+                Err(eligible_at) => eligible_times.push(eligible_at),
+            }
+        }
+
+        let next_eligible_at = eligible_times.into_iter().min();
+        self.next_attempt_at = next_eligible_at.unwrap_or(now + RETRY_DELAY);
+        self.is_worth_waiting(next_eligible_at, now)
+    }
+
+    /// Acquires permission to hedge, or returns the time at which to try again.
+    fn try_acquire_hedge(&mut self) -> Result<(), Instant> {
+        // There is only one active node, so hedging a request for it would not help.
+        let is_useful = self.call.verb.is_repeatable() && !self.needs_active;
+        if !is_useful || self.in_flight.len() >= MAX_CONCURRENT_ATTEMPTS {
+            return Err(self.call.deadline.instant());
+        }
+        if self.hedge_permit.is_none() {
+            let permit = self.hedging.permits.try_acquire();
+            let permit = permit.map_err(|_| Instant::now() + HEDGE_PERMIT_POLL_INTERVAL)?;
+            self.hedge_permit = Some(permit);
+        }
+        Ok(())
+    }
+
+    /// Acquires permission to try `endpoint`. If this call's retry delay or the endpoint's circuit
+    /// breaker prevents that, returns the time at which to try again.
+    fn try_acquire(&self, endpoint: &Arc<Endpoint>, now: Instant) -> Result<Permit, Instant> {
+        match self.failures_at(endpoint).map(|failure| failure.retry_at).max() {
+            Some(retry_at) if retry_at > now => Err(retry_at),
+            _ => endpoint.health.try_acquire(),
+        }
+    }
+
+    /// Returns the endpoints that are suitable for the next attempt, best first.
+    fn candidates(&self) -> Vec<(State, Arc<Endpoint>)> {
+        let endpoints = self.endpoints.current();
+        // If the cluster has only one endpoint, that endpoint may be a load balancer, so a second
+        // connection may reach another node.
+        let may_hedge_same_endpoint = endpoints.len() == 1 && self.next_is_hedge;
+        let mut candidates: Vec<_> = endpoints
+            .iter()
+            .filter(|endpoint| may_hedge_same_endpoint || !self.is_in_flight_at(endpoint))
+            .map(|endpoint| (endpoint.health.state(), Arc::clone(endpoint)))
+            .collect();
+
+        if let Some(current_id) = self.endpoints.cluster_id() {
+            candidates.retain(|(health, _)| {
+                health.cluster_id.as_ref().is_none_or(|id| *id == current_id)
+            });
+        }
+        if self.call.node == Node::Active && self.endpoints.forwarding.header().is_none() {
+            // No header can make a standby forward the request (see `forwarding`), so a standby
+            // qualifies only if it always forwards.
+            candidates.retain(|(health, _)| health.role == Role::Active || health.standbys_forward);
+        }
+        // Keep the call away from a restored copy of the Vault cluster. See `clone_detection`.
+        if self.endpoints.has_cloned_cluster() && !self.call.may_reach_clone() {
+            let encrypting = self.endpoints.encrypting_endpoint();
+            candidates.retain(|(_, endpoint)| {
+                encrypting.as_ref().is_some_and(|encrypting| Arc::ptr_eq(endpoint, encrypting))
+            });
+        }
+        if self.call.verb == Verb::Login {
+            // Wait for the endpoint's first health check, because it shows whether and how the
+            // endpoint can forward the login.
+            candidates.retain(|(health, _)| health.is_checked);
+        }
+
+        let prefers_active = self.needs_active || self.call.verb.is_write();
+        sort_by_preference(&mut candidates, prefers_active);
+        candidates
+    }
+
+    fn start_attempt(&mut self, endpoint: Arc<Endpoint>, permit: Permit) {
+        let index = self.attempts.len();
+        let reason = match index {
+            _ if self.next_is_hedge => Reason::Hedge,
+            0 => Reason::First,
+            _ => Reason::Retry,
+        };
+        let call = self.call_for(&endpoint);
+        let served_by = ServedBy::for_call(&call);
+        let attempt = Attempt {
+            call,
+            endpoint: Arc::clone(&endpoint),
+            endpoints: Arc::clone(self.endpoints),
+            number: index + 1,
+            reason,
+            _permit: permit,
+        };
+        let response = endpoint.service.clone().oneshot(Arc::new(attempt));
+        self.in_flight.push(response.map(move |result| (index, result)).boxed());
+
+        let started_at = Instant::now();
+        self.attempts.push(AttemptRecord { endpoint, started_at, served_by, failure: None });
+        self.next_is_hedge = true;
+        self.next_attempt_at = started_at + self.hedge_delay;
+    }
+
+    /// Returns the call to send to `endpoint`, with a [`forwarding`] index if the call needs the
+    /// active node. That header value makes a standby forward the request.
+    fn call_for(&self, endpoint: &Arc<Endpoint>) -> Call {
+        let mut call = self.call.clone();
+        if self.needs_active {
+            call.forwarding_index = self.endpoints.forwarding.header();
+            if call.node == Node::Any {
+                call.deadline = call.deadline.min(Deadline::after(CONFIRMATION_TIMEOUT));
+            }
+        }
+        if call.verb == Verb::Login && call.forwarding_index.is_none() {
+            call.forwarding_index = self.index_for_login(endpoint);
+        }
+        call
+    }
+
+    /// The forwarding index that makes `endpoint` pass a login to the active node, if the endpoint
+    /// supports forwarding.
+    ///
+    /// The index is derived from the health check, because before the first login there is no
+    /// Transit response to read an index from. If the endpoint rejects that index, the login is
+    /// sent without it.
+    fn index_for_login(&self, endpoint: &Arc<Endpoint>) -> Option<HeaderValue> {
+        let health = endpoint.health.state();
+        let was_rejected = self.has_failed_with(endpoint, |fault| {
+            matches!(fault, Fault::Declined { status: 400, .. })
+        });
+        if !health.forwards_on_request || was_rejected {
+            return None;
+        }
+        forwarding::highest_index_for_cluster(health.cluster_id?)
+    }
+
+    /// Makes every endpoint eligible again, because one of them may have recovered.
+    fn cancel_retry_delays(&mut self) {
+        let now = Instant::now();
+        self.next_attempt_at = now;
+        for failure in self.attempts.iter_mut().filter_map(|attempt| attempt.failure.as_mut()) {
+            failure.retry_at = now;
+        }
+    }
+
+    fn is_in_flight_at(&self, endpoint: &Arc<Endpoint>) -> bool {
+        self.attempts
+            .iter()
+            .any(|attempt| attempt.failure.is_none() && Arc::ptr_eq(&attempt.endpoint, endpoint))
+    }
+
+    fn failures_at(&self, endpoint: &Arc<Endpoint>) -> impl Iterator<Item = &Failure> {
+        self.attempts
+            .iter()
+            .filter(|attempt| Arc::ptr_eq(&attempt.endpoint, endpoint))
+            .filter_map(|attempt| attempt.failure.as_ref())
+    }
+
+    fn has_failed_with(&self, endpoint: &Arc<Endpoint>, matches: fn(&Fault) -> bool) -> bool {
+        self.failures_at(endpoint).any(|failure| matches(&failure.fault))
+    }
+}
+
+// === impl CallState: finishing attempts ===
+
+impl CallState<'_> {
+    /// Handles the result of an attempt. Returns the outcome of the call if it is now decided.
+    fn finish_attempt(
+        &mut self,
+        index: usize,
+        result: Result<Response, Fault>,
+    ) -> Option<Result<Response, CallError>> {
+        let attempt = &self.attempts[index];
+        let fault = match result {
+            Ok(response) => {
+                self.record_winner(attempt);
+                return Some(Ok(response));
+            }
+            Err(Fault::Refused(refusal)) => {
+                self.record_winner(attempt);
+                return Some(Err(self.refusal_error(refusal, &attempt.endpoint.name)));
+            }
+            Err(fault) => fault,
+        };
+
+        let is_retryable = self.is_retryable(attempt, &fault);
+        let retry_delay = self.retry_delay(attempt, &fault);
+        // Each node has its own connection to the hardware security module (HSM), so an HSM error
+        // applies only to that node.
+        let is_hsm_error = matches!(fault, Fault::Hsm(_));
+        if fault.is_rejection()
+            && self.is_retry_of_same_endpoint(attempt)
+            && (!is_hsm_error || self.in_flight.is_empty())
+        {
+            self.is_retry_rejected = true;
+        }
+        self.needs_active =
+            (fault.is_rejection() && !is_hsm_error) || self.call.node == Node::Active;
+
+        let now = Instant::now();
+        self.attempts[index].failure = Some(Failure { fault, retry_at: now + retry_delay });
+        if !is_retryable || self.call.deadline.remaining().is_zero() {
+            return Some(Err(self.take_error()));
+        }
+        self.next_attempt_at = now;
+        self.next_is_hedge = false;
+        None
+    }
+
+    /// Updates the hedge delay and the other endpoints' health after `winner` has decided the call.
+    fn record_winner(&self, winner: &AttemptRecord) {
+        let latency = winner.started_at.elapsed();
+        self.adapt_hedge_delay(latency);
+
+        // The other attempts are about to be canceled, so their circuit breakers would never see a
+        // timeout. Record a failure for each attempt that is clearly slower than the winner.
+        for loser in self.attempts.iter().filter(|attempt| attempt.failure.is_none()) {
+            let waited = loser.started_at.elapsed();
+            let is_slow = waited >= latency + self.hedge_delay;
+            if is_slow && !Arc::ptr_eq(&loser.endpoint, &winner.endpoint) {
+                let error = format!(
+                    "no response after {} ms, while another endpoint responded",
+                    waited.as_millis()
+                );
+                loser
+                    .endpoint
+                    .health
+                    .record_failure(Fault::Connection(error), OpenCircuit::AtThreshold);
+            }
+        }
+    }
+
+    fn adapt_hedge_delay(&self, latency: Duration) {
+        let factor =
+            if latency > self.hedge_delay { HEDGE_DELAY_GROWTH } else { HEDGE_DELAY_DECAY };
+        let delay = self.hedge_delay.mul_f64(factor).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY);
+        self.hedging.delay.store(Arc::new(delay));
+    }
+
+    fn refusal_error(&self, refusal: Refusal, endpoint: &EndpointName) -> CallError {
+        let kind = CallErrorKind::Refused { refusal, endpoint: endpoint.clone() };
+        CallError { cluster: self.endpoints.cluster.clone(), kind, attempts: Vec::new() }
+    }
+
+    /// Builds the error of a call that no endpoint has served. It lists every endpoint, including
+    /// those that the call did not try.
+    fn take_error(&mut self) -> CallError {
+        let mut errors: Vec<_> = std::mem::take(&mut self.attempts)
+            .into_iter()
+            .map(|attempt| AttemptError {
+                endpoint: attempt.endpoint.name.clone(),
+                fault: attempt.failure.map_or(Fault::Deadline, |failure| failure.fault),
+            })
+            .collect();
+
+        // If every node reports an HSM error, the cause is not one node's connection to the HSM, so
+        // report a final rejection.
+        let are_all_hsm_errors = errors.iter().all(|error| matches!(error.fault, Fault::Hsm(_)));
+        if let Some(AttemptError { endpoint, fault: Fault::Hsm(message) }) = errors.first()
+            && are_all_hsm_errors
+            && self.call.node == Node::Any
+        {
+            return self.refusal_error(Refusal::BadRequest(message.clone()), endpoint);
+        }
+
+        for last_error in self.endpoints.errors(&Fault::NotTried(None)) {
+            if errors.iter().all(|error| error.endpoint != last_error.endpoint) {
+                errors.push(last_error);
+            }
+        }
+        CallError::new(self.endpoints.cluster.clone(), errors)
+    }
+}
+
+/// Sorts endpoints by preference: closed circuits first, then the active node if it is preferred,
+/// then the lowest expected latency. Endpoints with similar latencies keep their configured order.
+fn sort_by_preference<T>(candidates: &mut [(State, T)], prefers_active: bool) {
+    let tier =
+        |health: &State| (health.is_circuit_open(), prefers_active && health.role != Role::Active);
+    // An endpoint without a measurement is assumed to be fast.
+    let cost = |health: &State| health.cost().unwrap_or_default();
+
+    candidates.sort_by_key(|(health, _)| tier(health));
+    for same_tier in candidates.chunk_by_mut(|(a, _), (b, _)| tier(a) == tier(b)) {
+        let lowest = same_tier.iter().map(|(health, _)| cost(health)).min().unwrap_or_default();
+        let tolerated = (lowest * 2).max(lowest + LATENCY_TOLERANCE);
+        // The sort is stable, so all endpoints within the tolerance stay in order.
+        same_tier.sort_by_key(|(health, _)| cost(health).max(tolerated));
+    }
+}
+
+#[cfg(test)]
+mod tests;

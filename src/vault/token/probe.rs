@@ -1,0 +1,168 @@
+//! Periodically probes every Vault endpoint with an authenticated request.
+//!
+//! Health checks are unauthenticated, and Vault responds to them even when it cannot serve other
+//! requests. Calls prefer the fastest working endpoints, so the other endpoints may receive no
+//! authenticated requests at all. Without this probe, the daemon would not notice that one of them
+//! had failed or recovered until it had to fail over to that endpoint.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt as _;
+
+use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
+use crate::clock::{Deadline, jitter};
+use crate::vault::endpoints::Endpoint;
+use crate::vault::error::Fault;
+use crate::vault::health::OpenCircuit;
+use crate::vault::request::Call;
+use crate::vault::role::Role;
+
+/// The time between two probes. A probe also follows each login.
+const PROBE_INTERVAL: Duration = Duration::from_secs(45);
+
+/// The time until the next probe if the results have changed. It is short, because a failing Vault
+/// node may only be restarting.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An endpoint that takes longer than this to respond is reported as unresponsive.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const REJECTS_TOKEN: &str = "rejects a token that another endpoint accepts. Check \
+    token_bound_cidrs, and whether there is a proxy in front of Vault";
+
+const UNRESPONSIVE: &str = "responds to health checks, but not to other requests. Check its log, \
+    audit devices and storage";
+
+/// What is wrong with an endpoint, as a message for the operator. `None` if the probe found no
+/// problem.
+type Problem = Option<&'static str>;
+
+// === impl TokenManager ===
+
+impl TokenManager {
+    /// Probes the endpoints with the current token. Runs until the task is dropped.
+    pub(in crate::vault) async fn probe_endpoints(self: Arc<Self>) {
+        let has_accepted_token =
+            |state: &TokenState| state.token().is_some_and(|token| token.is_accepted);
+        let mut previous_problems = Vec::new();
+        loop {
+            let state = self.wait_for(has_accepted_token).await;
+            let Some(token) = state.token() else { continue };
+
+            let endpoints = self.endpoints_to_probe();
+            // Do not probe with a token that has limited uses, because the probes would use it up.
+            let problems = if endpoints.len() > 1 && state.use_limit_warning.is_none() {
+                self.probe_all(&endpoints, token).await
+            } else {
+                Vec::new()
+            };
+
+            let delay = if problems == previous_problems {
+                jitter::around(PROBE_INTERVAL)
+            } else {
+                RECHECK_INTERVAL
+            };
+            previous_problems = problems;
+            let _ = timeout(delay, self.wait_for(|state| !state.is_current(token))).await;
+        }
+    }
+
+    /// Returns the healthy endpoints that should accept the token. Skips the endpoints of other
+    /// Vault clusters, which have their own tokens.
+    ///
+    /// Returns no endpoints if the `addr` setting includes a clone of this Vault cluster, such as
+    /// one restored from a snapshot. A clone issues its own tokens too, but has the same cluster
+    /// ID, so its endpoints cannot be filtered out.
+    fn endpoints_to_probe(&self) -> Vec<Arc<Endpoint>> {
+        let endpoints = self.endpoints.current();
+        let cluster_id = self.endpoints.cluster_id();
+        let should_accept_token = |endpoint: &&Arc<Endpoint>| {
+            let health = endpoint.health.state();
+            let is_same_cluster = health.cluster_id.is_none() || health.cluster_id == cluster_id;
+            health.passes_checks() && is_same_cluster && !self.endpoints.has_cloned_cluster()
+        };
+        endpoints.iter().filter(should_accept_token).cloned().collect()
+    }
+
+    /// Probes `endpoints` concurrently, updates their health, and returns the problem of each one.
+    async fn probe_all(&self, endpoints: &[Arc<Endpoint>], token: &Token) -> Vec<Problem> {
+        if token.is_new() {
+            sleep(REPLICATION_LAG).await;
+        }
+        let results = join_all(endpoints.iter().map(|endpoint| self.probe(endpoint, token))).await;
+        let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint.health.state().role).collect();
+
+        let problems = diagnose(&roles, &results);
+        for ((endpoint, result), problem) in endpoints.iter().zip(&results).zip(&problems) {
+            if let Some(problem) = *problem {
+                endpoint.health.record_failure(Fault::Unusable(problem), OpenCircuit::Immediately);
+            } else if result.is_ok() {
+                endpoint.health.record_probe_success();
+            }
+        }
+        problems
+    }
+
+    /// Looks up `token` at one endpoint. A policy denial counts as success, because it shows that
+    /// the endpoint accepts the token.
+    async fn probe(&self, endpoint: &Endpoint, token: &Token) -> Result<(), Fault> {
+        let deadline = Deadline::after(PROBE_TIMEOUT);
+        let call = Call { deadline, ..self.client.lookup_request(&token.value) };
+        match endpoint.transport.clone().oneshot(call).await?.fault {
+            None | Some(Fault::Refused(_)) => Ok(()),
+            Some(fault) => Err(fault),
+        }
+    }
+}
+
+/// Determines which endpoints are at fault, given each one's role (such as active or standby) and
+/// probe result. If all of them reject the token, the token is the problem. If the active node is
+/// unresponsive, a standby that times out is not reported, because it might just be waiting for the
+/// active node.
+fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Problem> {
+    let probes = || roles.iter().zip(results);
+    let is_token_accepted = results.iter().any(Result::is_ok);
+    let is_active_unresponsive =
+        probes().any(|(role, result)| *role == Role::Active && *result == Err(Fault::Deadline));
+    let can_blame_standby = is_token_accepted && !is_active_unresponsive;
+
+    probes()
+        .map(|(role, result)| match result {
+            Err(Fault::TokenRejected | Fault::Forbidden(_)) if is_token_accepted => {
+                Some(REJECTS_TOKEN)
+            }
+            Err(Fault::Deadline) if *role == Role::Active || can_blame_standby => {
+                Some(UNRESPONSIVE)
+            }
+            _ => None,
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_endpoint_at_fault_is_reported() {
+        let roles = [Role::Active, Role::Standby, Role::Standby];
+        let accepted = || Ok(());
+        let rejected = || Err(Fault::TokenRejected);
+        let timed_out = || Err(Fault::Deadline);
+        let other = || Err(Fault::Broken("not HTTP".to_owned()));
+        for (results, expected) in [
+            ([accepted(), accepted(), accepted()], [None; 3]),
+            ([accepted(), rejected(), other()], [None, Some(REJECTS_TOKEN), None]),
+            ([rejected(), rejected(), rejected()], [None; 3]),
+            ([accepted(), timed_out(), accepted()], [None, Some(UNRESPONSIVE), None]),
+            ([timed_out(), timed_out(), accepted()], [Some(UNRESPONSIVE), None, None]),
+            ([timed_out(), timed_out(), timed_out()], [Some(UNRESPONSIVE), None, None]),
+            ([other(), timed_out(), timed_out()], [None; 3]),
+        ] {
+            assert_eq!(diagnose(&roles, &results), expected, "{results:?}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Follows the documentation on real kubeadm control plane nodes. Each command is extracted from
+//! the page that shows it.
+
+use lab::{Machine, Site, WAIT_TIMEOUT};
+
+use super::{ENABLE, READY, SECRET, TIMER, block, encrypt, etcdctl, install, join, wait_for};
+use crate::DAEMON;
+use crate::support::GrpcCallers;
+
+const OUTAGE: &str = include_str!("../../../docs/outage-protection.md");
+
+const UNITS: &str =
+    "! systemd-analyze verify /lib/systemd/system/vault-kms-proxy* 2>&1 | grep vault-kms-proxy
+systemd-analyze security --threshold=15 vault-kms-proxy.service >/dev/null
+mkdir -p /run/systemd/system/vault-kms-proxy.service.d
+printf '[Service]\\nWatchdogSec=2s\\n' >/run/systemd/system/vault-kms-proxy.service.d/watchdog.conf
+systemctl daemon-reload
+systemctl restart vault-kms-proxy
+ss --listening --tcp --numeric --processes | grep 127.0.0.1:9480 | grep systemd
+systemctl kill --signal=STOP vault-kms-proxy";
+
+const TIMER_IS_ON: &str = "systemctl is-active vault-kms-proxy-reencrypt.timer
+systemctl is-enabled vault-kms-proxy-reencrypt.timer";
+
+/// Prints what `enable` may change on a node.
+const STATE: &str =
+    "find /etc/kubernetes /etc/systemd/system -type f,l -printf '%p %m %g %T@\\n' | sort
+kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.metadata.resourceVersion}";
+
+const KUBEADM: &str =
+    "kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration}";
+
+/// Fails if `kubeadm upgrade` would write another manifest.
+const SAME_AS_KUBEADM: &str = "mkdir next
+kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration} >kubeadm.yaml
+KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-run --config kubeadm.yaml >/dev/null
+diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
+
+/// Upgrades the package and restarts the daemon under load. systemd holds the socket meanwhile, so no call
+/// fails. The deadline is generous, because `apt` competes with two control planes for the CPU. The module
+/// `restart` tests kube-apiserver's deadline.
+async fn upgrade(node: &Machine) -> lab::Result {
+    let socket = node.path("run/vault-kms-proxy/kms.sock")?;
+    let mut callers = GrpcCallers::start(&socket, WAIT_TIMEOUT).await?;
+    let upgrade = "apt install --reinstall ./vault-kms-proxy_*.deb";
+    for restart in
+        [upgrade, "systemctl restart vault-kms-proxy", "systemctl restart vault-kms-proxy"]
+    {
+        node.run(restart).await?;
+        callers.expect_no_failure().await?;
+    }
+    Ok(())
+}
+
+/// The values of all Secrets in etcd.
+async fn stored(node: &Machine) -> lab::Result<String> {
+    etcdctl(node, "get --prefix /registry/secrets/ | strings").await
+}
+
+/// Cuts the power of all nodes, and waits until their kube-apiservers are ready again.
+async fn power_cut(mut nodes: [&mut Machine; 2]) -> lab::Result {
+    for node in &mut nodes {
+        node.power_cut().await?;
+    }
+    for node in &mut nodes {
+        node.start().await?;
+    }
+    for node in nodes {
+        wait_for(node, READY).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
+async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let mut one = site.boot(1).await?;
+        one.init().await?;
+        site.grant(&one).await?;
+        install(&one).await?;
+        one.run(SECRET).await?;
+        let backup = block(ENABLE, "## Back up Vault and etcd", "kubectl")?;
+        wait_for(&one, &backup.replace("NODE", "cp1")).await?;
+
+        let (plain, kubeadm) = (one.run(STATE).await?, one.run(KUBEADM).await?);
+        let (code, plan) = one.exit_code(&encrypt()?.replace(" --apply", "")).await?;
+        assert!(code == 3 && plan.contains("+    - --encryption-provider-config="), "{plan}");
+        assert!(plan.contains("If an installer regenerates kubeadm's configuration"), "{plan}");
+        assert_eq!(one.run(STATE).await?, plain);
+
+        one.run(&encrypt()?).await?;
+        assert!(stored(&one).await?.contains("k8s:enc:kms:v2:vault-v2:"));
+        one.run(TIMER_IS_ON).await?;
+        one.run("journalctl -t vault-kms-proxy | grep 'kube-apiserver.yaml: SHA-256'")
+            .await?;
+        one.run(SAME_AS_KUBEADM).await?;
+        one.run(&encrypt()?.replace(" --apply", "")).await?;
+        let (code, refusal) = one.exit_code("apt purge -y vault-kms-proxy").await?;
+        assert!(code != 0 && refusal.contains("kube-apiserver needs this package"), "{refusal}");
+
+        // The new node encrypts from its first write. On the first one, a second run changes nothing.
+        let mut two = site.boot(2).await?;
+        join(&two, &one).await?;
+        two.run("kubectl --server=https://cp2:6443 create secret generic joined --from-literal=a=hunter2").await?;
+        assert!(!stored(&one).await?.contains("hunter2"));
+        two.run(TIMER_IS_ON).await?;
+        let (encrypted, command) = (one.run(STATE).await?, encrypt()?);
+        tokio::try_join!(one.run(&command), two.run(TIMER))?;
+        two.run("journalctl -u vault-kms-proxy-reencrypt | grep 'Done. Encrypted with'").await?;
+        assert_eq!(one.run(STATE).await?, encrypted);
+        let file = "cat /etc/kubernetes/encryption/config.yaml";
+        assert_eq!(one.run(file).await?, two.run(file).await?);
+
+        // These machines have no TPM.
+        let seal = block(OUTAGE, "## Survive a reboot", "head")?;
+        tokio::try_join!(one.run(&seal), two.run(&seal))?;
+        let seal_key = "sha256sum /etc/vault-kms-proxy/seal-key.cred";
+        let created = one.run(seal_key).await?;
+        upgrade(&one).await?;
+        assert_eq!(one.run(seal_key).await?, created, "an upgrade replaced the seal key");
+        for node in [&one, &two] {
+            wait_for(node, "vault-kms-proxy status | grep 'survives a reboot'").await?;
+        }
+        site.set_vault_unreachable(true).await?;
+        power_cut([&mut one, &mut two]).await?;
+        one.run("kubectl get secret before").await?;
+        upgrade(&one).await?;
+        site.set_vault_unreachable(false).await?;
+
+        // Not a command of the documents: systemd accepts the units, and replaces a daemon that hangs.
+        one.run(UNITS).await?;
+        wait_for(&one, "systemctl show vault-kms-proxy | grep 'NRestarts=[1-9]'").await?;
+        one.run("rm -r /run/systemd/system/vault-kms-proxy.service.d && systemctl daemon-reload")
+            .await?;
+        one.run("systemctl restart vault-kms-proxy").await?;
+
+        one.run("kubeadm certs renew all").await?;
+        wait_for(&one, "vault-kms-proxy check --online").await?;
+
+        let back = block(ENABLE, "## Back to plain text", "vault-kms")?;
+        let outputs = tokio::try_join!(one.run(&back), two.run(&back))?;
+        let words = "This kube-apiserver no longer needs the daemon";
+        assert!(outputs.0.contains(words) && outputs.1.contains(words), "{outputs:?}");
+        assert!(!stored(&one).await?.contains("k8s:enc:"));
+        assert_eq!(one.run(KUBEADM).await?, kubeadm);
+        for node in [&one, &two] {
+            node.run("apt purge -y vault-kms-proxy").await?;
+        }
+        power_cut([&mut one, &mut two]).await
+    })
+    .await
+}

@@ -1,0 +1,138 @@
+//! Addresses that lead to a different Vault from the one that holds the key, either alongside the
+//! correct addresses in `addr` or instead of them.
+
+use lab::{Cluster, Config, Daemon, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually};
+use serde_json::json;
+
+use crate::DAEMON;
+use crate::support::{Run as _, cli};
+
+const DEK: [u8; 32] = [7; 32];
+
+/// Two independent servers, each with a key `kube` that was created in the same second, and a
+/// configuration with these `addresses` that both accept.
+async fn two_vaults() -> lab::Result<([DevNode; 2], Config)> {
+    let (one, other) = tokio::join!(DevNode::start(), DevNode::start());
+    let both = [one?, other?];
+    for node in &both {
+        node.admin().mount_transit().await?;
+    }
+    loop {
+        let [one, other] = both.each_ref().map(|node| node.admin().create_key_with_backup("kube"));
+        let (one, other) = tokio::join!(one, other);
+        one?;
+        other?;
+        let [one, other] = both.each_ref().map(|node| node.admin().key("kube"));
+        let (one, other) = tokio::join!(one, other);
+        if one?.created == other?.created {
+            break;
+        }
+        for node in &both {
+            node.admin().delete_key("kube").await?;
+        }
+    }
+    let authorities = both[0].directory().join("both.pem");
+    let texts = both.each_ref().map(|node| std::fs::read_to_string(node.ca_file()));
+    let [one, other] = texts;
+    std::fs::write(&authorities, one? + &other?)?;
+    let config = Config::new().keys(&["kube"]).token(both[0].root_token());
+    let config = config.with("vaultCACert", authorities.display().to_string());
+    Ok((both, config))
+}
+
+#[tokio::test]
+async fn an_address_of_another_vault_is_reported_and_avoided() -> lab::Result {
+    let ([right, wrong], config) = two_vaults().await?;
+    let config = config.addresses(&[right.address(), wrong.address()]);
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let text = format!("endpoint {}: belongs to a different Vault cluster", wrong.address());
+    daemon.wait_readyz(&text, WAIT_TIMEOUT).await?;
+    let v1 = daemon.kms().v1();
+    for _ in 0..50 {
+        assert_eq!(v1.decrypt(&v1.encrypt(&DEK).await?).await?, DEK);
+    }
+    let file = daemon.config_file();
+    let check = cli(["check", "--online", "--config"]).arg(file).run().await?.stdout;
+    assert!(
+        check.contains("belongs to a different Vault cluster than the first working address"),
+        "{check}"
+    );
+
+    // Without the right Vault, a call fails. It must not use the other key.
+    right.kill();
+    for _ in 0..20 {
+        assert!(v1.encrypt(&DEK).await.is_err(), "the wrong key has encrypted");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_reload_to_a_vault_with_another_key_is_rejected() -> lab::Result {
+    let ([old, new], config) = two_vaults().await?;
+    let config = config.addresses(&[old.address()]);
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let v1 = daemon.kms().v1();
+    let cipher = v1.encrypt(&DEK).await?;
+
+    // The other key has the same name, versions and creation times.
+    let moved = config.clone().addresses(&[new.address()]);
+    let line = daemon.reload(&moved, "Reload failed").await?;
+    assert!(line.contains("a different Vault cluster is responding"), "{line}");
+    assert_eq!(v1.decrypt(&cipher).await?, DEK);
+
+    // The right key has moved to the other Vault.
+    let backup = old.admin().backup("kube").await?;
+    new.admin().delete_key("kube").await?;
+    new.admin().restore("kube", &backup).await?;
+    daemon.reload(&moved.with("log", json!({ "level": "debug" })), RELOAD_SUCCEEDED).await?;
+    assert_eq!(v1.decrypt(&cipher).await?, DEK);
+    Ok(())
+}
+
+/// A Vault was filled from a snapshot of another one, and both are in `addr`. Then the key is rotated in
+/// both, so each has a version 2 that the other one lacks.
+#[tokio::test]
+async fn only_the_first_of_two_cloned_vaults_encrypts() -> lab::Result {
+    let original = Cluster::builder().nodes(1).start().await?;
+    original.create_keys(&["kube"]).await?;
+    let config = original.config(&["kube"]).await?;
+    let copy = original.copy().await?;
+    let authorities = original.directory().join("both.pem");
+    let [one, other] = [&original, &copy].map(|vault| std::fs::read_to_string(vault.ca_file()));
+    std::fs::write(&authorities, one? + &other?)?;
+    let config = config.with("vaultCACert", authorities.display().to_string());
+    let both = config.clone().addresses(&[original.addresses(), copy.addresses()].concat());
+    let daemon = Daemon::start(DAEMON, &both).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    // The snapshot contains its token, so the copy accepts it, too.
+    let reader = Daemon::start(DAEMON, both.token(original.root_token())).await?;
+
+    let file = daemon.config_file();
+    let check = async { cli(["check", "--online", "--config"]).arg(file).run().await };
+    let found = daemon.wait_readyz("one is a copy of the other", 2 * WAIT_TIMEOUT);
+    let (check, found) = tokio::join!(check, found);
+    found?;
+    reader.wait_readyz("one is a copy of the other", WAIT_TIMEOUT).await?;
+    let output = check?.stdout;
+    assert!(output.contains("one is a copy of the other"), "{output}");
+
+    for vault in [&original, &copy] {
+        vault.rotate("kube").await?;
+    }
+    let misled = Daemon::start(DAEMON, config.addresses(&copy.addresses())).await?;
+    misled.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    let cipher = misled.kms().v1().encrypt(&DEK).await?;
+    assert_eq!(reader.kms().v1().decrypt(&cipher).await?, DEK, "only the copy can decrypt it");
+    let v1 = daemon.kms().v1();
+    for _ in 0..50 {
+        let cipher = v1.encrypt(&DEK).await?;
+        assert!(cipher.starts_with(b"kube:v1:"), "{}", String::from_utf8_lossy(&cipher));
+    }
+    // Both have version 1.
+    original.node(0).kill();
+    eventually("the copy encrypts", WAIT_TIMEOUT, || async { Ok(v1.encrypt(&DEK).await.ok()) })
+        .await?;
+    Ok(())
+}
