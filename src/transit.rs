@@ -67,6 +67,10 @@ pub trait TransitKey: Send + Sync + 'static {
         false
     }
 
+    /// Checks for signs of a clone that [`Self::has_cloned_cluster`] may not report yet. A leader
+    /// election can briefly cause the same signs.
+    fn is_clone_suspected(&self) -> BoxFuture<'_, bool>;
+
     /// Returns a known reason why every request would currently fail, such as a missing token.
     fn known_problem(&self) -> Option<String> {
         None

@@ -16,7 +16,7 @@ use super::state::StoredState;
 use crate::clock::{Deadline, node_timestamp_after};
 use crate::config::redacted::RedactedConfig;
 use crate::config::settings::{ClusterName, KekName, Settings};
-use crate::keyring::kek::Kek;
+use crate::keyring::kek::{Kek, LastCopyError};
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
 use crate::tls::{LoadedTls, TlsError};
@@ -202,6 +202,24 @@ impl Generation {
             }
         }
         errors
+    }
+
+    /// Returns an error for each KEK of `running` that would lose the last copy of a local key if
+    /// this generation, which was built from `settings`, replaced it.
+    pub(super) async fn check_local_keys(
+        &self,
+        running: &Self,
+        settings: &Settings,
+    ) -> Vec<LastCopyError> {
+        let deadline = Deadline::after(settings.reload.timeout);
+        let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
+        let retired = &settings.reload.retired;
+        let checks = running.keyring.keks.iter().filter_map(|kek| {
+            // A reload can remove a KEK only if that KEK is retired.
+            let next = self.keyring.kek(kek.name())?;
+            Some(kek.check_no_local_key_is_lost(next, outage.as_ref(), retired, deadline))
+        });
+        future::join_all(checks).await.into_iter().filter_map(Result::err).collect()
     }
 
     /// Returns the KEKs that were recently used for decryption, each mapped to the earliest time at

@@ -26,6 +26,7 @@ use crate::config::change;
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, LoadedConfig, Sources};
 use crate::config::settings::{ClusterName, Settings};
+use crate::keyring::kek::LastCopyError;
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{KeyLoss, KeyringError};
 use crate::task::{catch_panic, report_panic};
@@ -176,6 +177,8 @@ impl Reloader {
             let deadline = Deadline::after(settings.reload.timeout);
             let errors = next.check_readiness(running, deadline).await;
             reject_if_any(errors.iter().map(|error| readiness_problem(&new, error)).collect())?;
+            let losses = next.check_local_keys(running, settings).await;
+            reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
         }
 
         // This cannot fail, because `load` has already validated the filter.
@@ -259,6 +262,16 @@ fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
     };
     let index = new.settings.keyring.keks.iter().position(|candidate| candidate.name == *kek);
     setting_problem(new, &format!("keyNames[{}]", index.unwrap_or_default()), error, advice)
+}
+
+/// Presents an error from [`Generation::check_local_keys`] as a validation error.
+fn last_copy_problem(new: &LoadedConfig, error: &LastCopyError) -> Problem {
+    let advice = format!(
+        "undo the change until Vault can decrypt these keys, and do not restart the daemon; if no \
+         object or backup needs them, add {} to `retired`",
+        error.key_ids.join(", ")
+    );
+    setting_problem(new, "outage", error, &advice)
 }
 
 /// Wraps `problem` as the only reason for rejecting a reload.

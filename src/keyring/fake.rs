@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use sha2::Digest as _;
 use tokio::time::Instant;
 
@@ -48,6 +49,8 @@ pub(super) struct FakeVault {
     pub(super) standby: Option<KeyMetadata>,
     /// Simulates a Vault cluster with no active node.
     pub(super) is_leaderless: bool,
+    /// Simulates two nodes that both claim to be active.
+    pub(super) is_clone_suspected: bool,
     /// Makes every Vault node unavailable.
     pub(super) is_down: bool,
     pub(super) latency: Duration,
@@ -250,6 +253,7 @@ impl FakeTransit {
             key_material,
             standby: None,
             is_leaderless: false,
+            is_clone_suspected: false,
             is_down: false,
             latency: Duration::ZERO,
             metadata_error: None,
@@ -401,6 +405,10 @@ impl TransitKey for FakeTransit {
         Box::pin(self.respond(Node::Any, deadline, |vault| {
             Ok(vault.capabilities.iter().map(|capability| (*capability).to_owned()).collect())
         }))
+    }
+
+    fn is_clone_suspected(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.vault.lock().unwrap().is_clone_suspected })
     }
 
     fn vault_now(&self) -> Option<UnixSeconds> {

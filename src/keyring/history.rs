@@ -364,7 +364,7 @@ impl History {
     ///
     /// The list may be outdated, or may contain versions that were lost when Vault was restored. If
     /// any versions are recorded, the list is therefore limited to those.
-    fn observe_untrusted(&mut self, listed: Option<KeyMetadata>) {
+    pub(super) fn observe_untrusted(&mut self, listed: Option<KeyMetadata>) {
         let Some(mut listed) = listed.filter(|_| self.metadata.is_none()) else { return };
         if !self.record.versions.is_empty() {
             listed.versions.retain(|number, created| self.is_recorded(*number, *created));
@@ -372,6 +372,37 @@ impl History {
         if let Some((latest, _)) = listed.versions.last_key_value() {
             listed.latest_version = *latest;
             self.metadata = Some(listed);
+        }
+    }
+
+    /// Whether the last call to [`Self::observe`] replaced the metadata.
+    pub(super) fn was_last_list_accepted(&self) -> bool {
+        let is_trusted = |since: Instant| since.elapsed() >= TRUST_STANDBYS_AFTER;
+        self.suspected_loss.is_none() && self.active_node_missing_since.is_none_or(is_trusted)
+    }
+
+    /// Whether accepting `listed` could change the active version, now or after a delay.
+    pub(super) fn could_change_active(&self, listed: &KeyMetadata) -> bool {
+        match self.record.active.zip(listed.versions.last_key_value()) {
+            Some((active, (&newest, &created))) => {
+                newest != active || !self.is_recorded(newest, created)
+            }
+            None => listed.versions.len() > 1,
+        }
+    }
+
+    /// Stops the versions below `number` from encrypting, until the metadata is replaced.
+    pub(super) fn forbid_versions_below(&mut self, number: u32) {
+        if let Some(key) = self.metadata.as_mut().filter(|key| key.min_decryption_version < number)
+        {
+            key.min_encryption_version = key.min_encryption_version.max(number);
+        }
+    }
+
+    /// Stops the versions above `number` from encrypting, until the metadata is replaced.
+    pub(super) fn forbid_versions_above(&mut self, number: u32) {
+        if let Some(key) = &mut self.metadata {
+            key.latest_version = key.latest_version.min(number);
         }
     }
 

@@ -6,6 +6,7 @@
 //! - `versions` selects the key version and key_id for a call.
 //! - `local` encrypts and decrypts with local keys when outage protection is enabled. Both terms
 //!   are explained in [`super::outage`].
+//! - `last_copy` keeps the local keys that Vault cannot supply again.
 //! - `refresh` fetches the key's metadata in the background.
 //! - `self_test` periodically encrypts and decrypts a test value.
 //! - `status` reports the KMS v2 Status and the findings (health reports) for operators.
@@ -33,6 +34,9 @@ use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
 use crate::transit::{Node, Refusal, TransitCause, TransitError, TransitKey, VaultCiphertext};
 
+pub use last_copy::LastCopyError;
+
+mod last_copy;
 mod local;
 mod refresh;
 mod self_test;
@@ -90,6 +94,11 @@ struct State {
     local_keys: LocalKeys,
     /// The error from the last metadata fetch, or `None` if it succeeded.
     metadata_error: Option<TransitError>,
+    /// The oldest version that may encrypt, according to the last response from any Vault node.
+    ///
+    /// Whether the rest of a response is trusted depends on `state.json`, which an attacker may
+    /// have edited. This limit can only stop a version from encrypting, so it always applies.
+    reported_minimum: u32,
     /// Whether the Vault token is allowed to encrypt with the key, but not to create the key or
     /// fetch its metadata.
     is_encrypt_only: bool,
@@ -127,7 +136,7 @@ pub struct StoredKek {
     pub name: String,
     pub epoch: Option<String>,
     pub record: KeyRecord,
-    /// The saved local keys. Empty unless outage protection is enabled.
+    /// The saved local keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sealed_keys: Vec<StoredKey>,
 }
@@ -242,6 +251,8 @@ impl Kek {
         let state = &mut *self.state.lock();
         state.retired = retired.to_vec();
         state.history.retire(|version| self.is_retired(version, retired));
+        let is_metadata_current = false;
+        self.release_unused_records(state, is_metadata_current);
     }
 
     /// Whether `retired` contains a key_id of `version`. A later version that reuses the same

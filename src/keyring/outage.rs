@@ -76,12 +76,12 @@ pub(super) struct LocalKeys {
     /// reused after Vault is restored from a backup.
     entries: BTreeMap<String, LocalKeyEntry>,
     /// Placeholders for local keys that were erased or did not survive a restart.
-    /// [`StoredKey::version`] is always set in a placeholder.
     ///
     /// Status still reports the key_id of a missing local key, and Vault must not produce
     /// ciphertexts with that key_id. The placeholder therefore prevents a fallback to Vault. If
     /// this process cannot decrypt a sealed record, the placeholder keeps that record in the state
     /// file, because the next process may have the seal key.
+    /// While outage protection is disabled, keeping a record is a placeholder's only effect.
     missing: Vec<StoredKey>,
     /// The fingerprints of the local keys that the next process could read from the state file.
     saved_fingerprints: BTreeSet<String>,
@@ -128,6 +128,9 @@ pub(super) enum Verdict {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKey {
     pub(super) version: Option<KeyVersion>,
+    /// The number of the Transit key version, if `version` is `None`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) number: Option<u32>,
     /// A [`LocalKeyRecord`], encrypted with the seal key. `None` if there is no seal key.
     sealed: Option<String>,
     /// The reason that the local key was erased, if it was.
@@ -212,7 +215,13 @@ impl LocalKeys {
                 )
             });
             if entry.version.is_some() || sealed.is_some() {
-                stored_keys.push(StoredKey { version: entry.version, sealed, erased: None });
+                let number = entry.version.is_none().then(|| entry.wrapped.version());
+                stored_keys.push(StoredKey {
+                    version: entry.version,
+                    number,
+                    sealed,
+                    erased: None,
+                });
             }
         }
         stored_keys
@@ -225,9 +234,6 @@ impl LocalKeys {
     /// `active` is raised to that number. The number in the sealed record takes precedence because,
     /// unlike the rest of the file, it is protected against tampering.
     pub(super) fn restore(&mut self, stored_keys: Vec<StoredKey>, active: &mut Option<u32>) {
-        if self.protection.is_none() {
-            return;
-        }
         for stored in stored_keys {
             // If the state file could not be read until after startup, this process may have
             // already derived the local key. In that case, ignore the saved copy.
@@ -235,13 +241,14 @@ impl LocalKeys {
                 continue;
             }
 
+            let prevents_fallback = self.protection.is_some() && stored.version.is_some();
             let record = self.open_record(&stored);
             *active = record.as_ref().and_then(|record| record.active).max(*active);
             match record.and_then(|record| LocalKeyEntry::from_record(record, stored.version)) {
                 Some(entry) => {
                     self.entries.entry(entry.key.fingerprint.clone()).or_insert(entry);
                 }
-                None if stored.version.is_some() => self.missing.push(stored),
+                None if prevents_fallback || stored.sealed.is_some() => self.missing.push(stored),
                 None => {}
             }
         }
@@ -274,9 +281,40 @@ impl LocalKeys {
         if self.protection.is_some() && self.associated_data == previous.associated_data {
             self.entries.extend(previous.entries.clone());
             let entries = &self.entries;
-            self.missing
-                .retain(|missing| entries.values().all(|entry| entry.version != missing.version));
+            self.missing.retain(|missing| {
+                missing.version.is_none()
+                    || entries.values().all(|entry| entry.version != missing.version)
+            });
         }
+    }
+
+    /// Returns the local keys that a reload with these settings would remove from memory or from
+    /// the state file. Denied keys are left out, because they are about to be erased anyway.
+    pub(super) fn discarded_by(
+        &self,
+        next: Option<&OutageProtection>,
+        next_associated_data: &str,
+    ) -> Vec<LocalKeyEntry> {
+        let keeps_keys = self.protection.as_ref().zip(next).is_some_and(|(current, next)| {
+            let loses_seal_key = self.seal_key().is_some()
+                && current.settings.seal_key_file != next.settings.seal_key_file
+                && !matches!(next.seal_key, SealKey::Present(_));
+            self.associated_data == next_associated_data && !loses_seal_key
+        });
+        if keeps_keys {
+            return Vec::new();
+        }
+        let usable = self.usable_for_decrypt().map(|(entry, _)| entry);
+        usable.filter(|entry| entry.verdict != Verdict::Denied).cloned().collect()
+    }
+
+    /// Returns the sealed records that are kept only because each may be the last copy of its key.
+    pub(super) fn unused_records(&self) -> impl Iterator<Item = &StoredKey> {
+        self.missing.iter().filter(|missing| self.protection.is_none() || missing.version.is_none())
+    }
+
+    pub(super) fn remove_records(&mut self, records: &[StoredKey]) {
+        self.missing.retain(|missing| !records.contains(missing));
     }
 }
 
@@ -289,8 +327,9 @@ impl LocalKeys {
     }
 
     /// Explains why the local key of `version` cannot encrypt. Returns `None` if it can, or if the
-    /// version has never had a local key.
+    /// version has never had a local key, or if outage protection is disabled.
     pub(super) fn unavailable_reason(&self, version: KeyVersion) -> Option<String> {
+        self.protection.as_ref()?;
         if let Some(entry) = self.get(version) {
             return (!self.can_encrypt(version)).then(|| entry.unavailable_reason());
         }
@@ -419,14 +458,16 @@ impl LocalKeys {
         for entry in self.entries.values_mut().filter(|entry| entry.version == new_entry.version) {
             entry.version = None;
         }
-        self.clear_missing(new_entry.version);
+        if let Some(version) = new_entry.version {
+            self.clear_missing(version);
+        }
         self.entries.insert(key.fingerprint.clone(), new_entry);
     }
 
     /// Removes the placeholder for `version`. After that, Encrypt falls back to Vault if the
     /// version has no local key.
-    pub(super) fn clear_missing(&mut self, version: Option<KeyVersion>) {
-        self.missing.retain(|missing| missing.version != version);
+    pub(super) fn clear_missing(&mut self, version: KeyVersion) {
+        self.missing.retain(|missing| missing.version != Some(version));
     }
 
     /// Erases the local keys that are no longer allowed to decrypt.
@@ -440,8 +481,12 @@ impl LocalKeys {
             let reason = entry.unavailable_reason();
             tracing::warn!(version = entry.wrapped.version(), "Erased a local key: {reason}.");
             if entry.version.is_some() {
-                let placeholder =
-                    StoredKey { version: entry.version, sealed: None, erased: Some(reason) };
+                let placeholder = StoredKey {
+                    version: entry.version,
+                    number: None,
+                    sealed: None,
+                    erased: Some(reason),
+                };
                 self.missing.push(placeholder);
             }
         }

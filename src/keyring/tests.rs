@@ -15,6 +15,7 @@ mod archived_versions;
 mod decrypt;
 mod encrypt;
 mod key_loss;
+mod last_copy;
 mod outage;
 mod persistence;
 mod reload;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use serde_json::json;
 
 use super::batch::{Batcher, Key};
@@ -12,7 +13,7 @@ use super::{KeyMetadata, Node, TransitFuture, TransitKey, VaultCiphertext};
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::KekSettings;
 use crate::secret::Plaintext;
-use crate::vault::{Cluster, Verb};
+use crate::vault::{Cluster, Verb, clone_detection};
 
 /// A Transit key in a real Vault cluster. Concurrent requests of the same kind are batched.
 pub struct HttpTransitKey {
@@ -107,6 +108,10 @@ impl TransitKey for HttpTransitKey {
 
     fn has_cloned_cluster(&self) -> bool {
         self.key.cluster.endpoints.has_cloned_cluster()
+    }
+
+    fn is_clone_suspected(&self) -> BoxFuture<'_, bool> {
+        Box::pin(clone_detection::is_suspected(&self.key.cluster.endpoints))
     }
 
     fn known_problem(&self) -> Option<String> {

@@ -9,6 +9,9 @@
 //!
 //! `sys/leader` distinguishes the two clusters, because their active nodes report different
 //! `active_time`s.
+//!
+//! A leader election can briefly look the same, so a clone is only *suspected* at first. That
+//! delays the activation of new key versions, but does not affect where requests are sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +36,11 @@ const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often [`wait_for_detection`] checks whether the first health checks have completed.
+/// How long [`is_suspected`] waits for the first health checks, and then for `sys/leader`. A KMS
+/// call may be waiting for the result, so a frozen node must not use up that call's three seconds.
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// How often to check whether the first health checks have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The active nodes of a Vault cluster and its clone, in the order of `addr`.
@@ -62,7 +69,7 @@ pub(super) async fn watch(endpoints: Arc<Endpoints>) {
     let mut previous_leaders = Vec::new();
     let mut unchanged_since = Instant::now();
     loop {
-        let leaders = competing_leaders(&endpoints).await;
+        let leaders = competing_leaders(&endpoints, REQUEST_TIMEOUT).await;
         if leaders != previous_leaders {
             previous_leaders = leaders;
             unchanged_since = Instant::now();
@@ -75,18 +82,41 @@ pub(super) async fn watch(endpoints: Arc<Endpoints>) {
 
 /// Updates `endpoints.cloned_cluster` from `leaders`, the distinct active nodes.
 fn publish(endpoints: &Endpoints, leaders: &[Leader]) {
-    let is_up = |endpoint: &Arc<Endpoint>| {
-        let health = endpoint.health.state();
-        health.role != Role::Unknown && !health.is_down()
-    };
     if let [first, second, ..] = leaders {
         let cloned =
             ClonedCluster { first: first.endpoint.clone(), second: second.endpoint.clone() };
         endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
-    } else if endpoints.current().iter().all(is_up) {
+    } else if are_all_up(endpoints) {
         // Clear the report only if every endpoint is up, because one that is down could still
         // belong to the clone.
         endpoints.cloned_cluster.store(None);
+    }
+}
+
+fn are_all_up(endpoints: &Endpoints) -> bool {
+    endpoints.current().iter().all(|endpoint| {
+        let health = endpoint.health.state();
+        health.role != Role::Unknown && !health.is_down()
+    })
+}
+
+/// Checks whether two nodes claim to be active. If one of them stops responding, the suspicion
+/// remains for [`CONFIRMATION_PERIOD`], so that a brief failure cannot hide a clone.
+pub(crate) async fn is_suspected(endpoints: &Endpoints) -> bool {
+    let _ = timeout(SUSPICION_TIMEOUT, wait_for_roles(endpoints)).await;
+    competing_leaders(endpoints, SUSPICION_TIMEOUT).await;
+    endpoints.last_leader_conflict.lock().is_some_and(is_recent)
+}
+
+fn is_recent(conflict: Instant) -> bool {
+    conflict.elapsed() < CONFIRMATION_PERIOD
+}
+
+/// Waits for the first health check of every endpoint, which shows whether its node is active.
+async fn wait_for_roles(endpoints: &Endpoints) {
+    endpoints.wait_for_dns().await;
+    while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -94,11 +124,10 @@ fn publish(endpoints: &Endpoints, leaders: &[Leader]) {
 /// about a minute. It never takes more than two minutes.
 pub(crate) async fn wait_for_detection(endpoints: &Endpoints) {
     let detection = async {
-        // Whether a node is active is unknown before its first health check.
-        while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
-            sleep(POLL_INTERVAL).await;
-        }
-        while !endpoints.has_cloned_cluster() && competing_leaders(endpoints).await.len() > 1 {
+        wait_for_roles(endpoints).await;
+        while !endpoints.has_cloned_cluster()
+            && competing_leaders(endpoints, REQUEST_TIMEOUT).await.len() > 1
+        {
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -107,7 +136,8 @@ pub(crate) async fn wait_for_detection(endpoints: &Endpoints) {
 
 /// Returns the distinct active nodes; a node that two endpoints reach counts once. If fewer than
 /// two endpoints appear to be active, returns an empty list without sending a request.
-async fn competing_leaders(endpoints: &Endpoints) -> Vec<Leader> {
+/// Updates `endpoints.last_leader_conflict`.
+async fn competing_leaders(endpoints: &Endpoints, limit: Duration) -> Vec<Leader> {
     let current = endpoints.current();
     let cluster_id = endpoints.cluster_id();
     let is_active = |endpoint: &&Arc<Endpoint>| {
@@ -116,14 +146,26 @@ async fn competing_leaders(endpoints: &Endpoints) -> Vec<Leader> {
     };
     let active: Vec<_> = current.iter().filter(is_active).collect();
     if active.len() < 2 {
+        if are_all_up(endpoints) {
+            *endpoints.last_leader_conflict.lock() = None;
+        }
         return Vec::new();
     }
 
-    let responses = join_all(active.iter().map(|endpoint| read_leader(endpoint))).await;
+    let responses = join_all(active.iter().map(|endpoint| read_leader(endpoint, limit))).await;
     let mut leaders: Vec<Leader> = Vec::new();
     for leader in responses.into_iter().flatten() {
         if leaders.iter().all(|other| other.active_time != leader.active_time) {
             leaders.push(leader);
+        }
+    }
+    if let [first, second, ..] = leaders.as_slice() {
+        let previous = endpoints.last_leader_conflict.lock().replace(Instant::now());
+        if !previous.is_some_and(is_recent) {
+            tracing::info!(
+                first = %first.endpoint, second = %second.endpoint,
+                "Two Vault nodes claim to be active. No new key version is activated meanwhile."
+            );
         }
     }
     leaders
@@ -131,8 +173,8 @@ async fn competing_leaders(endpoints: &Endpoints) -> Vec<Leader> {
 
 /// Reads `sys/leader`. Returns `None` if the request fails, if the node is not active, or if it
 /// runs without high availability.
-async fn read_leader(endpoint: &Endpoint) -> Option<Leader> {
-    let call = Call::new(Verb::Health, "/v1/sys/leader", Deadline::after(REQUEST_TIMEOUT));
+async fn read_leader(endpoint: &Endpoint, limit: Duration) -> Option<Leader> {
+    let call = Call::new(Verb::Health, "/v1/sys/leader", Deadline::after(limit));
     let response = endpoint.transport.clone().oneshot(call).await.ok()?;
     (response.body["is_self"] == true).then(|| Leader {
         endpoint: endpoint.name.clone(),
@@ -151,9 +193,8 @@ mod tests {
     /// Maps the elapsed seconds to the node's `active_time`, or to `None` while it is a standby.
     type Node = fn(u64) -> Option<&'static str>;
 
-    /// Runs clone detection with one endpoint for each of `nodes`. Returns whether it finds a
-    /// clone.
-    async fn has_cloned_cluster(nodes: &'static [Node]) -> bool {
+    /// Creates one endpoint for each of `nodes`.
+    fn start_endpoints(nodes: &'static [Node]) -> Arc<Endpoints> {
         let addresses = (0..nodes.len()).map(|n| format!("https://127.0.0.{n}:8200"));
         let addresses = addresses.map(|url| url.parse().unwrap()).collect();
         let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
@@ -178,7 +219,13 @@ mod tests {
                 Ok(response(call.verb, 200, &body))
             }))
         });
-        let (endpoints, _) = Endpoints::start(&settings, make_transport);
+        Endpoints::start(&settings, make_transport).0
+    }
+
+    /// Runs clone detection with one endpoint for each of `nodes`. Returns whether it finds a
+    /// clone.
+    async fn has_cloned_cluster(nodes: &'static [Node]) -> bool {
+        let endpoints = start_endpoints(nodes);
         let watched = Arc::clone(&endpoints);
         let _task = OwnedTask::spawn_restartable("test", move || watch(Arc::clone(&watched)));
         wait_for_detection(&endpoints).await;
@@ -186,6 +233,18 @@ mod tests {
         sleep(Duration::from_secs(200)).await;
         assert_eq!(endpoints.has_cloned_cluster(), has_cloned_cluster, "the result changed later");
         has_cloned_cluster
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clone_is_suspected_only_while_two_leaders_overlap() {
+        let election = start_endpoints(&[|now| (now < 5).then_some("1"), |_| Some("2")]);
+        let load_balancer = start_endpoints(&[|_| Some("1"), |_| Some("1")]);
+        // The first health checks are still running.
+        sleep(Duration::from_millis(500)).await;
+        assert!(is_suspected(&election).await);
+        assert!(!is_suspected(&load_balancer).await);
+        sleep(2 * CHECK_INTERVAL).await;
+        assert!(!is_suspected(&election).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -16,7 +16,7 @@ use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::findings::OTHER_CLUSTER;
 use super::clone_detection::ClonedCluster;
@@ -74,6 +74,8 @@ pub struct Endpoints {
     /// Set while the endpoints include a clone of the Vault cluster. See
     /// [`Self::has_cloned_cluster`].
     pub(crate) cloned_cluster: ArcSwapOption<ClonedCluster>,
+    /// When two nodes last claimed to be the active node at the same time.
+    pub(super) last_leader_conflict: Mutex<Option<Instant>>,
     /// The current and upcoming problems with the cluster's certificates.
     pub(super) certificate_findings: ArcSwap<Vec<Finding>>,
 }
@@ -131,6 +133,7 @@ impl Endpoints {
             addresses: Mutex::new(addresses),
             current: ArcSwap::default(),
             cloned_cluster: ArcSwapOption::empty(),
+            last_leader_conflict: Mutex::default(),
             certificate_findings: ArcSwap::default(),
         });
         endpoints.rebuild(&endpoints.addresses.lock());

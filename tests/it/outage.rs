@@ -7,7 +7,7 @@ use lab::kms::APISERVER_TIMEOUT;
 use lab::proto::v2::EncryptResponse;
 use lab::{
     Admin, AppRole, Cluster, Config, ControlPlane, Daemon, DevNode, FaultProxy, Node,
-    RELOAD_SUCCEEDED, WAIT_TIMEOUT,
+    RELOAD_FAILED, RELOAD_SUCCEEDED, WAIT_TIMEOUT,
 };
 use serde_json::json;
 
@@ -303,6 +303,69 @@ async fn a_restored_vault_reuses_a_version_number() -> lab::Result {
     for made in [&it.made, &lost, &new] {
         assert_eq!(it.daemon.kms().v2().decrypt(made, "uid").await?, SEED);
     }
+    Ok(())
+}
+
+/// The reload comes before the daemon has confirmed the loss.
+#[tokio::test]
+async fn a_reload_discards_the_last_copy_of_a_key_only_if_it_is_retired() -> lab::Result {
+    let it = Protected::start("1h").await?;
+    it.bao.admin().delete_key(KEY).await?;
+    let off = it.config.clone().without("outage");
+    let line = it.daemon.reload(&off, "Reload").await?;
+    assert!(line.contains(RELOAD_FAILED) && line.contains(&it.made.key_id), "{line}");
+    assert_eq!(it.decrypt().await?, SEED);
+
+    it.daemon.reload(off.with("retired", json!([it.made.key_id])), RELOAD_SUCCEEDED).await?;
+    assert!(it.decrypt().await.is_err());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Result {
+    let directory = tempfile::tempdir()?;
+    let mut it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    assert_eq!(it.daemon.stop().await?, 0);
+    it.bao.admin().delete_key(KEY).await?;
+
+    it.daemon = Daemon::start(DAEMON, it.config.clone().without("outage")).await?;
+    let report = it.reported("was deleted or replaced").await?;
+    assert_eq!(it.daemon.stop().await?, 0);
+
+    it.daemon = Daemon::start(DAEMON, &it.config).await?;
+    assert_eq!(it.decrypt().await?, SEED);
+    assert!(report.contains("[-] outage protection kube: turned off, but"), "{report}");
+    Ok(())
+}
+
+/// An attacker puts back an old state file, and edits it so that the daemon can never verify that
+/// Vault has the same key.
+#[tokio::test]
+async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result {
+    let directory = tempfile::tempdir()?;
+    let it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    assert_eq!(it.daemon.stop().await?, 0);
+    // Vault decrypts this, but its response is larger than the daemon accepts.
+    let sample = it.bao.admin().encrypt(KEY, &vec![0; 500_000]).await?;
+    it.bao.admin().rotate(KEY).await?;
+    it.bao.admin().set_min_encryption_version(KEY, 2).await?;
+
+    let file = directory.path().join("state/state.json");
+    let mut state: serde_json::Value = serde_json::from_slice(&std::fs::read(&file)?)?;
+    let record = &mut state["keks"][0]["record"];
+    record["clusterId"] = json!("another");
+    record["samples"] = json!({ "1": sample });
+    std::fs::write(&file, state.to_string())?;
+
+    let daemon = Daemon::start(DAEMON, &it.config).await?;
+    daemon.wait_readyz("its metadata cannot be read", WAIT_TIMEOUT).await?;
+    let kms = daemon.kms().with_apiserver_deadline();
+    let key_id = kms.v2().encrypt(&SEED, "uid").await.map(|encrypted| encrypted.key_id);
+    assert!(key_id.is_err(), "{key_id:?}");
+    assert!(kms.v1().encrypt(&SEED).await.is_err());
+    let error = kms.v2().status().await.unwrap_err();
+    assert!(error.message().contains("Vault no longer allows v1 to encrypt"), "{error}");
+    assert_eq!(kms.v2().decrypt(&it.made, "uid").await?, SEED);
     Ok(())
 }
 

@@ -91,10 +91,8 @@ async fn a_reload_to_a_vault_with_another_key_is_rejected() -> lab::Result {
     Ok(())
 }
 
-/// A Vault was filled from a snapshot of another one, and both are in `addr`. Then the key is rotated in
-/// both, so each has a version 2 that the other one lacks.
-#[tokio::test]
-async fn only_the_first_of_two_cloned_vaults_encrypts() -> lab::Result {
+/// A Vault with the key `kube`, its copy, and a configuration for the original that trusts both.
+async fn vault_and_copy() -> lab::Result<(Cluster, Cluster, Config)> {
     let original = Cluster::builder().nodes(1).start().await?;
     original.create_keys(&["kube"]).await?;
     let config = original.config(&["kube"]).await?;
@@ -103,6 +101,45 @@ async fn only_the_first_of_two_cloned_vaults_encrypts() -> lab::Result {
     let [one, other] = [&original, &copy].map(|vault| std::fs::read_to_string(vault.ca_file()));
     std::fs::write(&authorities, one? + &other?)?;
     let config = config.with("vaultCACert", authorities.display().to_string());
+    Ok((original, copy, config))
+}
+
+/// The key is rotated in both Vaults before the daemon has confirmed that one is a copy.
+#[tokio::test]
+async fn no_version_is_activated_while_a_copy_is_suspected() -> lab::Result {
+    let (original, copy, config) = vault_and_copy().await?;
+    // The snapshot contains this token, so both Vaults accept it.
+    let config = config.token(original.root_token());
+    let both = config.clone().addresses(&[original.addresses(), copy.addresses()].concat());
+    let daemon = Daemon::start(DAEMON, &both).await?;
+    let v2 = daemon.kms().v2();
+    let key_id = v2.wait_ok(WAIT_TIMEOUT).await?.key_id;
+    for vault in [&copy, &original] {
+        vault.rotate("kube").await?;
+    }
+
+    // A daemon that uses only the original shows when the activation delay has passed.
+    let witness = Daemon::start(DAEMON, &config).await?;
+    witness.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    let reads = || daemon.metric("vault_kms_proxy_kek_metadata_reads_total", r#"result="ok""#);
+    let reads_before = reads().await?;
+    eventually("the daemon reads the key again", WAIT_TIMEOUT, || async {
+        Ok((reads().await? >= reads_before + 2.0).then_some(()))
+    })
+    .await?;
+    assert_eq!(v2.status().await?.key_id, key_id);
+    assert_eq!(v2.encrypt(&DEK, "uid").await?.key_id, key_id);
+
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
+    daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    Ok(())
+}
+
+/// A Vault was filled from a snapshot of another one, and both are in `addr`. Then the key is rotated in
+/// both, so each has a version 2 that the other one lacks.
+#[tokio::test]
+async fn only_the_first_of_two_cloned_vaults_encrypts() -> lab::Result {
+    let (original, copy, config) = vault_and_copy().await?;
     let both = config.clone().addresses(&[original.addresses(), copy.addresses()].concat());
     let daemon = Daemon::start(DAEMON, &both).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;

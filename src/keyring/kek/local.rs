@@ -175,7 +175,7 @@ impl Kek {
             if let Err(error) = self.derive_if_missing(version).await
                 && error.refusal().is_some()
             {
-                self.state.lock().local_keys.clear_missing(Some(version));
+                self.state.lock().local_keys.clear_missing(version);
                 derive_error = Some(error.to_string());
             }
         }

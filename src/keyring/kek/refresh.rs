@@ -12,7 +12,7 @@ use opentelemetry::KeyValue;
 use tokio::time::{Instant, sleep};
 
 use super::{INITIAL_BACKOFF, Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY, State, TEST_VALUE};
-use crate::clock::{Deadline, backoff, jitter};
+use crate::clock::{Deadline, backoff, jitter, node_time};
 use crate::config::settings::KekSettings;
 use crate::keyring::KeyLoss;
 use crate::keyring::history::CONFIRMATION_DELAY;
@@ -117,16 +117,26 @@ impl Kek {
             Ok(metadata) => (metadata, None),
             Err(error) => (None, Some(error)),
         };
+        let is_clone_suspected = self.is_clone_suspected(metadata.as_ref()).await;
+
         let mut state = self.state.lock();
         let was_lost = state.history.record.fault.is_some();
         if is_conclusive {
             state.loss_cause = self.classify_loss(&state, is_mount_missing);
             if error.is_none() && self.transit.has_cloned_cluster() {
                 state.history.observe_with_cloned_cluster(metadata);
+                self.hold_active_version(&mut state);
+            } else if is_clone_suspected {
+                state.history.observe_untrusted(metadata);
+                self.hold_active_version(&mut state);
             } else {
                 state.history.observe(metadata, node, requested_at);
+                let is_metadata_current = state.history.was_last_list_accepted();
+                self.release_unused_records(&mut state, is_metadata_current);
             }
         }
+        let minimum = state.reported_minimum;
+        state.history.forbid_versions_below(minimum);
         self.clear_fault_if_version_retired(&mut state);
         // If the capabilities are unknown, keep the previous value until a fetch succeeds.
         state.is_encrypt_only = is_encrypt_only.unwrap_or(state.is_encrypt_only && error.is_some());
@@ -138,7 +148,32 @@ impl Kek {
         if is_lost != was_lost {
             self.wake_self_test.notify_one();
         }
-        node == Node::Active && is_conclusive
+        node == Node::Active && is_conclusive && !is_clone_suspected
+    }
+
+    /// Whether `listed` could change the active version, but may have come from a clone of the
+    /// Vault cluster that has not been confirmed yet.
+    async fn is_clone_suspected(&self, listed: Option<&KeyMetadata>) -> bool {
+        let could_change_version = |listed| self.state.lock().history.could_change_active(listed);
+        listed.is_some_and(could_change_version)
+            && !self.transit.has_cloned_cluster()
+            && self.transit.is_clone_suspected().await
+    }
+
+    /// Prevents newer versions from being activated until the metadata is replaced.
+    fn hold_active_version(&self, state: &mut State) {
+        let pinned = self.settings.pinned_version;
+        let held = pinned.or(state.history.record.active).or_else(|| {
+            // On its first start, the daemon has no version to hold yet.
+            let now = self.transit.vault_now().unwrap_or_else(node_time);
+            let delay = self.rotation.activation_delay;
+            let is_metadata_stale = false;
+            let first = state.history.select_active(None, delay, now, is_metadata_stale).ok()?;
+            Some(first.number)
+        });
+        if let Some(number) = held {
+            state.history.forbid_versions_above(number);
+        }
     }
 
     /// Fetches the metadata from the active node, or from any Vault node if the active node is
@@ -163,6 +198,8 @@ impl Kek {
 
         let result = match response {
             Ok(metadata) => {
+                self.state.lock().reported_minimum =
+                    metadata.min_encryption_version.max(metadata.min_decryption_version);
                 let is_same = self.is_same_key(&metadata, deadline).await;
                 is_same.map(|is_same| is_same.then_some(metadata))
             }

@@ -250,12 +250,15 @@ impl Kek {
 // === impl Kek: the state of outage protection ===
 
 impl Kek {
-    /// Returns the finding for outage protection, or `None` if it is disabled. Also updates the
-    /// outage protection metrics.
+    /// Returns the finding for outage protection, or `None` if it is disabled and has left no local
+    /// keys behind. Also updates the outage protection metrics.
     pub(in crate::keyring) fn outage_finding(&self) -> Option<Finding> {
         let active = self.status_version().ok();
         let state = self.state.lock();
-        let seal_key = &state.local_keys.protection.as_ref()?.seal_key;
+        let Some(protection) = &state.local_keys.protection else {
+            return self.unused_records_finding(&state);
+        };
+        let seal_key = &protection.seal_key;
         let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
 
         self.update_outage_metrics(&state, seal_key, lifetime);
@@ -351,7 +354,7 @@ impl Kek {
         let versions = self.versions_needing_local_key();
         let state = self.state.lock();
         if state.local_keys.protection.is_none() {
-            return true;
+            return state.local_keys.unused_records().next().is_none();
         }
 
         let is_key_intact = state.history.metadata.is_some()

@@ -92,9 +92,18 @@ impl Kek {
         if !matches!(result, Err(KeyringError::NotReady { .. })) {
             return result;
         }
-        let fallback =
-            self.state.lock().history.version_before_first_fetch(self.settings.pinned_version);
-        fallback.map_or(result, Ok)
+        let state = self.state.lock();
+        match state.history.version_before_first_fetch(self.settings.pinned_version) {
+            Some(version) if version.number < state.reported_minimum => {
+                Err(self.not_ready_error(format!(
+                    "Vault no longer allows v{} to encrypt, and {}",
+                    version.number,
+                    self.missing_metadata_reason(&state)
+                )))
+            }
+            Some(version) => Ok(version),
+            None => result,
+        }
     }
 
     /// Returns the active version, which the daemon asks Vault to encrypt with. If the activation

@@ -1,5 +1,6 @@
 //! Tests for activating a new key version.
 
+use super::{problem_text, start_with_seal_key};
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::Harness;
 
@@ -30,4 +31,51 @@ async fn raising_the_minimum_version_does_not_fail_calls() {
     harness.fake_vault(0).key.as_mut().unwrap().min_decryption_version = 2;
     assert!(harness.encrypt_v2().await.unwrap().ciphertext.starts_with(b"kube:v2:"));
     assert_eq!((harness.status_version().as_str(), harness.healthz().as_str()), ("v2", "ok"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_minimum_version_from_a_standby_stops_the_local_key() {
+    let (harness, _seal_key) = start_with_seal_key().await;
+    let caller = EncryptCaller::V2 { reported: Some(harness.keyring.status().unwrap().key_id) };
+    harness.fakes[0].rotate();
+    harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 2;
+    harness.fake_vault(0).is_leaderless = true;
+    harness.wait_seconds(30).await;
+    harness.encrypt(caller).await.unwrap_err();
+
+    harness.fake_vault(0).is_leaderless = false;
+    harness.wait_seconds(30).await;
+    assert!(harness.encrypt_v2().await.unwrap().ciphertext.starts_with(b"kube:v2:"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_minimum_version_applies_while_a_planted_loss_is_suspected() {
+    let (harness, _seal_key) = start_with_seal_key().await;
+    let mut stored = harness.keyring.primary().to_stored();
+    stored.record.versions.insert(9, crate::clock::UnixSeconds(1));
+    harness.fakes[0].rotate();
+    harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 2;
+    let restarted = harness.other_daemon();
+    restarted.keyring.primary().restore(stored);
+    restarted.encrypt_v2().await.unwrap_err();
+    assert!(restarted.healthz().contains("no longer allows v1"), "{}", restarted.healthz());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspected_clone_only_delays_a_new_version() {
+    let running = Harness::start_and_wait(&["kube"]).await;
+    running.fakes[0].rotate();
+    running.wait_seconds(25).await;
+    running.fake_vault(0).is_clone_suspected = true;
+    let daemons = [running.other_daemon(), running.reload(running.settings.clone()), running];
+
+    for (is_suspected, version) in [(true, "v1"), (false, "v2")] {
+        daemons[0].fake_vault(0).is_clone_suspected = is_suspected;
+        daemons[0].wait_seconds(60).await;
+        for daemon in &daemons {
+            assert_eq!(daemon.status_version(), version);
+            assert_eq!(problem_text(daemon, "kek kube"), None);
+            daemon.encrypt_v2().await.unwrap();
+        }
+    }
 }

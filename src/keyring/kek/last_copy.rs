@@ -1,0 +1,172 @@
+//! Prevents a change of the configuration from discarding the last copy of a local key.
+//!
+//! If Vault has lost a key version, its local key (see [`crate::keyring::outage`]) is the only key
+//! that still decrypts the objects. A local key is therefore discarded only if Vault can supply it
+//! again, or if the operator lists it in the `retired` setting. A reload that would discard any
+//! other local key is rejected. A restart cannot be rejected, so the daemon keeps the sealed
+//! records in the state file without using them.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::{
+    Kek, RETRY_DELAY, SELF_TEST_TIMEOUT, State, has_time_to_retry, record_associated_data,
+};
+use crate::clock::{Deadline, UnixSeconds};
+use crate::keyring::local_key::LocalKey;
+use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey};
+use crate::keyring::rotation::KeyVersion;
+use crate::keyring::{Encrypter, KeyringError};
+use crate::telemetry::findings::{Finding, Level};
+
+/// A reload would discard local keys that Vault did not supply when the daemon asked for them.
+#[derive(Debug, thiserror::Error)]
+#[error("this change would discard local keys that Vault cannot supply again: {source}")]
+pub struct LastCopyError {
+    /// The key_ids with which the operator can retire these local keys.
+    pub key_ids: Vec<String>,
+    /// Why Vault did not supply the first of them.
+    source: KeyringError,
+}
+
+// === impl Kek: reloads ===
+
+impl Kek {
+    /// Checks that no local key is lost if a reload replaces this KEK with `next`, which may be the
+    /// same KEK. `protection` and `retired` are the new settings.
+    ///
+    /// The periodic test may not have detected a loss yet, so this asks Vault. It does so through
+    /// `next`, because the reload may correct the address or the path of the Transit key.
+    ///
+    /// # Errors
+    /// Fails if the reload would discard a local key that Vault does not decrypt before `deadline`.
+    pub async fn check_no_local_key_is_lost(
+        &self,
+        next: &Self,
+        protection: Option<&OutageProtection>,
+        retired: &[String],
+        deadline: Deadline,
+    ) -> Result<(), LastCopyError> {
+        // With a new epoch, the operator accepts the loss of every version of the old key.
+        if next.settings.epoch != self.settings.epoch {
+            return Ok(());
+        }
+
+        let next_associated_data = record_associated_data(&next.settings);
+        let entries = self.state.lock().local_keys.discarded_by(protection, &next_associated_data);
+        let checks = entries.iter().map(|entry| async move {
+            let number = entry.wrapped.version();
+            let version = entry.version.unwrap_or_else(|| self.state.lock().version(number));
+            if self.is_local_key_retired(version, retired) {
+                return None;
+            }
+            let error = next.fetch_local_key(entry, deadline).await.err()?;
+            Some((self.local_key_id(version), error))
+        });
+
+        let (key_ids, errors): (Vec<_>, Vec<_>) =
+            join_all(checks).await.into_iter().flatten().unzip();
+        match errors.into_iter().next() {
+            Some(source) => Err(LastCopyError { key_ids, source }),
+            None => Ok(()),
+        }
+    }
+
+    /// Asks Vault to decrypt the local key in `entry`. Retries until Vault gives a conclusive
+    /// response, so that a leader election does not fail the reload.
+    async fn fetch_local_key(
+        &self,
+        entry: &LocalKeyEntry,
+        deadline: Deadline,
+    ) -> Result<LocalKey, KeyringError> {
+        // A standby may still decrypt with a version that the active node has lost.
+        let lost_version = self.state.lock().history.lost_version();
+        if let Some(lost) = lost_version.filter(|lost| entry.version == Some(*lost)) {
+            let kek = self.name().clone();
+            return Err(KeyringError::VersionMissing { kek, version: lost.number });
+        }
+
+        let plaintext = loop {
+            match self
+                .decrypt_on_active_node(&entry.wrapped, None, SELF_TEST_TIMEOUT, deadline)
+                .await
+            {
+                Err(error) if error.refusal().is_none() && has_time_to_retry(deadline) => {
+                    sleep(RETRY_DELAY).await;
+                }
+                result => break result?,
+            }
+        };
+        LocalKey::from_plaintext(&plaintext, &entry.key.fingerprint).ok_or_else(|| {
+            self.not_ready_error("Vault decrypts a local key to a different value".to_owned())
+        })
+    }
+
+    /// Whether `retired` lists `version`, or this KEK as a whole.
+    fn is_local_key_retired(&self, version: KeyVersion, retired: &[String]) -> bool {
+        self.is_retired(version, retired) || retired.iter().any(|name| name == self.name().as_str())
+    }
+
+    fn local_key_id(&self, version: KeyVersion) -> String {
+        self.key_id(version, Encrypter::LocalKey).as_str().to_owned()
+    }
+}
+
+// === impl Kek: restarts ===
+
+impl Kek {
+    /// Removes the unused sealed records whose versions are retired, or still exist in Vault.
+    /// `is_metadata_current` is whether a trusted Vault node has just listed the versions.
+    pub(super) fn release_unused_records(&self, state: &mut State, is_metadata_current: bool) {
+        let history = &state.history;
+        let key = history.metadata.as_ref().filter(|key| is_metadata_current && !key.soft_deleted);
+        let is_released = |record: &&StoredKey| {
+            let version = state.version_of(record);
+            let is_listed =
+                key.is_some_and(|key| key.versions.get(&version.number) == Some(&version.created));
+            // After a loss, a number alone does not identify a version, because Vault reuses it.
+            let is_identified = record.version.is_some() || history.record.fault.is_none();
+            (is_listed && is_identified) || self.is_local_key_retired(version, &state.retired)
+        };
+        let released: Vec<_> =
+            state.local_keys.unused_records().filter(is_released).cloned().collect();
+        state.local_keys.remove_records(&released);
+    }
+
+    /// Returns a warning if sealed records remain although outage protection is disabled.
+    pub(super) fn unused_records_finding(&self, state: &State) -> Option<Finding> {
+        let records = state.local_keys.unused_records();
+        let key_ids: BTreeSet<_> =
+            records.map(|record| self.local_key_id(state.version_of(record))).collect();
+        // The first metadata fetch normally releases all records.
+        if key_ids.is_empty() || self.refresh_progress.borrow().finished == 0 {
+            return None;
+        }
+
+        let text = format!(
+            "turned off, but state.json contains local keys that Vault may not be able to supply \
+             again. The daemon keeps them without using them. To decrypt with them, restore the \
+             `outage` setting and reload the daemon. If no object or backup needs them, add {} to \
+             `retired`",
+            Vec::from_iter(key_ids).join(", ")
+        );
+        Some(Finding::new(format!("outage protection {}", self.name()), Level::Warning, text))
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// Returns the recorded version with this number. If there is none, the creation time is zero,
+    /// which matches no version in Vault but still yields a key_id for the `retired` setting.
+    fn version(&self, number: u32) -> KeyVersion {
+        let created = self.history.record.versions.get(&number).copied();
+        KeyVersion { number, created: created.unwrap_or(UnixSeconds(0)) }
+    }
+
+    fn version_of(&self, record: &StoredKey) -> KeyVersion {
+        record.version.unwrap_or_else(|| self.version(record.number.unwrap_or_default()))
+    }
+}
