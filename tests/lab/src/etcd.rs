@@ -24,6 +24,19 @@ pub struct Etcd {
     directory: tempfile::TempDir,
 }
 
+/// Options for [`Etcd::start_with`].
+#[derive(Debug, Clone, Copy)]
+pub struct EtcdOptions {
+    /// Runs [etcd 3.6](install::etcd_3_6) instead of [`install::etcd`], which may be as old as 3.4.
+    pub version_3_6: bool,
+    /// Enables TLS and requires client certificates.
+    pub tls: bool,
+    /// The size limit of the database, in bytes.
+    pub quota: u64,
+    /// Serves only gRPC on the client port, as on k3s and RKE2. Requires `version_3_6`.
+    pub separate_http_port: bool,
+}
+
 /// The files and the authority that a TLS client needs.
 #[derive(Debug)]
 struct Tls {
@@ -37,23 +50,24 @@ struct Tls {
 impl Etcd {
     /// Starts an etcd without TLS.
     pub async fn start() -> Result<Self> {
-        Self::start_with(false, 2 << 30).await
+        Self::start_with(EtcdOptions::default()).await
     }
 
     /// Starts an etcd without TLS, and limits its database to `quota` bytes.
     pub async fn start_with_quota(quota: u64) -> Result<Self> {
-        Self::start_with(false, quota).await
+        Self::start_with(EtcdOptions { quota, ..EtcdOptions::default() }).await
     }
 
     /// Starts an etcd with TLS that requires client certificates, as on a control plane.
     pub async fn start_with_tls() -> Result<Self> {
-        Self::start_with(true, 2 << 30).await
+        Self::start_with(EtcdOptions { tls: true, ..EtcdOptions::default() }).await
     }
 
-    async fn start_with(with_tls: bool, quota: u64) -> Result<Self> {
+    /// Starts an etcd with these options.
+    pub async fn start_with(options: EtcdOptions) -> Result<Self> {
         let mut tries = 3;
         loop {
-            match Self::try_start(with_tls, quota).await {
+            match Self::try_start(options).await {
                 Err(error) if tries > 1 && error.to_string().contains("address already in use") => {
                     tries -= 1;
                 }
@@ -62,8 +76,10 @@ impl Etcd {
         }
     }
 
-    async fn try_start(with_tls: bool, quota: u64) -> Result<Self> {
-        let program = tokio::task::spawn_blocking(install::etcd).await??;
+    async fn try_start(options: EtcdOptions) -> Result<Self> {
+        let EtcdOptions { version_3_6, tls: with_tls, quota, separate_http_port } = options;
+        let find_program = if version_3_6 { install::etcd_3_6 } else { install::etcd };
+        let program = tokio::task::spawn_blocking(find_program).await??;
         let directory = storage_directory("lab-etcd-")?;
         let tls = if with_tls { Some(Tls::make(directory.path())?) } else { None };
         let client_port = free_port()?;
@@ -80,6 +96,9 @@ impl Etcd {
         command.arg(format!("--initial-advertise-peer-urls={peer}"));
         command.arg(format!("--initial-cluster=default={peer}"));
         command.arg(format!("--quota-backend-bytes={quota}"));
+        if separate_http_port {
+            command.arg(format!("--listen-client-http-urls={scheme}://127.0.0.1:{}", free_port()?));
+        }
         // The JSON gateway would present the server certificate as a client certificate, which
         // fails.
         command.arg("--enable-grpc-gateway=false");
@@ -151,6 +170,14 @@ impl Etcd {
     /// Kills the process (SIGKILL).
     pub fn kill(&self) {
         self.process.kill();
+    }
+}
+
+// === impl EtcdOptions ===
+
+impl Default for EtcdOptions {
+    fn default() -> Self {
+        Self { version_3_6: false, tls: false, quota: 2 << 30, separate_http_port: false }
     }
 }
 

@@ -335,6 +335,13 @@ pub fn build_kube_apiserver(version: &str) -> Result<PathBuf> {
     Ok(built.join("kube-apiserver"))
 }
 
+/// Returns etcd 3.6, which neither Debian nor conda-forge has. The first use builds it, which is not
+/// possible inside a test's network namespace.
+pub fn etcd_3_6() -> Result<PathBuf> {
+    let directory = build_etcd().context("run `cargo run --bin lab -- install etcd-3.6`")?;
+    Ok(directory.join("etcd"))
+}
+
 /// Builds the etcd and etcdctl of a control plane, because Debian's are too old for kubeadm.
 fn build_etcd() -> Result<PathBuf> {
     let version = ETCD_OF_KUBEADM;

@@ -54,6 +54,8 @@ pub struct Kubernetes {
     program: PathBuf,
     network: Network,
     etcd: String,
+    /// The flags that every kube-apiserver has in addition to [`FLAGS`].
+    flags: Vec<String>,
     http: reqwest::Client,
     /// The number after [`CHANGE`].
     change: AtomicUsize,
@@ -99,9 +101,20 @@ impl Kubernetes {
     /// Starts kube-apiservers with one EncryptionConfiguration. The caller must run in a network
     /// namespace; see [`crate::network`].
     pub async fn start(etcd: &Etcd, count: usize, encryption: &str) -> Result<Self> {
+        Self::start_with_flags(etcd, count, encryption, &[]).await
+    }
+
+    /// Like [`Kubernetes::start`], with additional flags that also apply after a restart.
+    pub async fn start_with_flags(
+        etcd: &Etcd,
+        count: usize,
+        encryption: &str,
+        flags: &[&str],
+    ) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::kube_apiserver).await??;
         let program = program.context("there is no kube-apiserver")?;
-        let kubernetes = Self::launch(program, Network::Namespace, etcd, count, encryption).await?;
+        let kubernetes =
+            Self::launch(program, Network::Namespace, etcd, count, encryption, flags).await?;
         kubernetes.wait_listed(count).await?;
         Ok(kubernetes)
     }
@@ -110,7 +123,7 @@ impl Kubernetes {
     /// server is not listed in the `kubernetes` EndpointSlice.
     pub async fn start_on_loopback(program: &Path, etcd: &Etcd, encryption: &str) -> Result<Self> {
         let program = std::path::absolute(program)?;
-        Self::launch(program, Network::Loopback(free_port()?), etcd, 1, encryption).await
+        Self::launch(program, Network::Loopback(free_port()?), etcd, 1, encryption, &[]).await
     }
 
     async fn launch(
@@ -119,6 +132,32 @@ impl Kubernetes {
         etcd: &Etcd,
         count: usize,
         encryption: &str,
+        flags: &[&str],
+    ) -> Result<Self> {
+        let kubernetes = Self::prepare(program, network, etcd, count, flags)?;
+        for n in 0..count {
+            replace_file(&kubernetes.file(n, "encryption.yaml"), &kubernetes.numbered(encryption))?;
+            kubernetes.spawn(n, &[])?;
+        }
+        for n in 0..count {
+            kubernetes.wait_ready(n).await?;
+        }
+        Ok(kubernetes)
+    }
+
+    /// Prepares kube-apiservers that the caller starts with [`Kubernetes::spawn_command`].
+    pub(crate) fn stopped(etcd: &Etcd, count: usize, flags: &[&str]) -> Result<Self> {
+        let program = install::kube_apiserver()?.context("there is no kube-apiserver")?;
+        Self::prepare(program, Network::Namespace, etcd, count, flags)
+    }
+
+    /// Creates the directories, the certificates and the kubeconfig.
+    fn prepare(
+        program: PathBuf,
+        network: Network,
+        etcd: &Etcd,
+        count: usize,
+        flags: &[&str],
     ) -> Result<Self> {
         let directory = temporary_directory("kube-apiserver-")?;
         let key = KeyPair::generate()?;
@@ -160,14 +199,10 @@ impl Kubernetes {
         let etcd = etcd.endpoint().to_owned();
         let servers = (0..count).map(|_| Mutex::default()).collect();
         let change = AtomicUsize::default();
-        let kubernetes = Self { program, network, etcd, http, change, servers, directory };
+        let flags = flags.iter().map(ToString::to_string).collect();
+        let kubernetes = Self { program, network, etcd, flags, http, change, servers, directory };
         for n in 0..count {
             std::fs::create_dir(kubernetes.file(n, ""))?;
-            replace_file(&kubernetes.file(n, "encryption.yaml"), &kubernetes.numbered(encryption))?;
-            kubernetes.spawn(n, &[])?;
-        }
-        for n in 0..count {
-            kubernetes.wait_ready(n).await?;
         }
         Ok(kubernetes)
     }
@@ -190,12 +225,30 @@ impl Kubernetes {
 
     /// Like [`Kubernetes::restart`], but does not wait until it is ready.
     pub fn spawn(&self, n: usize, flags: &[String]) -> Result {
-        self.stop(n);
         let mut command = self.network.command(&self.program, n);
-        command.args(FLAGS).arg(format!("--etcd-servers={}", self.etcd)).args(flags);
+        command.args(self.flags(n)).args(flags);
+        self.spawn_command(n, command)
+    }
+
+    /// The kube-apiserver binary.
+    pub(crate) fn program(&self) -> &Path {
+        &self.program
+    }
+
+    /// The flags with which a kube-apiserver starts by default.
+    pub(crate) fn flags(&self, n: usize) -> Vec<String> {
+        let mut flags: Vec<_> = FLAGS.iter().map(ToString::to_string).collect();
+        flags.push(format!("--etcd-servers={}", self.etcd));
         let ip = self.network.ip(n);
-        command.args(["advertise", "bind"].map(|what| format!("--{what}-address={ip}")));
-        command.arg(format!("--secure-port={}", self.network.port()));
+        flags.extend(["advertise", "bind"].map(|what| format!("--{what}-address={ip}")));
+        flags.push(format!("--secure-port={}", self.network.port()));
+        flags.extend_from_slice(&self.flags);
+        flags
+    }
+
+    /// Replaces a kube-apiserver with the one that `command` starts.
+    pub(crate) fn spawn_command(&self, n: usize, mut command: Command) -> Result {
+        self.stop(n);
         command.current_dir(self.file(n, ""));
         let process = Process::spawn("kube-apiserver", command, &self.file(n, "log"))?;
         *self.process(n) = Some(process);

@@ -18,6 +18,7 @@
 //! | fault injection under load | [`chaos`] |
 //! | a control plane with modeled kube-apiservers | [`ControlPlane`] |
 //! | sequences of faults that could lose Secrets | [`sequences`] |
+//! | sequences of operator commands that could do harm | [`robustness`] |
 //! | migrations to another key, version, Vault, API or plugin | [`migration`], [`OtherPlugin`] |
 //! | a model of how kube-apiserver uses a KMS plugin | [`apiserver`] |
 //! | real kube-apiservers | [`Kubernetes`], [`with_kubernetes`] |
@@ -59,7 +60,9 @@ pub mod otlp;
 mod port;
 mod process;
 mod prometheus;
+mod random;
 mod reverse_proxy;
+pub mod robustness;
 pub mod sequences;
 mod testbed;
 mod tls;
@@ -76,7 +79,7 @@ pub use self::daemon::{
 };
 pub use self::dev::DevNode;
 pub use self::error::{Context, Error, Result};
-pub use self::etcd::{Etcd, EtcdClient};
+pub use self::etcd::{Etcd, EtcdClient, EtcdOptions};
 pub use self::fake::{FakeResponse, FakeVault};
 pub use self::fault::{FaultProxy, Flow, Gate};
 pub use self::gateway::{Filter, Gateway};

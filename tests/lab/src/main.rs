@@ -28,6 +28,7 @@ Examples:
   cargo run --bin lab -- demo       encrypt a Secret, rotate the key, and survive a Vault outage
   cargo run --bin lab -- chaos      inject faults under load and measure their effect
   cargo run --bin lab -- sequences  search for ways to lose objects, with random faults
+  cargo run --bin lab -- robustness search for ways in which the operator commands do harm
   cargo run --bin lab -- migrate    run every key and plugin migration, and print the commands
   cargo run --bin lab -- install    download the servers, and build kube-apiserver
   cargo run --bin lab -- cluster    run a three-node cluster until Ctrl-C
@@ -100,6 +101,26 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         daemon: Option<PathBuf>,
     },
+    /// Runs random sequences of operator commands and faults on random clusters, and checks that no
+    /// command does harm or reports a false success.
+    ///
+    /// Each sequence has its own OpenBao, etcd and two kube-apiservers, and takes a few minutes. The
+    /// exit code is 0 if no sequence violated an invariant.
+    Robustness {
+        /// How long to start new sequences, in minutes. With 0, only the sequence for --seed runs,
+        /// and the output of every command is shown.
+        #[arg(long, value_name = "N", default_value_t = 30)]
+        minutes: u64,
+        /// The seed of the first sequence. Each later sequence increments it.
+        #[arg(long, value_name = "N", default_value_t = 1)]
+        seed: u64,
+        /// The number of sequences that run at the same time.
+        #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..))]
+        jobs: u8,
+        /// Use this daemon binary instead of building one with Cargo.
+        #[arg(long, value_name = "FILE")]
+        daemon: Option<PathBuf>,
+    },
     /// Runs every key and plugin migration with a real etcd and concurrent calls, and prints
     /// the commands and their output.
     ///
@@ -163,6 +184,8 @@ enum Component {
     Openbao,
     Grpcio,
     Etcd,
+    #[value(name = "etcd-3.6")]
+    Etcd36,
     Prometheus,
     Promtool,
     Faketime,
@@ -207,6 +230,11 @@ async fn main() -> ExitCode {
                 let daemon = find_daemon(daemon).await?;
                 let time = Duration::from_secs(60 * minutes);
                 Box::pin(lab::sequences::run(&daemon, &cluster, seed, time)).await
+            }
+            Command::Robustness { minutes, seed, jobs, daemon } => {
+                let daemon = std::path::absolute(find_daemon(daemon).await?)?;
+                let time = Duration::from_secs(60 * minutes);
+                Box::pin(lab::robustness::run(&daemon, seed, time, jobs.into())).await
             }
             Command::Migrate { kind, daemon } => Box::pin(migrate(kind, daemon)).await,
             Command::Matrix { only, daemon } => {
@@ -275,6 +303,7 @@ fn install(components: &[Component]) -> lab::Result {
             Component::Openbao => install::bao(),
             Component::Grpcio => install::grpcio(),
             Component::Etcd => install::etcd(),
+            Component::Etcd36 => install::etcd_3_6(),
             Component::Prometheus => install::prometheus(),
             Component::Promtool => install::promtool(),
             Component::Faketime => install::faketime(),

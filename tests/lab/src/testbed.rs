@@ -75,12 +75,25 @@ impl Testbed {
         apiservers: usize,
         entries: &str,
     ) -> Result<Self> {
+        Self::start_with_flags(etcd, binary, apiservers, entries, &[]).await
+    }
+
+    /// Like [`Testbed::start_on`], with additional flags for the kube-apiservers. [`Testbed::stored`]
+    /// and [`Testbed::outdated`] only support the default `--etcd-prefix`.
+    pub async fn start_with_flags(
+        etcd: Etcd,
+        binary: impl Into<PathBuf>,
+        apiservers: usize,
+        entries: &str,
+        flags: &[&str],
+    ) -> Result<Self> {
         let bao = DevNode::start().await?;
         bao.create_keys(&[KEY]).await?;
         let daemon = Daemon::start(binary, bao.config(&[KEY]).await?).await?;
         daemon.wait_ready(WAIT_TIMEOUT).await?;
         let encryption = encryption_config(entries, daemon.socket());
-        let kubernetes = Kubernetes::start(&etcd, apiservers, &encryption).await?;
+        let kubernetes =
+            Kubernetes::start_with_flags(&etcd, apiservers, &encryption, flags).await?;
         let admin = daemon.admin_url().await?.replace("http://", "");
         let bed = Self { kubernetes, daemon, bao, etcd, admin };
         bed.define_resources().await?;

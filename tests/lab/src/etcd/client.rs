@@ -3,10 +3,11 @@
 use tonic::transport::Channel;
 
 use crate::proto::etcd::kv_client::KvClient;
+use crate::proto::etcd::maintenance_client::MaintenanceClient;
 use crate::proto::etcd::request_op::Request;
 use crate::proto::etcd::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    TxnRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, StatusRequest, StatusResponse, TxnRequest,
 };
 use crate::{Context, Result};
 
@@ -15,13 +16,13 @@ const MAX_TXN_OPERATIONS: usize = 128;
 
 /// A client of the lab's etcd.
 #[derive(Debug, Clone)]
-pub struct EtcdClient(KvClient<Channel>);
+pub struct EtcdClient(Channel);
 
 // === impl EtcdClient ===
 
 impl EtcdClient {
     pub(super) fn new(channel: Channel) -> Self {
-        Self(KvClient::new(channel))
+        Self(channel)
     }
 
     /// Reads a value.
@@ -32,13 +33,21 @@ impl EtcdClient {
 
     /// Lists all keys that start with `prefix`, which must not be empty or end with 0xff.
     pub async fn keys(&self, prefix: &str) -> Result<Vec<String>> {
+        let keys = self.list(prefix, true).await?.into_iter();
+        keys.map(|kv| Ok(String::from_utf8(kv.key)?)).collect()
+    }
+
+    /// Like [`EtcdClient::keys`], with the values.
+    pub async fn entries(&self, prefix: &str) -> Result<Vec<KeyValue>> {
+        self.list(prefix, false).await
+    }
+
+    async fn list(&self, prefix: &str, keys_only: bool) -> Result<Vec<KeyValue>> {
         let mut end = prefix.as_bytes().to_vec();
         *end.last_mut().context("an empty prefix")? += 1;
         let key = prefix.into();
-        let keys_only = true;
         let request = RangeRequest { key, range_end: end, keys_only, ..Default::default() };
-        let keys = self.range(request).await?.kvs.into_iter();
-        keys.map(|kv| Ok(String::from_utf8(kv.key)?)).collect()
+        Ok(self.range(request).await?.kvs)
     }
 
     /// Writes many values, in large transactions.
@@ -46,7 +55,7 @@ impl EtcdClient {
         for some in values.chunks(MAX_TXN_OPERATIONS) {
             let success = some.iter().map(|(key, value)| put(key, value)).collect();
             let request = TxnRequest { success };
-            self.0.clone().txn(request).await.context("etcd's Txn")?;
+            self.kv().txn(request).await.context("etcd's Txn")?;
         }
         Ok(())
     }
@@ -56,7 +65,7 @@ impl EtcdClient {
         let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: key.into() });
         let success = vec![RequestOp { request: Some(delete) }];
         let request = TxnRequest { success };
-        self.0.clone().txn(request).await.context("etcd's Txn")?;
+        self.kv().txn(request).await.context("etcd's Txn")?;
         Ok(())
     }
 
@@ -69,12 +78,29 @@ impl EtcdClient {
     /// Compacts the history up to `revision`, as kube-apiserver does every five minutes.
     pub async fn compact(&self, revision: i64) -> Result {
         let request = CompactionRequest { revision, physical: true };
-        self.0.clone().compact(request).await.context("etcd's Compact")?;
+        self.kv().compact(request).await.context("etcd's Compact")?;
         Ok(())
     }
 
+    /// The size of the database, and the active alarms.
+    pub async fn status(&self) -> Result<StatusResponse> {
+        let mut client = MaintenanceClient::new(self.0.clone());
+        Ok(client.status(StatusRequest {}).await.context("etcd's Status")?.into_inner())
+    }
+
+    /// Shrinks the database file to the size in use.
+    pub async fn defragment(&self) -> Result {
+        let mut client = MaintenanceClient::new(self.0.clone());
+        client.defragment(DefragmentRequest {}).await.context("etcd's Defragment")?;
+        Ok(())
+    }
+
+    fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.0.clone())
+    }
+
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
-        let mut client = self.0.clone().max_decoding_message_size(256 << 20);
+        let mut client = self.kv().max_decoding_message_size(256 << 20);
         Ok(client.range(request).await.context("etcd's Range")?.into_inner())
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::random::Random;
+
 /// The number of control plane nodes.
 pub(super) const NODES: usize = 3;
 
@@ -110,9 +112,6 @@ pub(super) struct World {
     /// How often `keyNames` was changed.
     key_changes: usize,
 }
-
-/// A seeded generator (SplitMix64).
-struct Random(u64);
 
 /// Generates a random sequence of 8 to 25 steps, each with the delay that follows it. With an even
 /// seed, all daemons begin with outage protection.
@@ -256,19 +255,6 @@ impl World {
 // === impl Random ===
 
 impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut next = self.0;
-        next = (next ^ (next >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        next = (next ^ (next >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        next ^ (next >> 31)
-    }
-
-    /// A number below `limit`.
-    fn below(&mut self, limit: usize) -> usize {
-        usize::try_from(self.next() % limit as u64).unwrap_or_default()
-    }
-
     /// Picks a random step that is possible in `world`. `favorites` has one bit for each kind of
     /// step: a sequence that repeats a few kinds of step explores them more deeply.
     fn step(&mut self, favorites: u64, world: &World) -> Step {
