@@ -1,9 +1,8 @@
 //! The command-line interface. Each subcommand has a module that converts its arguments into
 //! options, calls the library, and maps the outcome to output and an exit code.
 //!
-//! The exit code is 0 on success, 1 if the command failed or found a problem, and 64 (`EX_USAGE`)
-//! if the command line or configuration is invalid. Some commands also use 2 and 3, as described in
-//! their help.
+//! Each exit code has the same meaning for all commands. 0 is success, with no check skipped. 1
+//! means that the command failed, or could not make a check. The other codes are constants below.
 //!
 //! Commands return `Result<ExitCode, ExitCode>` so that they can exit early with `?`. An `Err`
 //! means that the error has already been printed.
@@ -33,6 +32,14 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 
+/// The exit code when a command has found a problem that needs attention, such as drift, a failed
+/// check or an unfinished rollout. It takes precedence over 1 for a check that could not be made.
+const EXIT_NEEDS_ATTENTION: u8 = 2;
+
+/// The exit code when a command deliberately did nothing: it only previewed changes, or it does not
+/// apply to this node.
+const EXIT_NOTHING_DONE: u8 = 3;
+
 /// The exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
 
@@ -53,7 +60,7 @@ const WORKER_THREADS: usize = 4;
         vault-kms-proxy check --online\n  \
         vault-kms-proxy enable\n\
         Also accepts the flags of Oracle's plugin: -socketFile PATH -vaultConfig FILE\n\
-        Exit codes: 0 success, 1 failure, 64 invalid command line or configuration.\n\
+        Exit codes: 0 success, 1 error, 2 problem found, 3 nothing done, 64 bad usage.\n\
         The pages that messages refer to are in /usr/share/doc/vault-kms-proxy."
 )]
 struct Arguments {

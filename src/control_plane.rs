@@ -4,8 +4,8 @@
 //! This module gathers facts and provides the API clients. The commands decide what to change.
 //! `ARCHITECTURE.md` lists the source of each fact.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use self::daemon::DaemonError;
 use self::expected::ExpectationError;
@@ -34,8 +34,10 @@ pub(crate) mod node;
 pub(crate) mod paths;
 pub(crate) mod process;
 pub(crate) mod progress;
+pub(crate) mod readability;
 pub(crate) mod resource;
 pub(crate) mod scan;
+pub(crate) mod webhooks;
 
 /// The oldest supported minor version of Kubernetes (1.34). Earlier kube-apiservers do not report
 /// the hash of the EncryptionConfiguration that they have loaded.
@@ -68,6 +70,11 @@ pub(crate) enum Error {
          --encryption-provider-config flag points to, or copy it from another control plane node"
     )]
     MissingFile(PathBuf),
+    #[error(
+        "cannot tell which EncryptionConfiguration kube-apiserver uses, because its flags cannot \
+         be read. Pass the file with --file"
+    )]
+    UnknownFile,
     #[error("{path}: {source}")]
     InvalidFile { path: PathBuf, source: ParseError },
     #[error("{path}: {source}")]
@@ -87,6 +94,27 @@ pub(crate) enum Error {
     Etcd(#[from] EtcdError),
     #[error(transparent)]
     Daemon(#[from] DaemonError),
+}
+
+/// Reads a text file. Returns `None` only if the file does not exist.
+pub(crate) fn read_optional(path: impl AsRef<Path>) -> Result<Option<String>, Error> {
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(Error::at(path)),
+    }
+}
+
+/// Returns the sorted paths in a directory, or none if there is no directory at `path`.
+pub(crate) fn list_directory(path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    let entries = match fs::read_dir(&path) {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(Vec::new()),
+        result => result.map_err(Error::at(&path))?,
+    };
+    let listing: io::Result<Vec<_>> = entries.map(|entry| Ok(entry?.path())).collect();
+    let mut paths = listing.map_err(Error::at(path))?;
+    paths.sort();
+    Ok(paths)
 }
 
 // === impl Clients ===

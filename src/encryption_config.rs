@@ -103,11 +103,34 @@ impl EncryptionConfig {
     /// Returns the index of the entry that applies to `resource`, such as `deployments.apps`. An
     /// exact name takes precedence over a group wildcard, which takes precedence over `*.*`.
     pub(crate) fn entry_index(&self, resource: &str) -> Option<usize> {
+        self.matching_entries(resource).first().copied()
+    }
+
+    /// Returns the indexes of the entries that have the most specific match for `resource`. If
+    /// there are several, kube-apiserver concatenates their providers.
+    fn matching_entries(&self, resource: &str) -> Vec<usize> {
         let (name, group) = split_group(resource);
-        [(name, group), ("*", group), ("*", "*")].into_iter().find_map(|pattern| {
-            let matches = |name: &String| split_group(name) == pattern;
-            self.entries.iter().position(|entry| entry.resources.iter().any(matches))
-        })
+        for pattern in [(name, group), ("*", group), ("*", "*")] {
+            let matches = |index: &usize| {
+                self.entries[*index].resources.iter().any(|name| split_group(name) == pattern)
+            };
+            let indexes: Vec<_> = (0..self.entries.len()).filter(matches).collect();
+            if !indexes.is_empty() {
+                return indexes;
+            }
+        }
+        Vec::new()
+    }
+
+    /// Whether kube-apiserver has a provider for the values of `resource` that begin with `prefix`
+    /// (see [`Provider::prefixes`]). A resource without an entry has only `identity`.
+    pub(crate) fn can_read(&self, resource: &str, prefix: &str) -> bool {
+        let indexes = self.matching_entries(resource);
+        if indexes.is_empty() {
+            return prefix.is_empty();
+        }
+        let providers = indexes.iter().flat_map(|index| &self.entries[*index].providers);
+        providers.flat_map(Provider::prefixes).any(|known| known == prefix)
     }
 
     /// Returns the entry that applies to `resource`. See [`Self::entry_index`].

@@ -1,8 +1,8 @@
 //! A read-only client for etcd's v3 API. It also works with kine, the default datastore of k3s,
 //! which serves that API from an SQL database.
 //!
-//! The client implements only the `Range` and `MemberList` calls, so it cannot change what
-//! kube-apiserver has stored. Like kube-apiserver, it authenticates with a client certificate.
+//! The client implements only the `Range`, `MemberList` and `Status` calls, so it cannot change
+//! what kube-apiserver has stored. Like kube-apiserver, it authenticates with a client certificate.
 //! Usernames and passwords are not supported.
 
 use std::fmt;
@@ -29,6 +29,23 @@ pub struct EtcdSettings {
     pub endpoints: Vec<Endpoint>,
     /// The CA that signed the members' certificates, and the client certificate.
     pub tls: TlsSettings,
+    /// The keys of the Kubernetes cluster. The client may have no permission to read others.
+    pub prefix: KeyPrefix,
+}
+
+/// kube-apiserver's `--etcd-prefix`, with a slash at both ends. The default is `/registry/`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyPrefix(String);
+
+/// The size of one member's database, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DatabaseSize {
+    /// The size of the file, which etcd compares with its quota.
+    pub file: u64,
+    /// The size of the file without its free pages.
+    pub in_use: u64,
+    /// The quota, or `u64::MAX` if it is disabled. `None` if the member does not report it.
+    pub quota: Option<u64>,
 }
 
 /// An etcd revision. Every write creates a new one.
@@ -78,6 +95,39 @@ pub struct Entry {
     pub value: Bytes,
     /// The revision at which the key was last modified.
     pub mod_revision: Revision,
+}
+
+// === impl KeyPrefix ===
+
+impl KeyPrefix {
+    /// Normalizes the value of the flag as kube-apiserver does, with Go's `path.Join("/", flag)`.
+    pub fn new(flag: &str) -> Self {
+        let mut segments = Vec::new();
+        for segment in flag.split('/') {
+            match segment {
+                "" | "." => {}
+                ".." => drop(segments.pop()),
+                _ => segments.push(format!("{segment}/")),
+            }
+        }
+        Self(format!("/{}", segments.concat()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Default for KeyPrefix {
+    fn default() -> Self {
+        Self::new("/registry")
+    }
+}
+
+impl fmt::Display for KeyPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
 }
 
 // === impl Revision ===
@@ -130,6 +180,14 @@ mod tests {
         assert_eq!(range_end(b"a\xff\xff"), b"b");
         assert_eq!(range_end(b"\xff"), [0]);
         assert_eq!(range_end(b""), [0]);
+    }
+
+    #[test]
+    fn a_prefix_is_normalized() {
+        for flag in ["/prod/registry", "prod/registry/", "//prod/./old/../registry"] {
+            assert_eq!(KeyPrefix::new(flag).as_str(), "/prod/registry/", "{flag}");
+        }
+        assert_eq!(KeyPrefix::new("/").as_str(), "/");
     }
 
     #[test]

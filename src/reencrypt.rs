@@ -3,27 +3,33 @@
 //!
 //! An object is *stale* if it is not stored with the provider and key that the
 //! EncryptionConfiguration and the daemon currently select. *Drift* is any way in which the control
-//! plane differs from its intended encryption setup; see [`drift`].
+//! plane differs from its intended encryption setup; see [`Drift`].
 //!
-//! This command never changes any configuration. The re-encryption logic is in [`engine`].
+//! This command never changes any configuration, and never decrypts an object. The re-encryption
+//! logic is in [`engine`].
 
 use std::time::Duration;
 
 use self::engine::{Engine, Job, Limits, Scope};
+use self::permissions::Permissions;
 use crate::clock::{UnixSeconds, node_time};
 use crate::config::settings::Settings;
-use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
+use crate::control_plane::drift::{ClusterFacts, Drift, DriftCheck};
 use crate::control_plane::inventory::Inventory;
 use crate::control_plane::node::{ConfigFile, Node, is_daemon};
 use crate::control_plane::progress::Progress;
-use crate::control_plane::{self, Clients, Location, MIN_MINOR_VERSION, daemon, k3s, lock, scan};
-use crate::encryption_config::{SECRETS, hash, header};
+use crate::control_plane::{
+    self, Clients, Location, MIN_MINOR_VERSION, daemon, expected, k3s, lock, scan,
+};
+use crate::encryption_config::{hash, header};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::scan_report::{Baseline, ScanReport};
 
 pub(crate) mod engine;
-mod pass;
+pub(crate) mod pass;
+pub(crate) mod permissions;
 mod readiness;
+mod space;
 
 /// The interval between full scans of etcd when nothing has changed.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
@@ -37,6 +43,8 @@ pub(crate) struct Options<'a> {
     /// The resources to re-encrypt. An empty list means every resource in the
     /// EncryptionConfiguration. The result of a run is only saved if the list is empty.
     pub(crate) resources: Vec<String>,
+    /// Whether objects may move to an older key version although Vault can decrypt theirs.
+    pub(crate) allows_older_version: bool,
     pub(crate) limits: Limits,
 }
 
@@ -44,11 +52,11 @@ pub(crate) struct Options<'a> {
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Skipped(SkipReason),
-    /// Nothing was re-encrypted, because an operator must fix this drift first.
-    Blocked(Vec<Drift>),
+    /// An operator must fix this drift first. Only objects whose key is lost were re-encrypted.
+    Blocked(DriftCheck),
     Finished {
         result: Box<engine::Outcome>,
-        drift: Vec<Drift>,
+        drift: DriftCheck,
     },
 }
 
@@ -100,7 +108,14 @@ pub(crate) async fn run(
             }
             result
         }
-        Err(error) => Err(error.into()),
+        Err(error) => {
+            run.rescue(&Node::without_inspection(
+                options.location.file.as_deref(),
+                &settings.socket.path,
+            ))
+            .await;
+            Err(error.into())
+        }
     };
     run.record_result(&result);
     result
@@ -119,7 +134,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Checks the preconditions, then re-encrypts.
     async fn check_and_reencrypt(&mut self, node: &Node) -> Result<Outcome, engine::Error> {
-        let Options { settings, location, resources, limits } = self.options;
+        let Options { settings, location, resources, limits, allows_older_version } = self.options;
         if !node.has_apiserver(location) {
             return Ok(Outcome::Skipped(SkipReason::NoApiServer));
         }
@@ -138,87 +153,120 @@ impl Run<'_> {
 
         let mut clients = Clients::try_new(location, node)?;
         let minor_version = clients.kubernetes.minor_version().await;
-        if matches!(minor_version, Ok(Some(minor)) if minor < MIN_MINOR_VERSION) {
+        if matches!(minor_version, Ok(minor) if minor < MIN_MINOR_VERSION) {
             return Ok(Outcome::Skipped(SkipReason::OldKubernetes));
         }
 
-        // Check for drift on this node before failing on an API error, because a kube-apiserver
-        // that has lost its encryption flags may not respond at all.
-        let local_drift = drift::detect(Facts { node, file: &file, cluster: None, objects: None });
-        if local_drift.iter().any(Drift::prevents_reencryption) {
-            return Ok(Outcome::Blocked(local_drift));
-        }
-        minor_version?;
+        let baseline = self.report.baseline.clone().filter(|baseline| {
+            baseline.file_hash == hash(&file.text)
+                && baseline.etcd_prefix == clients.etcd.prefix().as_str()
+        });
+        let job = Job {
+            resources,
+            permissions: Permissions { decrypt: &[], older_version: *allows_older_version },
+            equivalent_file_hashes: &[],
+            settled_key_id: baseline.as_ref().map(|baseline| baseline.key_id.as_str()),
+            scope: choose_scope(baseline.as_ref(), node_time()),
+        };
+        let engine = Engine { node, settings, limits, progress: self.progress };
+        let result = Box::pin(self.reencrypt(engine, &mut clients, &job, &file)).await;
 
-        let drift = detect_drift(&mut clients, node, &file, None).await?;
-        let lost_keys = daemon::lost_keys(settings).await;
-        let is_half_enabled = |drift: &Drift| *drift == Drift::HalfEnabled(SECRETS.to_owned());
-        // If Vault has lost a key version, continue despite the drift, because re-encryption
-        // recovers the affected objects from kube-apiserver's cache, which may hold the only
-        // readable copies.
-        let is_blocked = drift.iter().any(Drift::prevents_reencryption) && lost_keys.is_empty();
-        if is_blocked || drift.iter().any(is_half_enabled) {
+        // Neither drift nor an unknown fact may cost the objects whose key is lost.
+        let has_tried_rescue = match &result {
+            Ok(outcome) => matches!(outcome, Outcome::Finished { .. }),
+            Err(error) => error.is_disagreement(),
+        };
+        if !has_tried_rescue {
+            self.rescue(node).await;
+        }
+        result
+    }
+
+    /// Runs [`Engine::rescue`], and reports its error.
+    async fn rescue(&self, node: &Node) {
+        let Options { settings, location, resources, limits, .. } = self.options;
+        let engine = Engine { node, settings, limits, progress: self.progress };
+        let attempt = async {
+            let job = Job { resources, ..Job::default() };
+            engine.rescue(&mut Clients::try_new(location, node)?, &job).await
+        };
+        if let Err(error) = Box::pin(attempt).await {
+            self.progress.report(format_args!(
+                "Warning: cannot check whether objects need a lost key: {error}"
+            ));
+        }
+    }
+
+    /// Runs the engine, unless drift makes that unsafe.
+    async fn reencrypt(
+        &mut self,
+        engine: Engine<'_>,
+        clients: &mut Clients,
+        job: &Job<'_>,
+        file: &ConfigFile,
+    ) -> Result<Outcome, engine::Error> {
+        let node = engine.node;
+        let drift = check_drift(clients, node, file, None).await;
+        // Save any drift now, because the remaining steps may fail or take a long time. Do not
+        // clear the previously saved drift yet, because only the scan detects some kinds.
+        if !drift.found.is_empty() {
+            self.report.add_drift(drift.found.iter().map(Drift::to_report), node_time());
+            self.save_report();
+        }
+        if drift.found.iter().any(Drift::prevents_reencryption) {
             return Ok(Outcome::Blocked(drift));
         }
 
-        // Save any drift now, because the remaining steps may fail or take a long time. If no drift
-        // was found, do not clear the previously saved drift yet, because some kinds of drift can
-        // only be detected by the scan.
-        if !drift.is_empty() {
-            self.report.set_drift(drift.iter().map(Drift::to_report), node_time());
-            self.save_report();
-        }
-        self.wait_for_rotation().await;
-
-        let baseline =
-            self.report.baseline.as_ref().filter(|baseline| baseline.file_hash == hash(&file.text));
-        let job = Job {
-            resources,
-            equivalent_file_hashes: &[],
-            settled_key_id: baseline.map(|baseline| baseline.key_id.as_str()),
-            scope: choose_scope(baseline, node_time()),
+        check_selection(clients, node, file, job.resources).await?;
+        self.wait_for_rotation(node).await;
+        let result = match engine.run(clients, job).await {
+            // Report this as drift, whose messages name the repair.
+            Err(error @ engine::Error::FilesDiffer(_)) => {
+                let drift = check_drift(clients, node, &node.require_file()?, None).await;
+                return if drift.found.is_empty() {
+                    Err(error)
+                } else {
+                    Ok(Outcome::Blocked(drift))
+                };
+            }
+            result => result?,
         };
-        let engine = Engine { node, settings, limits, progress: self.progress };
-        let result = engine.run(&mut clients, &job).await?;
-        let drift =
-            detect_drift(&mut clients, node, &node.require_file()?, Some(&result.objects)).await?;
+        let mut drift =
+            check_drift(clients, node, &node.require_file()?, Some(&result.objects)).await;
+        if job.resources.is_empty() {
+            drift.untested.extend(describe_kms_v1_entries(file, node));
+        }
         Ok(Outcome::Finished { drift, result: Box::new(result) })
     }
 
     /// Checks for objects that were left unreadable because the EncryptionConfiguration no longer
-    /// references the daemon.
-    ///
-    /// This only applies if the EncryptionConfiguration referenced the daemon during the previous
-    /// run and `disable` did not generate the current file. In that case, another program has
-    /// replaced or deleted the file, and etcd may still contain objects that only the daemon can
-    /// decrypt.
+    /// references the daemon. This only applies if an earlier run has left a report.
     async fn check_for_unreadable_objects(
         &self,
         node: &Node,
         file: &ConfigFile,
     ) -> Result<Outcome, control_plane::Error> {
-        if self.report.expected_since.is_none() || header::is_from_disable(&file.text) {
+        if self.report.expected_since.is_none() {
             return Ok(Outcome::Skipped(SkipReason::NotEnabled));
         }
+        let mut etcd = self.options.location.etcd.client(node)?;
+        let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
+        let (objects, _) = scan::scan(&mut etcd, &empty_inventory).await?;
+        let drift = ClusterFacts::default().check(node, file, Some(&objects));
+        if drift.found.is_empty() {
+            return Ok(Outcome::Skipped(SkipReason::NotEnabled));
+        }
+
         // The path of the EncryptionConfiguration comes from kube-apiserver's flags, which may be
-        // unavailable during a restart. Skip the check in that case, so that a wrong path does not
-        // cause a false alarm.
+        // unavailable during a restart. A wrong path must not cause a false alarm.
         let is_file_known = node.manifest.is_some()
             || node.process.is_some()
             || self.options.location.file.is_some()
-            || k3s::encryption_config().is_some();
+            || k3s::encryption_config()?.is_some();
         if !is_file_known {
-            return Ok(Outcome::Skipped(SkipReason::NoApiServer));
+            return Err(control_plane::Error::UnknownFile);
         }
-
-        let mut etcd = self.options.location.etcd.client(node)?;
-        let (objects, _) = scan::scan(&mut etcd, &Inventory::new(file.config.prefixes())).await?;
-        let drift = drift::detect(Facts { node, file, cluster: None, objects: Some(&objects) });
-        if drift.is_empty() {
-            Ok(Outcome::Skipped(SkipReason::NotEnabled))
-        } else {
-            Ok(Outcome::Blocked(drift))
-        }
+        Ok(Outcome::Blocked(drift))
     }
 
     /// Immediately records in the report that regular scans are expected on this node, so that the
@@ -232,8 +280,8 @@ impl Run<'_> {
 
     /// Waits for a pending version of the primary KEK to become active, which happens
     /// `rotation.activationDelay` after a rotation. Returns immediately if the remaining delay
-    /// exceeds [`Limits::wait`].
-    async fn wait_for_rotation(&self) {
+    /// exceeds [`Limits::wait`]. Objects whose key is lost are rescued in the meantime.
+    async fn wait_for_rotation(&self, node: &Node) {
         let status = daemon::status(self.options.settings).await;
         let primary_kek = status.and_then(|status| status.keks.into_iter().next());
         let Some(next) = primary_kek.and_then(|kek| kek.next_version) else { return };
@@ -246,7 +294,7 @@ impl Run<'_> {
             return;
         }
         self.progress.report(message);
-        tokio::time::sleep(delay + engine::POLL_INTERVAL).await;
+        tokio::join!(tokio::time::sleep(delay + engine::POLL_INTERVAL), self.rescue(node));
     }
 
     /// Updates the report with the result of this run, and saves it.
@@ -256,26 +304,28 @@ impl Run<'_> {
         let previous_baseline = report.baseline.take();
         match result {
             Ok(Outcome::Skipped(_)) => *report = ScanReport::default(),
-            Ok(Outcome::Blocked(drift)) => {
-                report.set_drift(drift.iter().map(Drift::to_report), now)
-            }
+            Ok(Outcome::Blocked(drift)) => drift.record(report, now),
             Ok(Outcome::Finished { result, drift }) => {
-                report.set_drift(drift.iter().map(Drift::to_report), now);
+                drift.record(report, now);
                 let mut scan = result.completed_scan(now);
                 if result.scope != Scope::Everything {
                     // For resources that this scan skipped, carry over the previous result.
                     scan.all_on_current_key &=
                         report.last_scan.is_some_and(|last| last.all_on_current_key);
                 }
-                report.last_scan = Some(scan);
-                report.baseline = next_baseline(result, previous_baseline, now);
-            }
-            Err(error) => {
-                if let engine::Error::FilesDiffer { nodes, .. } = error {
-                    report.set_drift([Drift::FilesDiffer(nodes.clone()).to_report()], now);
+                if let Some(subject) = result.untested.first() {
+                    report.error = Some(format!("cannot check {subject}"));
                 }
-                report.error = Some(error.to_string());
+                // If a check keeps being skipped, the scan must become overdue.
+                if report.error.is_none() || scan.stale_objects > 0 {
+                    report.last_scan = Some(scan);
+                }
+                // Without a baseline, the next scan is a full one, which finds the drift again.
+                if drift.has_passed() {
+                    report.baseline = next_baseline(result, previous_baseline, now);
+                }
             }
+            Err(error) => report.error = Some(error.to_string()),
         }
         self.save_report();
     }
@@ -298,36 +348,65 @@ impl Run<'_> {
 
 /// Observes the kube-apiservers and detects drift. If `objects` is given, also detects the kinds of
 /// drift that require a scan of etcd.
-async fn detect_drift(
+async fn check_drift(
     clients: &mut Clients,
     node: &Node,
     file: &ConfigFile,
     objects: Option<&Inventory>,
-) -> Result<Vec<Drift>, engine::Error> {
-    let cluster = ClusterFacts::observe(&mut clients.kubernetes, node, file).await?;
-    Ok(drift::detect(Facts { node, file, cluster: Some(&cluster), objects }))
+) -> DriftCheck {
+    ClusterFacts::observe(&mut clients.kubernetes, node, file).await.check(node, file, objects)
+}
+
+/// Checks the values of `--resource`.
+async fn check_selection(
+    clients: &Clients,
+    node: &Node,
+    file: &ConfigFile,
+    resources: &[String],
+) -> Result<(), engine::Error> {
+    if resources.is_empty() {
+        return Ok(());
+    }
+    let discovery = clients.kubernetes.discover().await?;
+    if let Some(unknown) = discovery.unknown_resources(resources.iter().map(String::as_str)).pop() {
+        return Err(engine::Error::UnknownResource(unknown));
+    }
+    Ok(resources
+        .iter()
+        .try_for_each(|name| expected::check_selectable(file, &node.socket, name))?)
 }
 
 /// Whether the daemon is only configured as a KMS v1 provider. Returns `false` for a file that
-/// `disable` generated, so that the run is not skipped while objects may still need to be
-/// decrypted.
+/// `disable` generated, so that an unfinished `disable` is reported.
 fn uses_only_kms_v1(file: &ConfigFile, node: &Node) -> bool {
     let mut daemon_providers =
         file.config.providers().filter(|provider| is_daemon(provider, &node.socket));
-    !daemon_providers.any(|provider| provider.is_kms_v2()) && !header::is_from_disable(&file.text)
+    !daemon_providers.any(|provider| provider.is_kms_v2())
+        && header::disabled_resource(&file.text).is_none()
+}
+
+/// Describes the entries that the daemon encrypts with KMS v1. Their objects may still need an old
+/// key version, so a run must not report that it is done.
+fn describe_kms_v1_entries(file: &ConfigFile, node: &Node) -> Vec<String> {
+    let entries = file.config.entries.iter().filter(|entry| {
+        let provider = entry.write_provider();
+        is_daemon(provider, &node.socket) && !provider.is_kms_v2()
+    });
+    entries
+        .map(|entry| {
+            format!("the key of {}, because KMS v1 has no key ID", entry.resources.join(", "))
+        })
+        .collect()
 }
 
 /// Decides how much of etcd to scan. The `baseline` describes the last full scan that found no
 /// stale objects, and this function assumes that the key ID has not changed since that scan. If the
 /// key ID has changed, the engine ignores the returned scope and scans everything.
 fn choose_scope(baseline: Option<&Baseline>, now: UnixSeconds) -> Scope {
-    let is_recent = |baseline: &&Baseline| {
+    let is_recent = |baseline: &Baseline| {
         (baseline.full_scan_at..baseline.full_scan_at.plus(FULL_SCAN_INTERVAL)).contains(&now)
     };
-    match baseline.filter(is_recent) {
-        Some(baseline) => Scope::EncryptedResources(baseline.etcd_prefixes.clone()),
-        None => Scope::Everything,
-    }
+    if baseline.is_some_and(is_recent) { Scope::ListedResources } else { Scope::Everything }
 }
 
 /// Returns the [`Baseline`] for the next run. Only a successful full scan sets a new baseline, and
@@ -347,7 +426,7 @@ fn next_baseline(
         file_hash: result.file_hash.clone(),
         key_id: result.expected.key_id.clone(),
         full_scan_at: now,
-        etcd_prefixes: result.objects.etcd_prefixes().into_iter().map(str::to_owned).collect(),
+        etcd_prefix: result.objects.etcd_prefix.to_string(),
     })
 }
 
@@ -364,12 +443,11 @@ mod tests {
             file_hash: String::new(),
             key_id: String::new(),
             full_scan_at: scanned_at,
-            etcd_prefixes: vec!["/registry/".to_owned()],
+            etcd_prefix: "/registry/".to_owned(),
         };
-        let partial = Scope::EncryptedResources(baseline.etcd_prefixes.clone());
         assert_eq!(
             choose_scope(Some(&baseline), scanned_at.plus(Duration::from_secs(3_600))),
-            partial
+            Scope::ListedResources
         );
         assert_eq!(
             choose_scope(Some(&baseline), scanned_at.plus(FULL_SCAN_INTERVAL)),
@@ -390,5 +468,13 @@ mod tests {
         assert!(uses_only_kms_v1(&file("secrets: V1, PLAIN"), &node));
         assert!(!uses_only_kms_v1(&file("secrets: V1, PLAIN, V2"), &node));
         assert!(!uses_only_kms_v1(&file("secrets: V2, V1"), &node));
+    }
+
+    #[test]
+    fn an_entry_with_kms_v1_is_not_tested() {
+        let node = Node::without_inspection(None, SOCKET.as_ref());
+        let untested =
+            describe_kms_v1_entries(&file("secrets: V1 | pods: V2 | nodes: OTHER"), &node);
+        assert_eq!(untested, ["the key of secrets, because KMS v1 has no key ID"]);
     }
 }

@@ -31,7 +31,7 @@ use self::restart::RestartError;
 use self::rules::Blocker;
 use crate::config::settings::Settings;
 use crate::control_plane::daemon::DaemonError;
-use crate::control_plane::drift::Drift;
+use crate::control_plane::drift::DriftCheck;
 use crate::control_plane::kubernetes::ApiError;
 use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use crate::control_plane::node::Node;
@@ -94,11 +94,11 @@ pub(crate) enum Outcome {
         removed_identity: bool,
         /// Remaining drift: the ways in which the control plane still differs from its intended
         /// encryption setup.
-        drift: Vec<Drift>,
+        drift: DriftCheck,
     },
     /// The command timed out waiting for `blocker` to clear. The operator must rerun the command on
     /// `nodes`.
-    Blocked { blocker: Blocker, nodes: Vec<String>, drift: Vec<Drift> },
+    Blocked { blocker: Blocker, nodes: Vec<String>, drift: DriftCheck },
     /// Some objects could not be re-encrypted.
     Incomplete(Box<engine::Outcome>),
 }
@@ -133,10 +133,6 @@ pub(crate) enum Error {
          unavailable"
     )]
     VaultUnavailable,
-    #[error(
-        "cannot remove the temporary `identity` provider, because some {0} are still unencrypted"
-    )]
-    StillUnencrypted(String),
     #[error("`systemctl {arguments}` failed: {source}. See `journalctl -u vault-kms-proxy`")]
     Systemctl { arguments: String, source: io::Error },
 }

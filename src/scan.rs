@@ -7,15 +7,15 @@ use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
 use crate::control_plane::dek_verification::{self, Verification};
-use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
+use crate::control_plane::drift::{ClusterFacts, Drift};
 use crate::control_plane::expected::{Expected, Storage};
 use crate::control_plane::inventory::{Inventory, ObjectCount};
 use crate::control_plane::kubernetes::Kubernetes;
-use crate::control_plane::node::{ConfigFile, Node};
+use crate::control_plane::node::{ConfigFile, Node, is_daemon};
 use crate::control_plane::{self, Location};
 use crate::encryption_config::SECRETS;
 use crate::etcd::snapshot::Snapshot;
-use crate::etcd::{EtcdError, Revision};
+use crate::etcd::{EtcdError, KeyPrefix, Revision};
 
 pub(crate) mod keys;
 pub(crate) mod requirement;
@@ -63,8 +63,8 @@ pub(crate) struct Report {
 pub(crate) struct Comparison {
     /// The path of the EncryptionConfiguration.
     pub(crate) file: PathBuf,
-    /// Whether the EncryptionConfiguration exists but has no entry for Secrets.
-    pub(crate) omits_secrets: bool,
+    /// Set if the daemon does not encrypt new Secrets.
+    pub(crate) secrets_bypass: Option<Bypass>,
     /// The resources that were compared, and how many of their objects are not stored with the
     /// current provider and key. `None` if no comparison was possible.
     pub(crate) stale: Option<(Vec<String>, ObjectCount)>,
@@ -74,6 +74,15 @@ pub(crate) struct Comparison {
     pub(crate) skipped_checks: Vec<String>,
 }
 
+/// Why the daemon does not encrypt new Secrets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Bypass {
+    /// The EncryptionConfiguration has no entry for Secrets.
+    NotListed,
+    /// The first provider for Secrets is `identity`, a static key or another plugin.
+    OtherProvider,
+}
+
 /// An error that stops a scan.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -81,10 +90,17 @@ pub(crate) enum Error {
     ControlPlane(#[from] control_plane::Error),
     #[error("{path}: {problem}")]
     Snapshot { path: PathBuf, problem: String },
-    #[error("{0} contains no objects; check that it is a snapshot of kube-apiserver's etcd")]
-    EmptySnapshot(PathBuf),
     #[error(
-        "the etcd key {0} was not found; specify the full key, such as \
+        "{0} contains no objects of Kubernetes under {1}. Check that it is a snapshot of \
+         kube-apiserver's etcd, and pass kube-apiserver's prefix with --etcd-prefix"
+    )]
+    EmptySnapshot(PathBuf, KeyPrefix),
+    #[error(
+        "cannot read kube-apiserver's flags: {0}. Pass --etcd-prefix, which is usually /registry"
+    )]
+    UnknownPrefix(control_plane::Error),
+    #[error(
+        "the etcd key {0} was not found under --etcd-prefix; specify the full key, such as \
          /registry/secrets/NAMESPACE/NAME"
     )]
     NoSuchObject(String),
@@ -97,13 +113,19 @@ control_plane::convert_errors!(Error: EtcdError, DaemonError);
 /// # Errors
 /// Fails if etcd or the snapshot cannot be read, or if `--verify` cannot connect to the daemon.
 pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
-    // A broken kube-apiserver manifest or EncryptionConfiguration must not prevent scanning etcd.
+    // A broken manifest or EncryptionConfiguration prevents only the comparison, provided that the
+    // etcd prefix is known.
     let explicit_path = options.location.file.as_deref();
-    let node = Node::inspect(explicit_path, &options.socket)
-        .unwrap_or_else(|_| Node::without_inspection(explicit_path, &options.socket));
-    let file = node.require_file();
+    let (file, node) = match Node::inspect(explicit_path, &options.socket) {
+        Ok(node) => (node.require_file(), node),
+        Err(error) if options.location.etcd.prefix.is_none() => {
+            return Err(Error::UnknownPrefix(error));
+        }
+        Err(error) => (Err(error), Node::without_inspection(explicit_path, &options.socket)),
+    };
+    let etcd_prefix = options.location.etcd.prefix(&node);
     let prefixes = file.as_ref().map(|file| file.config.prefixes()).unwrap_or_default();
-    let empty_inventory = Inventory::new(prefixes).collect_deks(options.verify);
+    let empty_inventory = Inventory::new(&etcd_prefix, prefixes).collect_deks(options.verify);
     let (objects, revision) = match options.snapshot {
         Some(path) => read_snapshot(path, options.object, empty_inventory)?,
         None => read_etcd(options, &node, empty_inventory).await?,
@@ -154,9 +176,11 @@ fn read_snapshot(
     let revision = Snapshot::open(path)
         .and_then(|snapshot| snapshot.objects(add))
         .map_err(|error| Error::Snapshot { path: path.to_owned(), problem: error.to_string() })?;
-    match (objects.total, only_etcd_key) {
-        (0, Some(key)) => Err(Error::NoSuchObject(key.to_owned())),
-        (0, None) => Err(Error::EmptySnapshot(path.to_owned())),
+    match only_etcd_key {
+        Some(key) if objects.total == 0 => Err(Error::NoSuchObject(key.to_owned())),
+        None if !objects.has_kubernetes_objects() => {
+            Err(Error::EmptySnapshot(path.to_owned(), objects.etcd_prefix))
+        }
         _ => Ok((objects, revision)),
     }
 }
@@ -169,8 +193,11 @@ async fn read_etcd(
 ) -> Result<(Inventory, Revision), Error> {
     let mut etcd = options.location.etcd.client(node)?;
     if let Some(key) = options.object {
-        let entry =
-            etcd.get(key.as_bytes()).await?.ok_or_else(|| Error::NoSuchObject(key.to_owned()))?;
+        let entry = etcd
+            .get(key.as_bytes())
+            .await?
+            .filter(|_| key.starts_with(etcd.prefix().as_str()))
+            .ok_or_else(|| Error::NoSuchObject(key.to_owned()))?;
         objects.add(&entry.key, &entry.value);
         return Ok((objects, entry.mod_revision));
     }
@@ -195,40 +222,34 @@ async fn compare(
                 .push(format!("whether objects need to be re-encrypted: {error}"));
             if matches!(error, control_plane::Error::MissingFile(_)) && node.manifest.is_some() {
                 let file = &ConfigFile::default();
-                comparison.drift =
-                    drift::detect(Facts { node, file, cluster: None, objects: Some(objects) });
+                comparison.drift = ClusterFacts::default().check(node, file, Some(objects)).found;
             }
             return comparison;
         }
     };
-    comparison.omits_secrets = file.config.entry(SECRETS).is_none();
+    comparison.secrets_bypass = match file.config.entry(SECRETS) {
+        Some(entry) if is_daemon(entry.write_provider(), &node.socket) => None,
+        Some(_) => Some(Bypass::OtherProvider),
+        None => Some(Bypass::NotListed),
+    };
 
-    let observe_cluster = async {
-        let mut kubernetes =
-            Kubernetes::try_new(location.kubeconfig.as_deref(), node.apiserver_address())?;
-        Ok::<_, control_plane::Error>(ClusterFacts::observe(&mut kubernetes, node, &file).await?)
-    };
-    let cluster = match observe_cluster.await {
-        Ok(cluster) => Some(cluster),
-        Err(error) => {
-            comparison.skipped_checks.push(format!("the state of the kube-apiservers: {error}"));
-            None
-        }
-    };
-    comparison.drift = drift::detect(Facts {
-        node,
-        file: &file,
-        cluster: cluster.as_ref(),
-        objects: Some(objects),
-    });
+    let cluster =
+        match Kubernetes::try_new(location.kubeconfig.as_deref(), node.apiserver_address()) {
+            Ok(mut kubernetes) => ClusterFacts::observe(&mut kubernetes, node, &file).await,
+            Err(error) => ClusterFacts {
+                untested: vec![format!("the state of the kube-apiservers: {error}")],
+                ..ClusterFacts::default()
+            },
+        };
+    let drift = cluster.check(node, &file, Some(objects));
+    comparison.drift = drift.found;
+    comparison.skipped_checks = drift.untested;
 
-    let load_expected = async {
-        let key_id = daemon::current_key_id(&node.socket).await?;
-        let unknown = cluster.as_ref().map_or(&[][..], |cluster| &cluster.unknown_resources);
-        Ok::<_, control_plane::Error>(Expected::new(&file, key_id, &node.socket, &[], unknown)?)
-    };
-    match load_expected.await {
-        Ok(expected) => {
+    match daemon::current_key_id(&node.socket).await {
+        Ok(key_id) => {
+            let ClusterFacts { unknown_resources, groups, .. } = &cluster;
+            let expected =
+                Expected::new(&file, key_id, &node.socket, &[], unknown_resources, groups);
             let stale = objects.count(|category| expected.is_stale(category));
             let mut compared = Vec::new();
             for (name, storage) in expected.covered {

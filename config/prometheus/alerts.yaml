@@ -229,6 +229,18 @@ groups:
             reencrypt` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxystaleobjects
 
+      - alert: VaultKmsProxyEtcdFull
+        expr: vault_kms_proxy_scan_etcd_full == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd has no room for re-encryption.
+          description: >-
+            {{ $labels.instance }} stopped re-encrypting because etcd is close to its quota. Run
+            `etcdctl defrag` on one member at a time, or raise etcd's --quota-backend-bytes.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxyetcdfull
+
       # A reload cannot remove a key that was used for decryption in the last ten minutes. The alert
       # waits 15 minutes, so that the operator has time to retry a reload that was rejected for that
       # reason.

@@ -336,6 +336,8 @@ tests:
       - { series: 'vault_kms_proxy_scan_stale_objects{job="off", instance="a"}', values: 0x3700 }
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="b"}', values: 1x3700 }
+      - { series: 'vault_kms_proxy_scan_etcd_full{job="off", instance="a"}', values: 0x3700 }
+      - { series: 'vault_kms_proxy_scan_etcd_full{job="plain", instance="b"}', values: 1x3700 }
       # Node c has an older scan, which is ignored.
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="c"}', values: -60+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="c"}', values: 7x3700 }
@@ -362,6 +364,16 @@ tests:
               description: >-
                 b could not re-encrypt 1 object(s). To see why, run `vault-kms-proxy reencrypt` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxystaleobjects
+      - alertname: VaultKmsProxyEtcdFull
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: { job: plain, instance: b, severity: warning }
+            exp_annotations:
+              summary: etcd has no room for re-encryption.
+              description: >-
+                b stopped re-encrypting because etcd is close to its quota. Run `etcdctl defrag` on
+                one member at a time, or raise etcd's --quota-backend-bytes.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyetcdfull
 
   # Node a has never completed a scan. The kube-apiserver on node b has lost
   # --encryption-provider-config. The first scan on node c failed, and the next one succeeded. Node

@@ -74,7 +74,6 @@ pub(super) async fn check_cluster(
     }
 
     if let Err(error) = checker.cluster.ready(checker.deadline()).await {
-        checker.report.is_login_rejected |= checker.cluster.token_state().login_problem().is_some();
         // Without a token, the KEKs cannot be checked.
         return checker.report.fail(match error.kind {
             CallErrorKind::NoToken(reason) => format!("no token: {reason}"),

@@ -11,8 +11,6 @@ pub(crate) struct Report {
     warnings: usize,
     /// The number of failed checks and configuration errors.
     pub(crate) failures: usize,
-    /// Whether Vault rejected a login, or the credentials could not be read.
-    pub(crate) is_login_rejected: bool,
     /// Whether [`Self::heading`] has been called.
     has_sections: bool,
 }
@@ -22,7 +20,7 @@ pub(crate) struct Report {
 impl Report {
     /// Creates an empty report. The text passed to `sink` already includes its line breaks.
     pub(crate) fn new(sink: fn(&str)) -> Self {
-        Self { sink, warnings: 0, failures: 0, is_login_rejected: false, has_sections: false }
+        Self { sink, warnings: 0, failures: 0, has_sections: false }
     }
 
     /// Writes text that does not count as a result.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_USAGE, block_on, config_sources, print, usage_error};
+use super::{EXIT_NEEDS_ATTENTION, EXIT_USAGE, block_on, config_sources, print, usage_error};
 use crate::check::{self, Report, running};
 use crate::config::diagnostics::{Location, Problem, REMOVED_SETTING};
 use crate::config::load::{self, FileFormat, LoadedConfig};
@@ -36,9 +36,8 @@ use crate::file::User;
     vault-kms-proxy check --config next.yaml --file-only\n  \
     vault-kms-proxy check --oracle --config /etc/oracle/vault-plugin.yaml --online\n\n\
     Each --online result starts with ok, warn (works, but should be changed) or FAIL.\n\
-    Exit codes: 0 no errors (possibly with warnings); 1 a check failed, or a reload would be\n\
-    rejected; 2 Vault rejected the login, or the credentials cannot be read; 64 invalid command\n\
-    line or configuration.")]
+    Exit codes: 0 no errors (possibly with warnings); 2 a check failed, or a reload would be\n\
+    rejected; 64 invalid command line or configuration.")]
 pub struct Check {
     /// Path to the YAML configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
     /// exists]. Without a file, only the environment is checked.
@@ -68,10 +67,6 @@ pub struct Check {
     timeout: Duration,
 }
 
-/// The exit code for a rejected login. It is distinct so that scripts can tell when a new secret
-/// ID, password or token may help.
-const EXIT_LOGIN_REJECTED: u8 = 2;
-
 /// The permission bit that allows members of a socket's group to connect to it.
 const GROUP_WRITE: u32 = 0o020;
 
@@ -82,8 +77,7 @@ pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
     report.finish();
     result.map(|()| match report.failures {
         0 => ExitCode::SUCCESS,
-        _ if report.is_login_rejected => ExitCode::from(EXIT_LOGIN_REJECTED),
-        _ => ExitCode::FAILURE,
+        _ => ExitCode::from(EXIT_NEEDS_ATTENTION),
     })
 }
 

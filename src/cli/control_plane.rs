@@ -11,7 +11,7 @@ use super::usage_error;
 use crate::config::settings::ClientIdentity;
 use crate::control_plane::Location;
 use crate::control_plane::etcd_options::EtcdOptions;
-use crate::etcd::Endpoint;
+use crate::etcd::{Endpoint, KeyPrefix};
 use crate::reencrypt::engine::Limits;
 
 /// Where to find kube-apiserver, etcd and the daemon. The etcd flags match etcdctl's.
@@ -62,6 +62,10 @@ pub(super) struct LocationArgs {
         help_heading = "etcd"
     )]
     key: Option<PathBuf>,
+    /// Prefix of this cluster's keys in etcd. All other keys are ignored [default: kube-apiserver's
+    /// --etcd-prefix, or /registry].
+    #[arg(long, value_name = "PREFIX", help_heading = "etcd")]
+    etcd_prefix: Option<String>,
 }
 
 /// The rate limit and timeouts for re-encryption.
@@ -70,7 +74,8 @@ pub(super) struct LimitArgs {
     /// Maximum number of objects to re-encrypt per second, or 0 for no limit.
     #[arg(long, value_name = "N", default_value_t = 200)]
     rate: u32,
-    /// How long to wait for the kube-apiservers and the other control plane nodes.
+    /// How long to wait for the kube-apiservers and the other control plane nodes, and for room in
+    /// etcd.
     #[arg(
         long,
         value_name = "DURATION",
@@ -87,6 +92,10 @@ pub(super) struct LimitArgs {
         value_parser = humantime::parse_duration
     )]
     request_timeout: Duration,
+    /// The value of etcd's --quota-backend-bytes, or 0 to ignore the quota. Re-encryption leaves a
+    /// quarter of the quota free [default: the quota that etcd reports, or 2 GiB].
+    #[arg(long, value_name = "BYTES", help_heading = "etcd")]
+    etcd_quota: Option<u64>,
 }
 
 impl LocationArgs {
@@ -98,7 +107,12 @@ impl LocationArgs {
         Ok(Location {
             file: self.file.clone(),
             kubeconfig: self.kubeconfig.clone(),
-            etcd: EtcdOptions { endpoints, ca_file: self.cacert.clone(), client },
+            etcd: EtcdOptions {
+                endpoints,
+                ca_file: self.cacert.clone(),
+                client,
+                prefix: self.etcd_prefix.as_deref().map(KeyPrefix::new),
+            },
         })
     }
 
@@ -115,6 +129,11 @@ impl LocationArgs {
 
 impl LimitArgs {
     pub(super) fn limits(&self) -> Limits {
-        Limits { rate: self.rate, wait: self.wait, request_timeout: self.request_timeout }
+        Limits {
+            rate: self.rate,
+            wait: self.wait,
+            request_timeout: self.request_timeout,
+            etcd_quota: self.etcd_quota,
+        }
     }
 }

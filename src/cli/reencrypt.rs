@@ -5,20 +5,20 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::control_plane::{LimitArgs, LocationArgs};
-use super::results::{self, EXIT_NEEDS_ATTENTION};
-use super::{block_on, config_sources, fail, print, print_line, usage_error};
+use super::{
+    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_line,
+    results, usage_error,
+};
 use crate::config::load;
 use crate::reencrypt::{self, Options, Outcome};
-
-/// The exit code when there is nothing to do on this node. The systemd unit treats it as success.
-const EXIT_SKIPPED: u8 = 3;
 
 /// Re-encrypt objects that use an old key or provider, and check for drift.
 ///
 /// Waits until every kube-apiserver uses the same EncryptionConfiguration and the current key, then
 /// re-encrypts each mismatched object through kube-apiserver. Finally, scans etcd again and
-/// verifies that Vault can decrypt every data encryption key. Secrets never leave kube-apiserver,
-/// and concurrent changes are never overwritten. It is safe to interrupt this command.
+/// verifies that Vault can decrypt every data encryption key. It never stores an object
+/// unencrypted or overwrites a concurrent change, but admission webhooks receive each object and
+/// can change it. It is safe to interrupt this command.
 ///
 /// Drift is a change that undermines encryption, such as a kube-apiserver that has lost its
 /// encryption flags. A systemd timer runs this command every hour. The result is reported by
@@ -27,16 +27,20 @@ const EXIT_SKIPPED: u8 = 3;
 #[command(after_help = "Run this command as root on a control plane node.\n\
          Requires Kubernetes 1.34 or later, and KMS v2.\n\
          To see which objects would be re-encrypted, run `vault-kms-proxy scan`.\n\
-         Exit codes: 0 done; 1 error, or a kube-apiserver is not using the current\n\
-         EncryptionConfiguration and key; 2 drift was found, or an object could not be\n\
-         re-encrypted or decrypted; 3 skipped, because encryption is not enabled or cannot be\n\
-         checked on this node; 64 invalid command line or configuration.")]
+         Exit codes: 0 done; 1 error, or a check could not be made; 2 drift was found, the\n\
+         kube-apiservers use different files or keys, or an object could not be re-encrypted or\n\
+         decrypted; 3 skipped, because encryption is not enabled or cannot be checked on this\n\
+         node; 64 invalid command line or configuration.")]
 pub(super) struct Reencrypt {
     /// Re-encrypt only these resources, such as configmaps or deployments.apps. If the
     /// EncryptionConfiguration covers a resource only through a wildcard, naming it here also
     /// encrypts its unencrypted objects.
     #[arg(long, value_name = "RESOURCE", value_delimiter = ',')]
     resource: Vec<String>,
+    /// Also re-encrypt objects whose key version is newer than the one that the daemon encrypts
+    /// with. Without this option, that happens only if Vault has lost the newer version.
+    #[arg(long)]
+    allow_older_version: bool,
     #[command(flatten)]
     limits: LimitArgs,
     #[command(flatten)]
@@ -52,25 +56,31 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
         settings: &settings,
         location: args.location.location()?,
         resources: args.resource.clone(),
+        allows_older_version: args.allow_older_version,
         limits: args.limits.limits(),
     };
 
     let outcome = block_on(reencrypt::run(&options, results::progress_reporter()))?;
-    match outcome.map_err(|error| fail(&error))? {
+    let report_error = |error| {
+        fail(&error);
+        results::error_exit_code(&error)
+    };
+    match outcome.map_err(report_error)? {
         Outcome::Skipped(reason) => {
             print_line(format_args!("Nothing was checked or re-encrypted, because {reason}."));
-            Ok(ExitCode::from(EXIT_SKIPPED))
+            Ok(ExitCode::from(EXIT_NOTHING_DONE))
         }
         Outcome::Blocked(drift) => {
             results::print_drift(&drift);
-            print_line("Nothing was re-encrypted. Repair the drift first.");
+            print_line("Re-encryption is paused. Repair the drift first.");
             Ok(ExitCode::from(EXIT_NEEDS_ATTENTION))
         }
         Outcome::Finished { result, drift } => {
             results::print_drift(&drift);
             let Some(verification) = result.verification.as_ref().filter(|_| result.is_complete())
             else {
-                return Ok(results::print_failure(&result, &settings));
+                let code = results::print_failure(&result, &settings);
+                return Ok(if drift.found.is_empty() { code } else { EXIT_NEEDS_ATTENTION.into() });
             };
 
             print(verification.details());
@@ -79,13 +89,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
                 results::print_defragmentation_advice();
             }
 
-            let coverage = results::format_coverage(&result);
-            if drift.is_empty() {
-                print_line(format_args!("Done. {coverage}"));
-                return Ok(ExitCode::SUCCESS);
-            }
-            print_line(format_args!("{coverage} The drift above still needs to be repaired."));
-            Ok(ExitCode::from(EXIT_NEEDS_ATTENTION))
+            Ok(results::print_conclusion(&result, &drift, ""))
         }
     }
 }

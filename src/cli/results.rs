@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 
-use super::{print, print_line};
+use super::{EXIT_NEEDS_ATTENTION, print, print_line};
 use crate::config::settings::Settings;
 use crate::control_plane::dek_verification::Verdict;
-use crate::control_plane::drift::Drift;
+use crate::control_plane::drift::DriftCheck;
 use crate::control_plane::expected::Storage;
 use crate::control_plane::progress::Progress;
 use crate::control_plane::resource;
-use crate::reencrypt::engine::Outcome;
+use crate::reencrypt::engine::{self, LOST_KEY_ADVICE, Outcome};
+use crate::reencrypt::pass::Failure;
+use crate::telemetry::scan_report::ETCD_FULL_MESSAGE;
 
-/// The exit code when some objects need attention, or when there is [`Drift`], meaning that the
-/// control plane no longer matches the encryption that was enabled.
-pub(super) const EXIT_NEEDS_ATTENTION: u8 = 2;
-
-/// The maximum number of failed objects to list.
+/// The maximum number of failed objects to list, in addition to those whose key is lost.
 const MAX_LISTED_FAILURES: usize = 20;
+
+const UNTESTED_ADVICE: &str =
+    "Some checks could not be made. Fix the problems above, and run this command again.";
 
 /// Returns a progress reporter that prefixes each message with the elapsed time in seconds.
 pub(super) fn progress_reporter() -> Progress {
@@ -38,8 +39,41 @@ pub(super) fn verdict_exit_code(verdict: Verdict) -> ExitCode {
     }
 }
 
-pub(super) fn print_drift(drift: &[Drift]) {
-    drift.iter().for_each(|drift| print_line(format_args!("Drift: {drift}")));
+pub(super) fn error_exit_code(error: &engine::Error) -> ExitCode {
+    if error.is_disagreement() { ExitCode::from(EXIT_NEEDS_ATTENTION) } else { ExitCode::FAILURE }
+}
+
+pub(super) fn drift_exit_code(drift: &DriftCheck) -> ExitCode {
+    if !drift.found.is_empty() {
+        ExitCode::from(EXIT_NEEDS_ATTENTION)
+    } else if !drift.untested.is_empty() {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
+}
+
+pub(super) fn print_drift(drift: &DriftCheck) {
+    drift.found.iter().for_each(|drift| print_line(format_args!("Drift: {drift}")));
+    print_untested(&drift.untested);
+}
+
+fn print_untested(subjects: &[String]) {
+    subjects.iter().for_each(|subject| print_line(format_args!("Not tested: {subject}")));
+}
+
+/// Prints the last line of a complete re-encryption, and returns the exit code. `advice` is
+/// appended to the line if the command is done.
+pub(super) fn print_conclusion(result: &Outcome, drift: &DriftCheck, advice: &str) -> ExitCode {
+    let coverage = format_coverage(result);
+    if drift.has_passed() {
+        print_line(format_args!("Done. {coverage}{advice}"));
+    } else if drift.found.is_empty() {
+        print_line(format_args!("{coverage} {UNTESTED_ADVICE}"));
+    } else {
+        print_line(format_args!("{coverage} The drift above still needs to be repaired."));
+    }
+    drift_exit_code(drift)
 }
 
 pub(super) fn print_defragmentation_advice() {
@@ -53,24 +87,35 @@ pub(super) fn print_defragmentation_advice() {
 
 /// Prints why re-encryption did not complete, and returns the exit code.
 pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
+    print_untested(&result.untested);
     let Some(verification) = &result.verification else {
         result.problems.iter().for_each(print_line);
-        for (key, failure) in result.failures.iter().take(MAX_LISTED_FAILURES) {
+        let (lost, others): (Vec<_>, Vec<_>) = result
+            .failures
+            .iter()
+            .partition(|(_, failure)| matches!(failure, Failure::NotRescued(_)));
+        for (key, failure) in others.iter().take(MAX_LISTED_FAILURES).chain(&lost) {
             print_line(format_args!("{key}: {failure}"));
+        }
+        if !lost.is_empty() {
+            print_line(LOST_KEY_ADVICE);
+        }
+        if result.is_etcd_full {
+            print_line(ETCD_FULL_MESSAGE);
         }
         print_line(format_args!(
             "Not finished. Objects that still need to be re-encrypted: {}. Fix the problems above, \
              and run this command again.",
             HumanCount(result.stale_objects())
         ));
-        return if result.problems.is_empty() {
-            ExitCode::from(EXIT_NEEDS_ATTENTION)
-        } else {
-            ExitCode::FAILURE
-        };
+        return ExitCode::from(EXIT_NEEDS_ATTENTION);
     };
 
     print(verification.details());
+    if verification.verdict() == Verdict::Decryptable {
+        print_line(format_args!("Not finished. {UNTESTED_ADVICE}"));
+        return ExitCode::FAILURE;
+    }
     if verification.verdict() == Verdict::Undecryptable {
         let kek = &settings.keyring.keks[0];
         print_line(format_args!(
@@ -127,7 +172,7 @@ pub(super) fn print_notes(result: &Outcome) {
 
 /// Summarizes how each resource was stored at the last scan. For example: `Encrypted with key
 /// prod-1:v1:…: secrets (12).`
-pub(super) fn format_coverage(result: &Outcome) -> String {
+fn format_coverage(result: &Outcome) -> String {
     let expected = &result.expected;
     let mut groups = BTreeMap::<String, BTreeMap<String, u64>>::new();
     for (name, storage) in &expected.covered {

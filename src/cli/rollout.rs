@@ -12,8 +12,10 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::{LimitArgs, LocationArgs};
-use super::results::{self, EXIT_NEEDS_ATTENTION};
-use super::{block_on, config_sources, fail, print, print_error, print_line, usage_error};
+use super::{
+    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_error,
+    print_line, results, usage_error,
+};
 use crate::check::{self, Report};
 use crate::config::load::{self, Sources};
 use crate::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
@@ -22,13 +24,10 @@ use crate::rollout::driver::Rollout;
 use crate::rollout::files::{Direction, Removals};
 use crate::rollout::guards::Refusal;
 use crate::rollout::manifest::HOST_PATH_TYPE;
-use crate::rollout::preview::Preview;
+use crate::rollout::preview::{Preview, RollbackAdvice};
 use crate::rollout::rules::Blocker;
 use crate::rollout::{self, Options, Outcome, Request, host};
 use crate::telemetry::scan_report;
-
-/// The exit code when changes were previewed but not applied.
-const EXIT_PENDING: u8 = 3;
 
 /// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,8 +39,8 @@ const SUBJECTS_REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
 
 const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and run again.\n\
      Requires Kubernetes 1.34 or later.\n\
-     Exit codes: 0 done; 1 error, or action is required; 2 not finished, or drift remains;\n\
-     3 changes were previewed but not applied; 64 invalid command line or configuration.";
+     Exit codes: 0 done; 1 error, or a check could not be made; 2 not finished, or drift\n\
+     remains; 3 changes were previewed but not applied; 64 invalid command line or configuration.";
 
 const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read unencrypted \
     objects. Before you restore an etcd snapshot that predates encryption, add `identity: {}` \
@@ -174,7 +173,10 @@ fn report_apply_error(error: &rollout::Error) -> ExitCode {
             "Not finished. Fix the error, then run this command again on every control plane node.",
         );
     }
-    code
+    match error {
+        rollout::Error::Reencrypt(error) => results::error_exit_code(error),
+        _ => code,
+    }
 }
 
 /// Checks that the daemon's user can log in to Vault and use the configured KEKs. Prints the
@@ -229,11 +231,6 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
             if leaves_unencrypted_revisions {
                 results::print_defragmentation_advice();
             }
-            let coverage = results::format_coverage(&result);
-            if !drift.is_empty() {
-                print_line(format_args!("{coverage} The drift above still needs to be repaired."));
-                return ExitCode::from(EXIT_NEEDS_ATTENTION);
-            }
             let advice = match options.request.direction {
                 Direction::Enable => "",
                 Direction::Disable if has_kms_provider => {
@@ -242,8 +239,7 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
                 }
                 Direction::Disable => " This kube-apiserver no longer needs the daemon.",
             };
-            print_line(format_args!("Done. {coverage}{advice}"));
-            ExitCode::SUCCESS
+            results::print_conclusion(&result, &drift, advice)
         }
     }
 }
@@ -252,11 +248,7 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
     results::print_drift(&preview.drift);
     if preview.is_finished {
         print_line("Nothing needs to change.");
-        return if preview.drift.is_empty() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(EXIT_NEEDS_ATTENTION)
-        };
+        return results::drift_exit_code(&preview.drift);
     }
 
     print(format_args!(
@@ -279,6 +271,17 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         HumanCount(preview.objects),
         preview.duration.as_secs().div_ceil(60)
     ));
+    if !is_enabling {
+        let resources = preview.resources.join(", ");
+        print_line(format_args!("These resources will be stored unencrypted: {resources}."));
+    }
+    if !preview.webhooks.is_empty() {
+        print_line(format_args!(
+            "These admission webhooks may receive the rewritten objects, and can reject them or, \
+             if mutating, change them: {}.",
+            preview.webhooks.join(", ")
+        ));
+    }
     if preview.removes_identity {
         print_line(IDENTITY_WARNING);
     }
@@ -286,19 +289,29 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         print_line(format_args!("Warning: {warning}"));
     }
 
-    let opposite = if is_enabling { Direction::Disable } else { Direction::Enable };
-    print_line(format_args!(
-        "To roll back, run `vault-kms-proxy {opposite} --apply` on every control plane node."
-    ));
+    match &preview.rollback {
+        Some(RollbackAdvice::Command(arguments)) => print_line(format_args!(
+            "To roll back, run `vault-kms-proxy {arguments}` on every control plane node."
+        )),
+        Some(RollbackAdvice::Manual) => print_line(
+            "No command rolls this change back. To return to the current provider by hand, see \
+             \"Migrate from a static key\" in docs/get-started/kubeadm.md.",
+        ),
+        None => {}
+    }
 
     print("\n");
     preview.state.iter().filter(|line| !line.is_empty()).for_each(print_line);
-    preview.blocker.as_ref().map_or(ExitCode::from(EXIT_PENDING), blocker_exit_code)
+    preview.blocker.as_ref().map_or(ExitCode::from(EXIT_NOTHING_DONE), blocker_exit_code)
 }
 
-/// Returns the exit code for a blocked rollout: 1 if the operator must act, otherwise 2.
+/// Returns the exit code for a blocked rollout: 1 if the cluster is unavailable, otherwise 2.
 fn blocker_exit_code(blocker: &Blocker) -> ExitCode {
-    if blocker.needs_operator() { ExitCode::FAILURE } else { ExitCode::from(EXIT_NEEDS_ATTENTION) }
+    if matches!(blocker, Blocker::Unavailable(_)) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::from(EXIT_NEEDS_ATTENTION)
+    }
 }
 
 /// Implements `--print`. Writes the next EncryptionConfiguration to standard output, and the
@@ -324,18 +337,23 @@ fn print_next_configuration(
         next.directories[1].display()
     ));
     let Some(text) = next.text else {
-        print_error(
-            "The EncryptionConfiguration needs no further changes. Once every kube-apiserver has \
-             loaded it, run `vault-kms-proxy reencrypt` on one node.",
-        );
+        print_error("The EncryptionConfiguration needs no further changes.");
+        if request.direction == Direction::Enable {
+            print_error(
+                "Once every kube-apiserver has loaded it, run `vault-kms-proxy reencrypt` on one \
+                 node.",
+            );
+        }
         return Ok(ExitCode::SUCCESS);
     };
 
     print(text);
     if next.removes_provider {
         print_error(
-            "This file removes a provider. Install it only after `vault-kms-proxy reencrypt` has \
-             succeeded.",
+            "This file removes a provider. First rewrite the objects, as described in \
+             docs/operate/rotate-keys.md; only kubectl can do that for `disable`. Install the \
+             file only when `vault-kms-proxy scan` lists no object of the entry's resources with \
+             that provider.",
         );
     } else {
         print_error(
@@ -345,7 +363,7 @@ fn print_next_configuration(
     if request.removals.identity {
         print_error(IDENTITY_WARNING);
     }
-    Ok(ExitCode::from(EXIT_PENDING))
+    Ok(ExitCode::from(EXIT_NOTHING_DONE))
 }
 
 // === impl SharedArgs ===

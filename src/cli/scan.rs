@@ -7,16 +7,19 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::LocationArgs;
-use super::results::{EXIT_NEEDS_ATTENTION, verdict_exit_code};
-use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
+use super::results::verdict_exit_code;
+use super::{
+    EXIT_NEEDS_ATTENTION, block_on, config_sources, fail, format_table, print, print_error,
+    usage_error,
+};
 use crate::config::load;
 use crate::config::settings::socket_path;
-use crate::control_plane::dek_verification;
+use crate::control_plane::dek_verification::{self, Verdict};
 use crate::control_plane::inventory::{Category, Inventory, Kek};
 use crate::control_plane::paths::DAEMON_SOCKET;
 use crate::scan::keys::ConfiguredKeys;
 use crate::scan::requirement::Target;
-use crate::scan::{self, Comparison, Options, Report};
+use crate::scan::{self, Bypass, Comparison, Options, Report};
 
 const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clusters \
     (--etcd-servers-overrides). Keep the keys that a backup needs for as long as you might \
@@ -32,8 +35,9 @@ const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clu
 /// --require-none-on to confirm that no object depends on that key or those versions. An object
 /// counts as dependent if it cannot be parsed, or if its ciphertext does not name a key.
 ///
-/// With --verify, the daemon asks Vault to decrypt the data encryption keys. Combine --verify with
-/// --snapshot to check that a backup can still be restored.
+/// With --verify, the daemon asks Vault to decrypt the data encryption keys. Without other
+/// options, exit code 0 then proves that the daemon has encrypted every Secret. Combine --verify
+/// with --snapshot to check that a backup can still be restored.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy scan\n  \
@@ -45,9 +49,11 @@ const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clu
       kms/keys/prod-1/config min_decryption_version=4\n\n\
     On a kubeadm, k3s or RKE2 node, run this command as root, because it uses kube-apiserver's\n\
     certificates. etcd password authentication is not supported.\n\
-    Exit codes: 0 success; 1 etcd or Vault is unreachable; 2 drift was found, or an object may\n\
-    violate --require-none-on, needs to be re-encrypted, or cannot be decrypted; 64 invalid\n\
-    command line or configuration.")]
+    With KMS v1 or before Kubernetes 1.34, the comparison with the EncryptionConfiguration cannot\n\
+    be completed. Use --verify --require-none-on identity, which checks only the objects.\n\
+    Exit codes: 0 success; 1 error, or a check could not be made; 2 the daemon does not encrypt\n\
+    Secrets, drift was found, or an object may violate --require-none-on, needs to be\n\
+    re-encrypted, or cannot be decrypted; 64 invalid command line or configuration.")]
 pub(super) struct Scan {
     /// Verify that Vault can decrypt every data encryption key. With KMS v1, that is one key per
     /// object.
@@ -97,17 +103,20 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
 
 fn exit_code(report: &Report) -> ExitCode {
     let has_mismatch = report.comparison.as_ref().is_some_and(|comparison| {
-        comparison.omits_secrets
+        comparison.secrets_bypass.is_some()
             || !comparison.drift.is_empty()
             || comparison.stale.as_ref().is_some_and(|(_, stale)| stale.objects > 0)
     });
     if has_mismatch || report.requirements.iter().any(|requirement| !requirement.is_met) {
         return ExitCode::from(EXIT_NEEDS_ATTENTION);
     }
-    report
-        .verification
-        .as_ref()
-        .map_or(ExitCode::SUCCESS, |result| verdict_exit_code(result.verdict()))
+    let has_skipped_checks =
+        report.comparison.as_ref().is_some_and(|comparison| !comparison.skipped_checks.is_empty());
+    let verdict = report.verification.as_ref().map(|result| result.verdict());
+    if has_skipped_checks && verdict != Some(Verdict::Undecryptable) {
+        return ExitCode::FAILURE;
+    }
+    verdict.map_or(ExitCode::SUCCESS, verdict_exit_code)
 }
 
 // === impl Scan ===
@@ -145,6 +154,12 @@ impl Scan {
         if self.snapshot.is_none() && self.object.is_none() {
             out += &format!("\n{NOT_COUNTED_NOTE}\n");
         }
+        if self.object.is_none() {
+            out += &format!(
+                "Only the keys under {} were read (--etcd-prefix).\n",
+                report.objects.etcd_prefix
+            );
+        }
         if let Some(comparison) = &report.comparison {
             out += &format_comparison(comparison);
         }
@@ -176,11 +191,15 @@ impl Scan {
 fn format_comparison(comparison: &Comparison) -> String {
     let file = comparison.file.display();
     let mut lines = Vec::new();
-    if comparison.omits_secrets {
-        lines.push(format!(
-            "Secrets are stored unencrypted, because {file} does not list `secrets`."
-        ));
-    }
+    lines.extend(comparison.secrets_bypass.map(|bypass| match bypass {
+        Bypass::NotListed => {
+            format!("Secrets are stored unencrypted, because {file} does not list `secrets`.")
+        }
+        Bypass::OtherProvider => format!(
+            "Secrets are not encrypted through the daemon, because {file} lists another provider \
+             first."
+        ),
+    }));
     match &comparison.stale {
         Some((_, stale)) if stale.objects > 0 => lines.push(format!(
             "Objects that do not match {file} and the current key: {}, such as {}. To re-encrypt \

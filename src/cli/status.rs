@@ -8,7 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::{block_on, config_sources, fail, format_table, print, print_error};
+use super::{
+    EXIT_NEEDS_ATTENTION, block_on, config_sources, fail, format_table, print, print_error,
+};
 use crate::clock::node_time;
 use crate::config::load;
 use crate::control_plane::daemon::{self, AdminError};
@@ -54,8 +56,8 @@ const WAITING_FOR_KUBEADM: &str = "The daemon cannot serve until `kubeadm init` 
     systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
     watch vault-kms-proxy status\n\n\
     The same information is available as JSON at /statusz on the daemon's admin address.\n\
-    Exit codes: 0 all keys work (possibly with warnings); 1 something needs attention, a reload\n\
-    is in progress, or the daemon is unreachable; 64 invalid command line.")]
+    Exit codes: 0 all keys work (possibly with warnings); 1 the daemon is unreachable;\n\
+    2 something needs attention, or a reload is in progress; 64 invalid command line.")]
 pub struct Status {
     /// Path to the daemon's configuration file, used to find its admin address [default:
     /// /etc/vault-kms-proxy/vault-plugin.yaml, if it exists].
@@ -92,7 +94,11 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
     }
 
     print(format_status(&status));
-    Ok(if status.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if status.problems.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_NEEDS_ATTENTION)
+    })
 }
 
 /// Fetches the daemon's status. If `wait` is set, polls until any reload has finished, and then for
@@ -105,9 +111,10 @@ async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError>
         if status.is_reloading {
             last_seen_reloading = Instant::now();
         }
-        // A reload in progress is itself listed as a problem, so an empty list also means that the
-        // reload has finished.
-        let is_final = status.problems.is_empty() || last_seen_reloading.elapsed() > SETTLE_TIME;
+        // If a reload ends while the daemon builds its response, there are no problems, but the
+        // other fields may still describe the previous configuration.
+        let is_healthy = status.problems.is_empty() && !status.is_reloading;
+        let is_final = is_healthy || last_seen_reloading.elapsed() > SETTLE_TIME;
         if is_final || !wait || started.elapsed() > MAX_WAIT {
             return Ok(status);
         }

@@ -93,6 +93,13 @@ impl ApiServers {
         Ok(Self { responding, absent })
     }
 
+    /// Queries only the kube-apiservers whose address is already known, for when [`Self::observe`]
+    /// fails. The result says nothing about the other members.
+    pub(crate) async fn observe_known(kubernetes: &Kubernetes) -> Self {
+        let results = join_all(kubernetes.known_clients().map(ApiServer::query)).await;
+        Self { responding: results.into_iter().flatten().collect(), absent: Vec::new() }
+    }
+
     /// Finds the kube-apiserver on this node by `address`, or by this machine's IP addresses if
     /// `address` is unknown.
     pub(crate) fn local(&self, address: Option<SocketAddr>) -> Option<&ApiServer> {

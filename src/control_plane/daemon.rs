@@ -19,8 +19,8 @@ use crate::proto::{v1beta1, v2};
 /// The timeout for the KMS Status and Version calls, and for `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout for the KMS Decrypt call. It is longer because the daemon has to contact Vault.
-const DECRYPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for Encrypt and Decrypt. It is longer because the daemon has to contact Vault.
+const VAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for `/configz`. It is short because the daemon may not be running.
 const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -99,7 +99,7 @@ impl Plugin {
     pub(crate) async fn decrypt(&self, body: Body) -> DecryptOutcome {
         let Body { key_id, ciphertext, annotations } = body;
         let message = v2::DecryptRequest { ciphertext, uid: TEST_UID.into(), key_id, annotations };
-        let Err(status) = self.v2().decrypt(request(message, DECRYPT_TIMEOUT)).await else {
+        let Err(status) = self.v2().decrypt(request(message, VAULT_TIMEOUT)).await else {
             return DecryptOutcome::Decrypted;
         };
         let reason = status.message().to_owned();
@@ -108,6 +108,18 @@ impl Plugin {
                 DecryptOutcome::Undecryptable(reason)
             }
             _ => DecryptOutcome::Inconclusive(reason),
+        }
+    }
+
+    /// Encrypts a test value with the current key, and asks Vault to decrypt it.
+    pub(crate) async fn test_current_key(&self) -> DecryptOutcome {
+        let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: TEST_UID.into() };
+        match self.v2().encrypt(request(message, VAULT_TIMEOUT)).await {
+            Ok(response) => {
+                let v2::EncryptResponse { ciphertext, key_id, annotations } = response.into_inner();
+                self.decrypt(Body { key_id, ciphertext, annotations }).await
+            }
+            Err(status) => DecryptOutcome::Inconclusive(status.message().to_owned()),
         }
     }
 
@@ -154,7 +166,8 @@ pub(crate) async fn running_config(
 }
 
 /// Fetches the key IDs of the Transit key versions that the daemon reports as lost, for example
-/// after Vault was restored from an old backup. The list is empty if no daemon responds.
+/// after Vault was restored from an old backup. The list is empty if no daemon responds, so it is
+/// suitable only for advice. To decide whether a key is lost, use [`Plugin::decrypt`].
 pub(crate) async fn lost_keys(settings: &Settings) -> Vec<String> {
     let Some(url) = admin_url(settings) else { return Vec::new() };
     let running = fetch::<RunningConfig>(&url, "/configz", CONFIGZ_TIMEOUT).await;

@@ -8,13 +8,13 @@ use futures_util::{StreamExt as _, stream};
 use indicatif::HumanCount;
 
 use super::daemon::{DecryptOutcome, Plugin};
-use super::inventory::{Inventory, Kek};
+use super::inventory::{Category, Inventory, Kek, MAX_EXAMPLES};
 
 /// The maximum number of concurrent requests to the daemon.
 const CONCURRENCY: usize = 16;
 
 /// Once a KEK version has this many failures, the remaining DEKs in the current
-/// [category](super::inventory::Category) of objects are skipped.
+/// [`Category`] of objects are skipped.
 const MAX_FAILURES: usize = 3;
 
 /// The result of verifying all DEKs that a scan found.
@@ -88,6 +88,26 @@ pub(crate) async fn verify(inventory: &Inventory, plugin: &Plugin) -> Verificati
         }
     }
     Verification(results.into_values().collect())
+}
+
+/// Tests whether Vault still has the key of each category, with a few of its DEKs. One decryptable
+/// DEK is proof, because the others could merely be corrupt.
+pub(crate) async fn test_keys<'a>(
+    inventory: &'a Inventory,
+    plugin: &Plugin,
+) -> Vec<(&'a Category, Verdict)> {
+    let tests = inventory.sorted().into_iter().map(async |(category, count)| {
+        let mut verdict = Verdict::NotTested;
+        for (_, body) in count.deks.values().take(MAX_EXAMPLES) {
+            match plugin.decrypt(body.clone()).await {
+                DecryptOutcome::Decrypted => return (category, Verdict::Decryptable),
+                DecryptOutcome::Undecryptable(_) => verdict = Verdict::Undecryptable,
+                DecryptOutcome::Inconclusive(_) => break,
+            }
+        }
+        (category, verdict)
+    });
+    stream::iter(tests).buffer_unordered(CONCURRENCY).collect().await
 }
 
 /// Describes the objects that are encrypted with a static key from the EncryptionConfiguration.

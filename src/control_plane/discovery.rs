@@ -4,29 +4,31 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::kubernetes::{ApiError, Client, items, text};
-use super::resource;
+use super::kubernetes::objects::{ApiGroupList, ApiResourceList, ApiService};
+use super::kubernetes::{ApiError, Client};
+use super::resource::{self, Groups};
 use crate::vault::request::encode_segment;
 
 /// The list of APIServices. It shows which API groups belong to aggregated API servers.
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resourceVersion=0";
 
-/// The label on APIServices that kube-apiserver created itself.
+/// The label on APIServices that kube-apiserver created itself. It is `onstart` for built-in API
+/// groups, and `true` for those of custom resources.
 const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// The largest edit distance at which a resource is suggested for an unknown name.
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// The resources whose objects kube-apiserver stores in etcd.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Discovery {
     /// One API version per resource, chosen so that objects can be written without losing fields.
     pub(crate) apis: Vec<Api>,
     /// The names of all resources, including custom resources whose storage version is not served.
     names: BTreeSet<String>,
+    pub(crate) groups: Groups,
 }
 
 /// One API version of a resource.
@@ -37,8 +39,6 @@ pub(crate) struct Api {
     /// The names that [`resource::from_etcd_key`] may derive from the etcd keys of the resource's
     /// objects.
     pub(crate) stored_names: Vec<String>,
-    /// Empty for the core group.
-    group: String,
     /// The URL path of the API group and version, such as `/api/v1`.
     path: String,
     /// The name of the resource in the URL path, such as `secrets`.
@@ -53,38 +53,48 @@ pub(crate) struct Api {
 impl Discovery {
     /// Reads the discovery documents of all API groups.
     pub(super) async fn read(client: &Client) -> Result<Self, ApiError> {
-        let services = client.list(API_SERVICES).await?;
-        // `AUTOMANAGED_LABEL` is `true` for the API groups of custom resources.
-        let custom_groups: BTreeSet<_> = services
-            .iter()
-            .filter(|service| service["metadata"]["labels"][AUTOMANAGED_LABEL] == "true")
-            .map(|service| text(&service["spec"]["group"]))
-            .collect();
-        let aggregated: BTreeSet<_> = services
-            .iter()
-            .map(|service| &service["spec"])
-            .filter(|spec| !spec["service"].is_null())
-            .map(|spec| (text(&spec["group"]), text(&spec["version"])))
-            .collect();
-
-        let mut apis = Vec::new();
-        add_apis(&mut apis, "/api/v1", "", &client.get("/api/v1").await?);
-        for group in items(&client.get("/apis").await?["groups"]) {
-            let name = text(&group["name"]);
-            for version in items(&group["versions"]) {
-                if aggregated.contains(&(name.clone(), text(&version["version"]))) {
+        let services: Vec<ApiService> = client.list(API_SERVICES).await?;
+        let mut discovery = Self::read_core_group(client).await?;
+        for group in client.get::<ApiGroupList>("/apis").await?.groups {
+            let group_services =
+                || services.iter().filter(|service| service.spec.group == group.name);
+            let mut apis = Vec::new();
+            for version in group.versions.iter().map(|version| &version.version) {
+                let is_aggregated = group_services().any(|service| {
+                    service.spec.version == *version && service.spec.service.is_some()
+                });
+                if is_aggregated {
                     continue; // an aggregated API server stores these objects
                 }
-                let path = format!("/apis/{}", text(&version["groupVersion"]));
-                add_apis(&mut apis, &path, &name, &client.get(&path).await?);
+                let path = format!("/apis/{}/{version}", group.name);
+                add_apis(&mut apis, &path, &group.name, &client.get(&path).await?);
             }
-        }
 
+            discovery.names.extend(apis.iter().map(|api| api.name.clone()));
+            let has_built_in = group_services().any(is_built_in);
+            if has_built_in {
+                discovery
+                    .groups
+                    .0
+                    .extend(apis.iter().map(|api| (api.plural.clone(), group.name.clone())));
+            }
+            if !has_built_in || !group_services().all(is_built_in) {
+                // Keep only the storage version of a custom resource, because writing through any
+                // other version could drop fields.
+                apis.retain(|api| api.is_storage_version);
+            }
+            discovery.apis.extend(apis);
+        }
+        Ok(discovery)
+    }
+
+    /// Reads only the core group, which includes Secrets. Unlike [`Self::read`], this does not
+    /// depend on any object in etcd.
+    pub(crate) async fn read_core_group(client: &Client) -> Result<Self, ApiError> {
+        let mut apis = Vec::new();
+        add_apis(&mut apis, "/api/v1", "", &client.get("/api/v1").await?);
         let names = apis.iter().map(|api| api.name.clone()).collect();
-        // Keep only the storage version of a custom resource, because writing through any other
-        // version could drop fields.
-        apis.retain(|api| api.is_storage_version || !custom_groups.contains(&api.group));
-        Ok(Self { apis, names })
+        Ok(Self { apis, names, groups: Groups::default() })
     }
 
     /// Returns the `names` that do not exactly match a resource. kube-apiserver accepts such names
@@ -101,12 +111,10 @@ impl Discovery {
     pub(crate) fn api(&self, stored_name: &str) -> Option<&Api> {
         self.apis.iter().find(|api| api.stored_names.iter().any(|known| known == stored_name))
     }
+}
 
-    /// The URL path of the `resource` object that etcd stores at `key`. `None` if the object has no
-    /// API.
-    pub(crate) fn object_path(&self, resource: &str, key: &str) -> Option<String> {
-        self.api(resource)?.object_path(key)
-    }
+fn is_built_in(service: &ApiService) -> bool {
+    service.metadata.labels.get(AUTOMANAGED_LABEL).is_some_and(|value| value == "onstart")
 }
 
 /// A resource name that kube-apiserver does not serve.
@@ -152,25 +160,24 @@ impl std::fmt::Display for UnknownResource {
 ///
 /// If a resource has several versions, its storage version wins. If the storage version is not
 /// among them, the first version is kept, because discovery lists the preferred version first.
-fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &Value) {
+fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &ApiResourceList) {
     let version = path.rsplit('/').next().unwrap_or_default();
-    for resource in items(&document["resources"]) {
-        let plural = text(&resource["name"]);
-        let has_verb = |wanted: &str| items(&resource["verbs"]).any(|verb| verb == wanted);
+    for resource in &document.resources {
+        let plural = resource.name.clone();
+        let has_verb = |wanted: &str| resource.verbs.iter().any(|verb| verb == wanted);
         let is_subresource = plural.contains('/');
         if is_subresource || !has_verb("list") || !has_verb("patch") {
             continue;
         }
         let name = if group.is_empty() { plural.clone() } else { format!("{plural}.{group}") };
-        let hash = storage_version_hash(group, version, &text(&resource["kind"]));
+        let hash = storage_version_hash(group, version, &resource.kind);
         let api = Api {
             stored_names: resource::stored_names(&name),
             name,
-            group: group.to_owned(),
             path: path.to_owned(),
             plural,
-            is_namespaced: resource["namespaced"] == true,
-            is_storage_version: resource["storageVersionHash"] == hash,
+            is_namespaced: resource.namespaced,
+            is_storage_version: resource.storage_version_hash == Some(hash),
         };
         match apis.iter_mut().find(|known| known.name == api.name) {
             None => apis.push(api),
@@ -193,10 +200,16 @@ impl Api {
         format!("{}/{}", self.path, self.plural)
     }
 
-    /// The URL path of the object at `key` in etcd.
-    fn object_path(&self, key: &str) -> Option<String> {
+    /// The URL path of a list without objects. `None` if the resource is cluster-scoped.
+    pub(super) fn empty_list_path(&self) -> Option<String> {
         let Self { path, plural, .. } = self;
-        let name = key.strip_prefix(resource::directory(key))?;
+        self.is_namespaced.then(|| format!("{path}/namespaces/vault-kms-proxy-unused/{plural}"))
+    }
+
+    /// The URL path of an object. `name` is the part of its etcd key after the directory: either
+    /// `NAMESPACE/NAME` or `NAME`. Returns `None` if that does not fit the resource's scope.
+    pub(crate) fn object_path(&self, name: &str) -> Option<String> {
+        let Self { path, plural, .. } = self;
         match name.split_once('/') {
             Some((namespace, name)) if self.is_namespaced => {
                 let namespace = encode_segment(namespace);
@@ -220,7 +233,7 @@ mod tests {
     #[test]
     fn only_exact_names_are_known() {
         let names = ["configmaps", "deployments.apps", "secrets"].map(str::to_owned).into();
-        let discovery = Discovery { apis: Vec::new(), names };
+        let discovery = Discovery { names, ..Discovery::default() };
         let listed = ["secrets", "configmap", "deployments", "widgets.example.com"];
         let unknown = discovery.unknown_resources(listed.into_iter());
         assert_eq!(
@@ -235,14 +248,16 @@ mod tests {
     }
 
     /// Builds a discovery document with one resource, whose storage version is `stored`.
-    fn document(group: &str, name: &str, is_namespaced: bool, stored: &str) -> Value {
+    fn document(group: &str, name: &str, is_namespaced: bool, stored: &str) -> ApiResourceList {
         let hash = storage_version_hash(group, stored, "Kind");
-        json!({ "resources": [
+        let document = json!({ "resources": [
             { "name": name, "kind": "Kind", "namespaced": is_namespaced,
               "verbs": ["list", "patch"], "storageVersionHash": hash },
-            { "name": format!("{name}/status"), "verbs": ["list", "patch"] },
-            { "name": "bindings", "verbs": ["create"] },
-        ] })
+            { "name": format!("{name}/status"), "kind": "Kind", "namespaced": is_namespaced,
+              "verbs": ["list", "patch"] },
+            { "name": "bindings", "kind": "Binding", "namespaced": true, "verbs": ["create"] },
+        ] });
+        serde_json::from_value(document).unwrap()
     }
 
     #[test]
@@ -264,8 +279,10 @@ mod tests {
             add_apis(&mut apis, path, group, &document(group, name, is_namespaced, stored));
         }
         let url = |key: &str| {
-            let resource = resource::from_etcd_key(key);
-            apis.iter().find(|api| api.stored_names.contains(&resource))?.object_path(key)
+            let relative_key = key.strip_prefix("/registry/")?;
+            let resource = resource::from_etcd_key(relative_key);
+            let name = relative_key.strip_prefix(&resource::relative_directory(&resource))?;
+            apis.iter().find(|api| api.stored_names.contains(&resource))?.object_path(name)
         };
         for (key, expected) in [
             ("/registry/secrets/default/a b", "/api/v1/namespaces/default/secrets/a%20b"),

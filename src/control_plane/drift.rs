@@ -7,7 +7,7 @@
 //!
 //! [`detect`] is a pure function. It is called by `scan`, `enable`, `reencrypt` (which a systemd
 //! timer runs), and the check that runs before the OS package is removed. Each caller passes the
-//! facts that it was able to gather.
+//! facts that it was able to gather. [`ClusterFacts::check`] also lists what remained unknown.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,18 @@ use serde_json::Value;
 use super::apiservers::{ApiServer, ApiServers};
 use super::discovery::UnknownResource;
 use super::inventory::{Category, Inventory, Kek};
-use super::kubernetes::{ApiError, KUBEADM_CONFIG, Kubernetes, items};
-use super::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest};
+use super::kubernetes::objects::ConfigMap;
+use super::kubernetes::{ApiError, Kubernetes};
+use super::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, items};
 use super::node::{ConfigFile, Node, is_daemon};
-use super::{paths, resource};
+use super::readability::{self, Unreadable};
+use super::resource::Groups;
+use super::{MIN_MINOR_VERSION, paths};
+use crate::clock::UnixSeconds;
 use crate::encryption_config::{
-    EncryptionConfig, Entry, Provider, hash, header, temporary_identity,
+    EncryptionConfig, Entry, Provider, SECRETS, hash, header, temporary_identity,
 };
-use crate::telemetry::scan_report::{DriftKind, ReportedDrift};
+use crate::telemetry::scan_report::{DriftKind, ReportedDrift, ScanReport};
 
 const ENABLE_COMMAND: &str = "`vault-kms-proxy enable --apply`";
 
@@ -33,9 +37,6 @@ const ENABLE_COMMAND: &str = "`vault-kms-proxy enable --apply`";
 /// EncryptionConfiguration.
 const MANAGED_FILE_HINT: &str = "If another tool manages the file, finish the rollout with that \
                                  tool instead: see docs/get-started/declared-clusters.md.";
-
-/// kube-apiserver's internal records in etcd, which cannot be re-encrypted through its API.
-const NOT_API_OBJECTS: [&str; 4] = ["(no resource)", "masterleases", "peerserverleases", "ranges"];
 
 /// The input of [`detect`]. A fact that is `None` or empty is unknown, and never counts as drift.
 #[derive(Clone, Copy)]
@@ -56,6 +57,20 @@ pub(crate) struct ClusterFacts {
     pub(crate) kubeadm_has_flags: Option<bool>,
     /// The resource names in the EncryptionConfiguration that kube-apiserver does not serve.
     pub(crate) unknown_resources: Vec<UnknownResource>,
+    pub(crate) groups: Groups,
+    /// The facts that could not be read, each with the reason. Their fields are empty.
+    pub(crate) untested: Vec<String>,
+}
+
+/// The result of a drift check. The check has passed only if both lists are empty.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DriftCheck {
+    /// The drift that was found, most urgent first.
+    pub(crate) found: Vec<Drift>,
+    /// Whether the check included the objects in etcd.
+    pub(crate) has_scanned: bool,
+    /// What could not be checked, each with the reason.
+    pub(crate) untested: Vec<String>,
 }
 
 /// A problem that an operator must repair. `Display` describes the cause, the effect and the fix.
@@ -76,6 +91,8 @@ pub(crate) enum Drift {
     /// The EncryptionConfiguration still has the `identity` provider that `enable` added
     /// temporarily in order to read unencrypted objects.
     UnfinishedRepair,
+    /// `disable` began to change the entry of this resource, but did not finish.
+    UnfinishedDisable(String),
     /// Some objects are unencrypted, but the EncryptionConfiguration has no `identity` provider to
     /// read them.
     UnencryptedObjects { resource: String, count: u64 },
@@ -101,7 +118,10 @@ pub(crate) fn detect(facts: Facts<'_>) -> Vec<Drift> {
         drift.push(Drift::ManifestLostFlags);
     }
     if let Some(objects) = objects {
-        drift.extend(unreadable_objects(objects, &file.config, &node.file));
+        let groups = cluster.map(|cluster| cluster.groups.clone()).unwrap_or_default();
+        let unreadable = readability::find_unreadable(objects, &file.config, &groups);
+        let certain = unreadable.into_iter().filter(|objects| objects.is_certain);
+        drift.extend(certain.map(|objects| Drift::from_unreadable(objects, &node.file)));
     }
     drift.extend(unfinished_changes(file, &node.socket));
 
@@ -148,120 +168,110 @@ pub(crate) fn needs_daemon(category: &Category, config: &EncryptionConfig, socke
     }
 }
 
-/// Reports the objects that no provider in the EncryptionConfiguration can read.
-fn unreadable_objects(objects: &Inventory, config: &EncryptionConfig, file: &Path) -> Vec<Drift> {
-    let encrypted = objects.filtered(|category| !category.is_unencrypted());
-    let apiserver_prefixes = encrypted.etcd_prefixes();
-    let mut drift = Vec::new();
-    for (category, count) in objects.sorted() {
-        // Other programs, such as Calico, may keep their data in the same etcd. Only kube-apiserver
-        // encrypts values, so assume that an etcd prefix without any encrypted value belongs to
-        // another program.
-        let prefix = count.examples.first().and_then(|key| resource::etcd_prefix(key));
-        let is_foreign = prefix.is_none_or(|prefix| !apiserver_prefixes.contains(prefix));
-        let entries = candidate_entries(config, &category.resource);
-        let resource = category.resource.clone();
-        let count = count.objects;
-        if category.is_unencrypted() {
-            let has_identity = entries.iter().any(|entry| entry.has_identity());
-            if !has_identity
-                && entries.iter().any(|entry| certainly_applies(entry, &resource, is_foreign))
-            {
-                drift.push(Drift::UnencryptedObjects { resource, count });
-            }
-            continue;
-        }
-        let mut providers = entries.iter().flat_map(|entry| &entry.providers);
-        if !providers.any(|provider| provider.prefixes().contains(&category.prefix)) {
-            drift.push(Drift::MissingProvider {
-                file: file.to_owned(),
-                resource,
-                count,
-                prefix: category.prefix.clone(),
-            });
-        }
-    }
-    drift
-}
-
-/// The entries of the EncryptionConfiguration that may apply to a resource. `stored_name` is the
-/// name derived from the resource's etcd keys (see [`resource`]).
-fn candidate_entries<'a>(config: &'a EncryptionConfig, stored_name: &str) -> Vec<&'a Entry> {
-    let explicit: Vec<_> =
-        config.entries.iter().filter(|entry| lists_resource(entry, stored_name)).collect();
-    if !explicit.is_empty() {
-        explicit
-    } else if stored_name == "secrets" {
-        config.entry(stored_name).into_iter().collect()
-    } else {
-        config.entries.iter().filter(|entry| entry.has_wildcard()).collect()
-    }
-}
-
-/// Whether `entry`, one of the [`candidate_entries`], definitely applies to the resource. For
-/// resources other than Secrets, a wildcard narrower than `*.*` is never certain, because it
-/// matches by API group and most etcd keys omit the group.
-///
-/// `is_foreign` is set if the objects appear to belong to a program other than kube-apiserver.
-fn certainly_applies(entry: &Entry, stored_name: &str, is_foreign: bool) -> bool {
-    let is_api_object = !is_foreign && !NOT_API_OBJECTS.contains(&stored_name);
-    let covers_everything = entry.resources.iter().any(|name| name == "*.*");
-    stored_name == "secrets"
-        || lists_resource(entry, stored_name)
-        || (covers_everything && is_api_object)
-}
-
-/// Whether `entry` lists the resource by name rather than through a wildcard.
-fn lists_resource(entry: &Entry, stored_name: &str) -> bool {
-    entry.named_resources().flat_map(resource::stored_names).any(|name| name == stored_name)
-}
-
-/// Reports changes to the EncryptionConfiguration that `enable` began but did not finish.
+/// Reports changes to the EncryptionConfiguration that `enable` or `disable` did not finish.
 fn unfinished_changes(file: &ConfigFile, socket: &Path) -> Vec<Drift> {
     if temporary_identity::remove(&file.text).is_some() {
         return vec![Drift::UnfinishedRepair];
     }
-    if header::is_from_disable(&file.text) {
-        return Vec::new();
+    if let Some(resource) = header::disabled_resource(&file.text)
+        && let Some(entry) = file.config.entry(&resource)
+        && entry.providers.iter().any(|provider| is_daemon(provider, socket))
+    {
+        return vec![Drift::UnfinishedDisable(resource)];
     }
 
     let is_daemon_v2 = |provider: &Provider| provider.is_kms_v2() && is_daemon(provider, socket);
     let is_half_enabled = |entry: &&Entry| {
         !is_daemon_v2(entry.write_provider()) && entry.providers.iter().any(is_daemon_v2)
     };
+    // Nodes recognize each other's files only if they pass the same `--resource`, so prefer the
+    // one with which the rollout began.
+    let preferred = header::enabled_resource(&file.text).unwrap_or_else(|| SECRETS.to_owned());
+    let resource = |entry: &Entry| {
+        entry.resources.iter().find(|name| **name == preferred).or(entry.resources.first()).cloned()
+    };
     let entries = file.config.entries.iter().filter(is_half_enabled);
-    entries.filter_map(|entry| entry.resources.first().cloned()).map(Drift::HalfEnabled).collect()
+    entries.filter_map(resource).map(Drift::HalfEnabled).collect()
+}
+
+/// The option that selects `resource` in a quoted command, with a leading space. It is empty for
+/// the default resource.
+pub(crate) fn resource_option(resource: &str) -> String {
+    if resource == SECRETS { String::new() } else { format!(" --resource {resource}") }
 }
 
 // === impl ClusterFacts ===
 
 impl ClusterFacts {
-    /// Queries the kube-apiservers.
+    /// Queries the kube-apiservers. Failures are listed in [`Self::untested`].
     pub(crate) async fn observe(
         kubernetes: &mut Kubernetes,
         node: &Node,
         file: &ConfigFile,
-    ) -> Result<Self, ApiError> {
-        let servers = ApiServers::observe(kubernetes, node.apiserver_address()).await?.responding;
-        let kubeadm_config = match node.manifest {
-            Some(_) => kubernetes.find(KUBEADM_CONFIG).await?,
-            None => None,
-        };
-        Ok(Self {
-            servers,
-            kubeadm_has_flags: kubeadm_config.as_ref().and_then(passes_encryption_config_flag),
-            unknown_resources: kubernetes
-                .discover()
-                .await?
-                .unknown_resources(file.config.named_resources()),
-        })
+    ) -> Self {
+        let mut facts = Self::default();
+        match observe_servers(kubernetes, node).await {
+            Ok(servers) => {
+                facts.servers = servers.responding;
+                let unresponsive = servers.absent.iter().filter(|absent| absent.may_be_running);
+                facts.untested.extend(unresponsive.map(|absent| {
+                    format!("kube-apiserver on {}, which is not responding", absent.name)
+                }));
+            }
+            Err(error) => facts.untested.push(format!("the state of the kube-apiservers: {error}")),
+        }
+        if node.manifest.is_some() {
+            match kubeadm_has_flags(kubernetes).await {
+                Ok(has_flags) => facts.kubeadm_has_flags = has_flags,
+                Err(error) => facts.untested.push(format!("the flags in kubeadm-config: {error}")),
+            }
+        }
+        match kubernetes.discover().await {
+            Ok(discovery) => {
+                facts.unknown_resources =
+                    discovery.unknown_resources(file.config.named_resources());
+                facts.groups = discovery.groups;
+            }
+            Err(error) => facts.untested.push(format!("which resources exist: {error}")),
+        }
+        facts
     }
+
+    /// Detects drift. With `objects`, this includes the kinds that require a scan of etcd.
+    pub(crate) fn check(
+        &self,
+        node: &Node,
+        file: &ConfigFile,
+        objects: Option<&Inventory>,
+    ) -> DriftCheck {
+        DriftCheck {
+            found: detect(Facts { node, file, cluster: Some(self), objects }),
+            has_scanned: objects.is_some(),
+            untested: self.untested.clone(),
+        }
+    }
+}
+
+/// Queries the kube-apiservers, provided that they report which file they have loaded.
+async fn observe_servers(kubernetes: &mut Kubernetes, node: &Node) -> Result<ApiServers, ApiError> {
+    if kubernetes.minor_version().await? < MIN_MINOR_VERSION {
+        let reason = format!("this check requires Kubernetes 1.{MIN_MINOR_VERSION} or later");
+        return Err(ApiError::no_response(reason));
+    }
+    ApiServers::observe(kubernetes, node.apiserver_address()).await
+}
+
+/// Reads [`ClusterFacts::kubeadm_has_flags`].
+async fn kubeadm_has_flags(kubernetes: &Kubernetes) -> Result<Option<bool>, ApiError> {
+    let Some(config_map) = kubernetes.kubeadm_config().await? else { return Ok(None) };
+    let invalid = || ApiError::no_response("it has no valid ClusterConfiguration".to_owned());
+    passes_encryption_config_flag(&config_map).map(Some).ok_or_else(invalid)
 }
 
 /// Whether the ClusterConfiguration in kubeadm's ConfigMap passes [`ENCRYPTION_CONFIG_FLAG`].
 /// `extraArgs` is a list in v1beta4, and a map in earlier versions.
-fn passes_encryption_config_flag(config_map: &Value) -> Option<bool> {
-    let text = config_map["data"]["ClusterConfiguration"].as_str()?;
+fn passes_encryption_config_flag(config_map: &ConfigMap) -> Option<bool> {
+    let text = config_map.data.get("ClusterConfiguration")?;
     let config: Value = serde_saphyr::from_str(text).ok()?;
     let flags = &config["apiServer"]["extraArgs"];
     Some(
@@ -270,13 +280,47 @@ fn passes_encryption_config_flag(config_map: &Value) -> Option<bool> {
     )
 }
 
+// === impl DriftCheck ===
+
+impl DriftCheck {
+    pub(crate) fn has_passed(&self) -> bool {
+        self.found.is_empty() && self.untested.is_empty()
+    }
+
+    /// Records the result in `report`. An incomplete check does not clear earlier drift.
+    pub(crate) fn record(&self, report: &mut ScanReport, now: UnixSeconds) {
+        if self.untested.is_empty() {
+            report
+                .drift
+                .retain(|drift| drift.kind == DriftKind::UnreadableObjects && !self.has_scanned);
+        }
+        report.add_drift(self.found.iter().map(Drift::to_report), now);
+        report.error = self.untested.first().map(|subject| format!("cannot check {subject}"));
+    }
+}
+
 // === impl Drift ===
 
 impl Drift {
+    fn from_unreadable(objects: Unreadable, file: &Path) -> Self {
+        let Unreadable { category, count, .. } = objects;
+        if category.is_unencrypted() {
+            return Self::UnencryptedObjects { resource: category.resource, count };
+        }
+        let Category { resource, prefix, .. } = category;
+        Self::MissingProvider { file: file.to_owned(), resource, count, prefix }
+    }
+
     /// Whether re-encryption is unsafe, because it could write objects with the wrong provider or
     /// in a form that a kube-apiserver cannot read.
     pub(crate) fn prevents_reencryption(&self) -> bool {
-        matches!(self, Self::ManifestLostFlags | Self::ServersWithoutFlags(_))
+        match self {
+            Self::ManifestLostFlags | Self::ServersWithoutFlags(_) | Self::UnfinishedDisable(_) => {
+                true
+            }
+            Self::HalfEnabled(resource) => resource == SECRETS,
+            _ => false,
+        }
     }
 
     /// Converts this drift to an entry of the [scan report](crate::telemetry::scan_report), which
@@ -287,6 +331,7 @@ impl Drift {
             Self::KubeadmLostFlags => DriftKind::KubeadmLostFlags,
             Self::FilesDiffer(_) => DriftKind::FilesDiffer,
             Self::HalfEnabled(_) | Self::UnfinishedRepair => DriftKind::HalfEnabled,
+            Self::UnfinishedDisable(_) => DriftKind::HalfDisabled,
             Self::UnencryptedObjects { .. } | Self::MissingProvider { .. } => {
                 DriftKind::UnreadableObjects
             }
@@ -328,10 +373,7 @@ impl fmt::Display for Drift {
                 nodes.join(", ")
             ),
             Self::HalfEnabled(resource) => {
-                let resource_flag = match resource.as_str() {
-                    "secrets" => String::new(),
-                    other => format!(" --resource {other}"),
-                };
+                let resource_flag = resource_option(resource);
                 write!(
                     f,
                     "Encryption of {resource} is only half enabled: the daemon's KMS v2 provider \
@@ -340,6 +382,15 @@ impl fmt::Display for Drift {
                      node at the same time. {MANAGED_FILE_HINT}"
                 )
             }
+            Self::UnfinishedDisable(resource) => write!(
+                f,
+                "`disable` has not finished, so new {resource} may be stored unencrypted. To \
+                 decrypt them all, run `vault-kms-proxy disable{0} --apply` on every control \
+                 plane node at the same time. To keep encryption instead, copy this node's \
+                 EncryptionConfiguration to the other nodes, and then run `vault-kms-proxy \
+                 enable{0} --apply` on all of them.",
+                resource_option(resource)
+            ),
             Self::UnfinishedRepair => write!(
                 f,
                 "A repair was interrupted, so the EncryptionConfiguration still has a temporary \

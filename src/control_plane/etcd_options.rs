@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::node::Node;
 use super::{Error, k3s};
 use crate::config::settings::{ClientIdentity, TlsSettings};
-use crate::etcd::{Endpoint, Etcd, EtcdSettings};
+use crate::etcd::{Endpoint, Etcd, EtcdSettings, KeyPrefix};
 
 const DEFAULT_ENDPOINT: &str = "https://127.0.0.1:2379";
 
@@ -27,6 +27,7 @@ pub(crate) struct EtcdOptions {
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) client: Option<ClientIdentity>,
+    pub(crate) prefix: Option<KeyPrefix>,
 }
 
 // === impl EtcdOptions ===
@@ -35,6 +36,12 @@ impl EtcdOptions {
     /// Loads the certificates and creates a client. No connection is opened yet.
     pub(crate) fn client(&self, node: &Node) -> Result<Etcd, Error> {
         Ok(Etcd::try_new(&self.settings(node)?)?)
+    }
+
+    /// The prefix of this Kubernetes cluster's keys.
+    pub(crate) fn prefix(&self, node: &Node) -> KeyPrefix {
+        let from_flag = || node.apiserver_flag("etcd-prefix").map(|flag| KeyPrefix::new(&flag));
+        self.prefix.clone().or_else(from_flag).unwrap_or_default()
     }
 
     fn settings(&self, node: &Node) -> Result<EtcdSettings, Error> {
@@ -63,7 +70,7 @@ impl EtcdOptions {
             let client = files.map(|(cert_file, key_file)| ClientIdentity { cert_file, key_file });
             TlsSettings { ca_file, client, server_name: None }
         };
-        Ok(EtcdSettings { endpoints, tls })
+        Ok(EtcdSettings { endpoints, tls, prefix: self.prefix(node) })
     }
 }
 

@@ -5,32 +5,29 @@
 //! Several methods take a `stored_name`, which is the resource name derived from an etcd key (see
 //! [`resource`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::discovery::UnknownResource;
 use super::inventory::Category;
 use super::node::{ConfigFile, is_daemon};
-use super::resource;
-use crate::encryption_config::{Provider, SECRETS, header};
+use super::resource::{self, Groups};
+use crate::encryption_config::{EncryptionConfig, Provider, SECRETS};
 
 /// How each resource should be stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Expected {
     /// The daemon's current key ID.
     pub(crate) key_id: String,
-    /// Whether objects may be written back unencrypted. This is allowed only if `disable` generated
-    /// the EncryptionConfiguration.
-    pub(crate) may_write_unencrypted: bool,
     /// The etcd value prefixes of all providers in the EncryptionConfiguration.
     pub(crate) known_prefixes: Vec<String>,
     /// The *covered* resources, which are checked by name (see [`Self::new`]), and how each must be
     /// stored. The names are spelled as in the EncryptionConfiguration.
     pub(crate) covered: BTreeMap<String, Storage>,
-    /// How each wildcard entry stores objects. The etcd keys of most built-in resources do not
-    /// include the API group, so any of these entries may apply to a resource that is not
-    /// [covered](Self::covered).
-    wildcards: Vec<Storage>,
+    pub(crate) config: EncryptionConfig,
+    /// How each entry of [`Self::config`] stores objects.
+    entry_storage: Vec<Storage>,
+    groups: Groups,
     /// Whether the operator selected specific resources, so that only the [covered](Self::covered)
     /// ones matter.
     has_selection: bool,
@@ -64,62 +61,78 @@ pub(crate) enum ExpectationError {
     Unverifiable(String),
 }
 
+/// Checks that `file` stores the resource `name` in a way that `reencrypt` can verify.
+pub(crate) fn check_selectable(
+    file: &ConfigFile,
+    socket: &Path,
+    name: &str,
+) -> Result<(), ExpectationError> {
+    let entry =
+        file.config.entry(name).ok_or_else(|| ExpectationError::NotCovered(name.to_owned()))?;
+    match Storage::for_provider(entry.write_provider(), socket) {
+        Storage::Unverifiable => Err(ExpectationError::Unverifiable(name.to_owned())),
+        _ => Ok(()),
+    }
+}
+
 // === impl Expected ===
 
 impl Expected {
     /// Derives the expected storage from `file`, for the daemon at `socket`.
     ///
-    /// If `selection` is empty, the result covers Secrets and every resource that `file` lists,
-    /// except those in `unknown`. Otherwise it covers exactly the selected resources, even if
-    /// `file` matches them only through a wildcard.
-    ///
-    /// # Errors
-    /// Fails if a selected resource cannot be checked.
+    /// If `selection` is empty, the result covers Secrets and every resource that `file` lists.
+    /// Otherwise it covers the selected resources, even if `file` matches them only through a
+    /// wildcard. Misspelled names among the `unknown` ones are left out. A custom resource that is
+    /// not served stays covered, because etcd may still contain its objects.
     pub(crate) fn new(
         file: &ConfigFile,
         key_id: String,
         socket: &Path,
         selection: &[String],
         unknown: &[UnknownResource],
-    ) -> Result<Self, ExpectationError> {
+        groups: &Groups,
+    ) -> Self {
         let config = &file.config;
-        let storage =
-            |name: &str| Some(Storage::for_provider(config.entry(name)?.write_provider(), socket));
+        let entry_storage: Vec<_> = config
+            .entries
+            .iter()
+            .map(|entry| Storage::for_provider(entry.write_provider(), socket))
+            .collect();
 
-        let mut covered = BTreeMap::new();
-        for name in selection {
-            match storage(name) {
-                None => return Err(ExpectationError::NotCovered(name.clone())),
-                Some(Storage::Unverifiable) => {
-                    return Err(ExpectationError::Unverifiable(name.clone()));
-                }
-                Some(storage) => covered.insert(name.clone(), storage),
-            };
-        }
+        let mut names: Vec<_> = selection.iter().map(String::as_str).collect();
         if selection.is_empty() {
-            let names = config.named_resources().chain([SECRETS]);
-            let known = names.filter(|name| unknown.iter().all(|other| other.name != *name));
-            covered.extend(known.filter_map(|name| Some((name.to_owned(), storage(name)?))));
+            names.extend(config.named_resources().chain([SECRETS]));
         }
-
-        let wildcards = config.entries.iter().filter(|entry| entry.has_wildcard());
-        Ok(Self {
+        names.retain(|name| {
+            unknown.iter().all(|other| other.name != *name || other.may_be_custom())
+        });
+        let covered = names.into_iter().filter_map(|name| {
+            Some((name.to_owned(), entry_storage[config.entry_index(name)?].clone()))
+        });
+        Self {
             key_id,
-            may_write_unencrypted: header::is_from_disable(&file.text),
             known_prefixes: config.prefixes(),
-            covered,
-            wildcards: wildcards
-                .map(|entry| Storage::for_provider(entry.write_provider(), socket))
-                .collect(),
+            covered: covered.collect(),
+            config: config.clone(),
+            entry_storage,
+            groups: groups.clone(),
             has_selection: !selection.is_empty(),
+        }
+    }
+
+    /// How kube-apiserver may store the resource. There is more than one possibility only if the
+    /// resource's API group is unknown.
+    fn possible_storage(&self, stored_name: &str) -> impl Iterator<Item = &Storage> {
+        let names = self.groups.possible_names(stored_name, &self.config);
+        names.into_iter().map(|name| {
+            let index = self.config.entry_index(&name);
+            index.map_or(&Storage::Unencrypted, |index| &self.entry_storage[index])
         })
     }
 
-    /// How the resource `stored_name` must be stored. `None` if the resource is not covered.
-    fn storage(&self, stored_name: &str) -> Option<&Storage> {
-        let has_name =
-            |name: &str| resource::stored_names(name).iter().any(|name| name == stored_name);
-        self.covered.iter().find(|(name, _)| has_name(name)).map(|(_, storage)| storage)
+    fn is_covered(&self, stored_name: &str) -> bool {
+        let names = self.groups.possible_names(stored_name, &self.config);
+        names.iter().any(|name| self.covered.contains_key(name))
     }
 
     /// Whether the objects in `category` need to be re-encrypted.
@@ -128,79 +141,71 @@ impl Expected {
     /// stay unencrypted. Writing such an object can drop fields that are missing from the preferred
     /// API version, so an operator must opt in by selecting the resource explicitly.
     pub(crate) fn is_stale(&self, category: &Category) -> bool {
-        let is_match = |storage: &Storage| storage.matches(category, &self.key_id);
-        match self.storage(&category.resource) {
-            Some(storage) => !is_match(storage),
-            None if self.has_selection || category.is_unencrypted() => false,
-            None => !self.wildcards.iter().any(is_match),
+        if !self.is_covered(&category.resource) && (self.has_selection || category.is_unencrypted())
+        {
+            return false;
+        }
+        !self
+            .possible_storage(&category.resource)
+            .any(|storage| self.is_stored_as(category, storage))
+    }
+
+    fn is_stored_as(&self, category: &Category, storage: &Storage) -> bool {
+        match storage {
+            Storage::Unencrypted => category.is_unencrypted(),
+            Storage::StaticKey(prefix) => category.prefix == *prefix,
+            Storage::Daemon(name) => {
+                category.prefix.strip_prefix("k8s:enc:kms:v2:") == Some(name)
+                    && category.key_id.as_ref() == Some(&self.key_id)
+            }
+            // Only a repair selects such a resource, in order to encrypt its unencrypted objects.
+            Storage::Unverifiable => !(self.has_selection && category.is_unencrypted()),
         }
     }
 
-    /// Whether the objects in `category` can be verified through the daemon. This excludes objects
-    /// that are out of scope for this run, and objects that may be [`Storage::Unverifiable`].
-    pub(crate) fn is_verifiable(&self, category: &Category) -> bool {
-        match self.storage(&category.resource) {
-            Some(storage) => *storage != Storage::Unverifiable,
-            None => !self.has_selection && !self.wildcards.contains(&Storage::Unverifiable),
-        }
-    }
-
-    /// Whether the resource `stored_name` is in scope for this run. It is in scope if it is
-    /// covered, or if a wildcard may encrypt it.
+    /// Whether the resource is in scope for this run. It is in scope if it is covered, or if a
+    /// wildcard encrypts it and the operator did not select specific resources.
     pub(crate) fn includes(&self, stored_name: &str) -> bool {
-        self.storage(stored_name).is_some() || self.includes_wildcard_resources()
+        let is_encrypted =
+            self.possible_storage(stored_name).any(|storage| *storage != Storage::Unencrypted);
+        self.is_covered(stored_name) || (is_encrypted && !self.has_selection)
     }
 
-    /// Whether this run also includes resources that are matched only by a wildcard. It does if a
-    /// wildcard entry encrypts, and the operator did not select specific resources.
-    pub(crate) fn includes_wildcard_resources(&self) -> bool {
-        !self.has_selection && self.wildcards.iter().any(|storage| *storage != Storage::Unencrypted)
-    }
-
-    /// Whether the objects in `category` stay unencrypted although a wildcard may match them (see
+    /// Whether the objects in `category` stay unencrypted although a wildcard matches them (see
     /// [`Self::is_stale`]).
     pub(crate) fn is_left_unencrypted(&self, category: &Category) -> bool {
         category.is_unencrypted()
-            && self.includes_wildcard_resources()
-            && self.storage(&category.resource).is_none()
+            && self.includes(&category.resource)
+            && !self.is_covered(&category.resource)
     }
 
-    /// Whether kube-apiserver writes objects of this resource unencrypted.
+    /// Whether kube-apiserver may write objects of this resource unencrypted.
     pub(crate) fn writes_unencrypted(&self, stored_name: &str) -> bool {
-        match self.storage(stored_name) {
-            Some(storage) => *storage == Storage::Unencrypted,
-            None => self.wildcards.iter().all(|storage| *storage == Storage::Unencrypted),
-        }
+        self.possible_storage(stored_name).any(|storage| *storage == Storage::Unencrypted)
+    }
+
+    /// Whether kube-apiserver may write objects of this resource with the daemon's current key.
+    pub(crate) fn writes_with_daemon(&self, stored_name: &str) -> bool {
+        self.possible_storage(stored_name).any(|storage| matches!(storage, Storage::Daemon(_)))
     }
 
     /// The names of the KMS v2 providers that encrypt through the daemon.
     pub(crate) fn daemon_providers(&self) -> impl Iterator<Item = &str> {
-        self.covered.values().chain(&self.wildcards).filter_map(|storage| match storage {
+        self.entry_storage.iter().filter_map(|storage| match storage {
             Storage::Daemon(name) => Some(name.as_str()),
             _ => None,
         })
     }
 
-    /// The etcd directories (key prefixes) of all resources that should be encrypted.
-    /// `etcd_prefixes` are the known values of kube-apiserver's `--etcd-prefix`, such as
-    /// `/registry/`.
-    ///
-    /// Returns `None` if the directories cannot be determined, in which case the caller must read
-    /// all of etcd.
-    pub(crate) fn directories(&self, etcd_prefixes: &[String]) -> Option<Vec<String>> {
-        if self.includes_wildcard_resources() || etcd_prefixes.is_empty() {
+    /// The etcd directories of all covered resources, relative to the etcd prefix. Returns `None`
+    /// if a wildcard encrypts other resources too, in which case the caller must read all of etcd.
+    pub(crate) fn directories(&self) -> Option<BTreeSet<String>> {
+        let mut wildcards = self.config.entries.iter().filter(|entry| entry.has_wildcard());
+        if !self.has_selection && wildcards.any(|entry| !entry.write_provider().is_identity()) {
             return None;
         }
-        let encrypted =
-            self.covered.iter().filter(|(_, storage)| **storage != Storage::Unencrypted);
-        let mut directories = Vec::new();
-        for name in encrypted.flat_map(|(name, _)| resource::stored_names(name)) {
-            let relative = resource::relative_directory(&name);
-            directories.extend(etcd_prefixes.iter().map(|prefix| format!("{prefix}{relative}")));
-        }
-        directories.sort();
-        directories.dedup();
-        Some(directories)
+        let stored_names = self.covered.keys().flat_map(|name| resource::stored_names(name));
+        Some(stored_names.map(|name| resource::relative_directory(&name)).collect())
     }
 }
 
@@ -215,20 +220,6 @@ impl Storage {
             Some(_) => Self::Unverifiable,
             None if provider.is_identity() => Self::Unencrypted,
             None => Self::StaticKey(provider.prefixes().into_iter().next().unwrap_or_default()),
-        }
-    }
-
-    /// Whether the objects in `category` are stored in this way. `key_id` is the daemon's current
-    /// key ID.
-    fn matches(&self, category: &Category, key_id: &str) -> bool {
-        match self {
-            Self::Unencrypted => category.is_unencrypted(),
-            Self::StaticKey(prefix) => category.prefix == *prefix,
-            Self::Daemon(name) => {
-                category.prefix.strip_prefix("k8s:enc:kms:v2:") == Some(name)
-                    && category.key_id.as_deref() == Some(key_id)
-            }
-            Self::Unverifiable => true,
         }
     }
 }
@@ -253,13 +244,18 @@ pub(crate) mod tests {
     }
 
     /// The expected storage for `entries`, in a cluster that has no resource named `jobs`.
-    pub(crate) fn expected(
-        entries: &str,
-        selection: &[&str],
-    ) -> Result<Expected, ExpectationError> {
+    pub(crate) fn expected(entries: &str, selection: &[&str]) -> Expected {
         let selection: Vec<_> = selection.iter().map(|&name| name.to_owned()).collect();
         let unknown = [UnknownResource { name: "jobs".to_owned(), suggestion: None }];
-        Expected::new(&file(entries), KEY_ID.to_owned(), Path::new(SOCKET), &selection, &unknown)
+        let groups = Groups([("deployments".into(), "apps".into())].into());
+        Expected::new(
+            &file(entries),
+            KEY_ID.to_owned(),
+            Path::new(SOCKET),
+            &selection,
+            &unknown,
+            &groups,
+        )
     }
 
     fn new_category(resource: &str, prefix: &str, key_id: &str) -> Category {
@@ -275,7 +271,7 @@ pub(crate) mod tests {
     #[test]
     fn an_object_needs_the_first_provider_and_the_current_key() {
         let entries = "secrets: V2, PLAIN | deployments.apps: PLAIN, V2 | '*.*': AES";
-        let expected = expected(entries, &[]).unwrap();
+        let expected = expected(entries, &[]);
         for (resource, prefix, key_id, is_stale) in [
             ("secrets", DAEMON_PREFIX, KEY_ID, false),
             ("secrets", DAEMON_PREFIX, "kube:v1:bb", true),
@@ -299,41 +295,45 @@ pub(crate) mod tests {
     fn a_wildcard_covers_secrets_and_selected_resources() {
         let secret = new_category("secrets", "", "");
         let config_map = new_category("configmaps", "", "");
-        let by_default = expected("'*.*': V2, PLAIN", &[]).unwrap();
+        let by_default = expected("'*.*': V2, PLAIN", &[]);
         assert!(by_default.is_stale(&secret) && !by_default.is_stale(&config_map));
         assert!(by_default.is_left_unencrypted(&config_map));
 
-        let selected = expected("'*.*': V2, PLAIN", &["configmaps"]).unwrap();
+        let selected = expected("'*.*': V2, PLAIN", &["configmaps"]);
         assert!(selected.is_stale(&config_map) && !selected.is_stale(&secret));
-        assert!(!expected("'*.apps': V2, PLAIN", &[]).unwrap().is_stale(&secret));
+        assert!(!expected("'*.apps': V2, PLAIN", &[]).is_stale(&secret));
     }
 
     #[test]
     fn unknown_resource_names_are_ignored() {
-        let expected = expected("secrets, jobs: V2, PLAIN", &[]).unwrap();
+        let expected = expected("secrets, jobs: V2, PLAIN", &[]);
         assert_eq!(expected.covered.keys().collect::<Vec<_>>(), ["secrets"]);
     }
 
     #[test]
-    fn a_selected_resource_must_be_verifiable() {
-        let entries = "secrets: V2 | configmaps: V1 | pods: OTHER";
-        for name in ["configmaps", "pods"] {
-            let error = ExpectationError::Unverifiable(name.to_owned());
-            assert_eq!(expected(entries, &[name]), Err(error));
-        }
-        assert_eq!(
-            expected(entries, &["nodes"]),
-            Err(ExpectationError::NotCovered("nodes".into()))
-        );
-        assert!(expected(entries, &[]).is_ok());
+    fn only_the_matching_wildcard_applies() {
+        let expected = expected("'*.apps': V2 | '*.*': PLAIN, V1", &[]);
+        assert!(expected.writes_unencrypted("configmaps"));
+        assert!(!expected.writes_unencrypted("deployments"));
+        assert!(!expected.is_left_unencrypted(&new_category("configmaps", "", "")));
     }
 
     #[test]
-    fn only_encrypted_resources_need_to_be_read() {
-        let prefixes = ["/registry/".to_owned()];
-        let named = expected("secrets, widgets.example.com: V2 | pods: PLAIN", &[]).unwrap();
-        let directories = named.directories(&prefixes).unwrap();
-        assert_eq!(directories, ["/registry/example.com/widgets/", "/registry/secrets/"]);
-        assert_eq!(expected("'*.*': V2", &[]).unwrap().directories(&prefixes), None);
+    fn a_selected_resource_must_be_verifiable() {
+        let file = file("secrets: V2 | configmaps: V1 | pods: OTHER");
+        let check = |name| check_selectable(&file, Path::new(SOCKET), name);
+        for name in ["configmaps", "pods"] {
+            assert_eq!(check(name), Err(ExpectationError::Unverifiable(name.to_owned())));
+        }
+        assert_eq!(check("nodes"), Err(ExpectationError::NotCovered("nodes".into())));
+        assert_eq!(check("secrets"), Ok(()));
+    }
+
+    #[test]
+    fn only_listed_resources_need_to_be_read() {
+        let named = expected("secrets, widgets.example.com: V2 | pods: PLAIN", &[]);
+        let directories = Vec::from_iter(named.directories().unwrap());
+        assert_eq!(directories, ["example.com/widgets/", "pods/", "secrets/"]);
+        assert_eq!(expected("'*.*': V2", &[]).directories(), None);
     }
 }

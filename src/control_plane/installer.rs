@@ -3,9 +3,8 @@
 
 use std::fmt;
 
-use serde_json::Value;
-
-use super::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes};
+use super::kubernetes::{CONTROL_PLANE_NODES, Kubernetes, objects};
+use super::{Error, read_optional};
 
 /// The file from which every run of Kubespray regenerates the manifests and kubeadm's ConfigMap.
 const KUBESPRAY_CONFIG: &str = "/etc/kubernetes/kubeadm-config.yaml";
@@ -26,8 +25,8 @@ pub(crate) enum Installer {
 
 impl Installer {
     /// Returns the tool that manages this control plane, or `None` if there is no sign of one.
-    pub(crate) async fn detect(kubernetes: &Kubernetes) -> Result<Option<Self>, ApiError> {
-        if std::fs::read_to_string(KUBESPRAY_CONFIG).is_ok_and(|text| is_from_kubespray(&text)) {
+    pub(crate) async fn detect(kubernetes: &Kubernetes) -> Result<Option<Self>, Error> {
+        if read_optional(KUBESPRAY_CONFIG)?.is_some_and(|text| is_from_kubespray(&text)) {
             return Ok(Some(Self::Kubespray));
         }
         let nodes = kubernetes.list(CONTROL_PLANE_NODES).await?;
@@ -67,8 +66,8 @@ fn is_from_kubespray(kubeadm_config: &str) -> bool {
         .any(|directory| directory.trim().trim_matches(['"', '\'']) == KUBESPRAY_CERTIFICATES)
 }
 
-fn has_machine_annotation(node: &Value) -> bool {
-    node["metadata"]["annotations"][MACHINE_ANNOTATION].is_string()
+fn has_machine_annotation(node: &objects::Node) -> bool {
+    node.metadata.annotations.contains_key(MACHINE_ANNOTATION)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::resource;
+use crate::etcd::KeyPrefix;
 use crate::etcd::value::{Api, Body, Kms, Value};
 use crate::text::one_line;
 
@@ -11,8 +12,11 @@ use crate::text::one_line;
 /// but a plugin could give each object a different key ID.
 const MAX_CATEGORIES: usize = 5_000;
 
-/// The maximum number of example etcd keys per category.
-const MAX_EXAMPLES: usize = 3;
+/// The resource name of the category that counts all objects beyond [`MAX_CATEGORIES`].
+pub(super) const UNCLASSIFIED: &str = "(others)";
+
+/// The maximum number of example etcd keys and DEKs per category.
+pub(super) const MAX_EXAMPLES: usize = 3;
 
 /// Objects of one resource that are encrypted in the same way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -60,7 +64,7 @@ pub(crate) struct ObjectCount {
     /// The distinct encrypted DEKs, indexed by ciphertext. Each value holds the etcd key of one
     /// object that uses the DEK, and the input for a KMS Decrypt call.
     ///
-    /// Empty unless the inventory collects DEKs (see [`Inventory::collect_deks`]).
+    /// Has only the first few, unless the inventory collects all (see [`Inventory::collect_deks`]).
     pub(crate) deks: HashMap<Vec<u8>, (String, Body)>,
 }
 
@@ -70,6 +74,8 @@ pub(crate) struct Inventory {
     categories: HashMap<Category, ObjectCount>,
     /// The total number of objects.
     pub(crate) total: u64,
+    /// Keys outside this prefix belong to another cluster or program, and are not counted.
+    pub(crate) etcd_prefix: KeyPrefix,
     collects_deks: bool,
     /// The value prefixes of the providers in the EncryptionConfiguration.
     known_prefixes: Vec<String>,
@@ -80,11 +86,11 @@ pub(crate) struct Inventory {
 impl Inventory {
     /// Creates an empty inventory. `known_prefixes` are the value prefixes of the providers in the
     /// EncryptionConfiguration (see [`Value::parse`]).
-    pub(crate) fn new(known_prefixes: Vec<String>) -> Self {
-        Self { known_prefixes, ..Self::default() }
+    pub(crate) fn new(etcd_prefix: &KeyPrefix, known_prefixes: Vec<String>) -> Self {
+        Self { etcd_prefix: etcd_prefix.clone(), known_prefixes, ..Self::default() }
     }
 
-    /// Sets whether the inventory also collects the encrypted DEKs, so that they can be verified
+    /// Sets whether the inventory collects all encrypted DEKs, so that they can be verified
     /// later. By default, it does not.
     pub(crate) fn collect_deks(self, collects_deks: bool) -> Self {
         Self { collects_deks, ..self }
@@ -94,19 +100,20 @@ impl Inventory {
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
         // Replace line breaks with spaces, so that an object name cannot forge a line of output.
         let key = one_line(&String::from_utf8_lossy(key)).into_owned();
+        let Some(relative_key) = key.strip_prefix(self.etcd_prefix.as_str()) else { return };
         let mut category =
-            Category::classify(resource::from_etcd_key(&key), value, &self.known_prefixes);
+            Category::classify(resource::from_etcd_key(relative_key), value, &self.known_prefixes);
         self.total += 1;
 
         // Once there are `MAX_CATEGORIES` categories, count the objects of any further category in
         // one catch-all category, whose KEK is unknown.
         if self.categories.len() >= MAX_CATEGORIES && !self.categories.contains_key(&category) {
-            category = Category::classify("(others)".to_owned(), b"k8s:enc:", &[]);
+            category = Category::classify(UNCLASSIFIED.to_owned(), b"k8s:enc:", &[]);
         }
 
         let count = self.categories.entry(category).or_default();
         count.objects += 1;
-        if self.collects_deks
+        if (self.collects_deks || count.deks.len() < MAX_EXAMPLES)
             && let Value::Kms(Kms { body: Some(body), .. }) =
                 Value::parse(value, &self.known_prefixes)
         {
@@ -152,10 +159,12 @@ impl Inventory {
         counts
     }
 
-    /// The distinct first segments of the example etcd keys, such as `/registry/`.
-    pub(crate) fn etcd_prefixes(&self) -> BTreeSet<&str> {
-        let examples = self.categories.values().flat_map(|count| &count.examples);
-        examples.filter_map(|key| resource::etcd_prefix(key)).collect()
+    /// Whether there is a Namespace or a Secret. Otherwise, the etcd prefix is wrong, and every
+    /// check of the objects would pass.
+    pub(crate) fn has_kubernetes_objects(&self) -> bool {
+        self.categories
+            .keys()
+            .any(|category| matches!(&*category.resource, "namespaces" | "secrets"))
     }
 
     /// Counts the objects in the `wanted` categories, and picks a few examples. The result does not

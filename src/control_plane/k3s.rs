@@ -2,10 +2,10 @@
 //!
 //! kube-apiserver runs inside the `k3s` process, so it has neither a manifest nor a command line.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::manifest::ENCRYPTION_CONFIG_FLAG;
+use super::{Error, list_directory, read_optional};
 
 /// The server directory under the default `--data-dir`.
 const SERVER_DIRECTORY: &str = "/var/lib/rancher/k3s/server";
@@ -36,19 +36,16 @@ fn kine_socket_in(server_directory: &Path) -> Option<PathBuf> {
 
 /// The path of the EncryptionConfiguration that k3s is configured to pass to kube-apiserver, if
 /// any.
-pub(crate) fn encryption_config() -> Option<PathBuf> {
-    let entries = fs::read_dir(DROP_IN_DIRECTORY).into_iter().flatten().flatten();
-    let mut drop_ins: Vec<_> =
-        entries.map(|entry| entry.path()).filter(|path| is_yaml(path)).collect();
-    drop_ins.sort();
+pub(crate) fn encryption_config() -> Result<Option<PathBuf>, Error> {
+    let drop_ins = list_directory(DROP_IN_DIRECTORY)?.into_iter().filter(|path| is_yaml(path));
     // k3s reads the files in this order, and the last value of a flag wins.
-    let sources = [CONFIG_FILE.into()].into_iter().chain(drop_ins).chain([UNIT.into()]);
-    let texts: Vec<_> = sources.filter_map(|path| fs::read_to_string(path).ok()).collect();
-    texts
-        .iter()
-        .flat_map(|text| encryption_config_paths(text))
-        .last()
-        .filter(|file| file.is_absolute())
+    let mut files = Vec::new();
+    for source in [CONFIG_FILE.into()].into_iter().chain(drop_ins).chain([UNIT.into()]) {
+        if let Some(text) = read_optional(source)? {
+            files.extend(encryption_config_paths(&text));
+        }
+    }
+    Ok(files.pop().filter(|file| file.is_absolute()))
 }
 
 fn is_yaml(path: &Path) -> bool {
@@ -73,7 +70,7 @@ mod tests {
     fn selects_kine(entries: &[&str]) -> bool {
         let directory = tempfile::tempdir().unwrap();
         for entry in entries {
-            fs::create_dir_all(directory.path().join(entry)).unwrap();
+            std::fs::create_dir_all(directory.path().join(entry)).unwrap();
         }
         kine_socket_in(directory.path()).is_some()
     }

@@ -8,14 +8,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use reqwest::{Method, StatusCode, Url, header};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::objects::{List, Status, Version, Versioned};
 use super::Error;
 use super::discovery::{Api, Discovery};
 use super::kubeconfig::Kubeconfig;
 use crate::error_chain::root_cause;
 use crate::etcd::Revision;
+
+pub(crate) mod objects;
 
 /// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's
 /// manifest.
@@ -88,16 +92,6 @@ pub(crate) struct ApiError {
     message: String,
 }
 
-/// Iterates over a JSON array. Any other value is treated as an empty array.
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-/// Returns a JSON string. Any other value is treated as an empty string.
-pub(crate) fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
 // === impl Kubernetes ===
 
 impl Kubernetes {
@@ -132,6 +126,12 @@ impl Kubernetes {
         Ok(client)
     }
 
+    /// The clients of all kube-apiservers whose address is known so far. The kubeconfig's server is
+    /// last, because it may be a load balancer.
+    pub(super) fn known_clients(&self) -> impl Iterator<Item = &Client> {
+        self.direct.iter().chain([&self.default])
+    }
+
     /// Tries `request` on one kube-apiserver at a time until it succeeds, and returns the first
     /// error if it never does.
     ///
@@ -155,13 +155,27 @@ impl Kubernetes {
     }
 
     /// Reads a list from any kube-apiserver.
-    pub(crate) async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
+    pub(crate) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ApiError> {
         self.try_each(async |client| client.list(path).await).await
     }
 
     /// Reads an object from any kube-apiserver. `None` if it does not exist.
-    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, ApiError> {
+    pub(crate) async fn find<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<Option<T>, ApiError> {
         self.try_each(async |client| client.find(path).await).await
+    }
+
+    /// Reads [`KUBEADM_CONFIG`]. If kube-apiserver cannot read it from etcd, for example because
+    /// its key is lost, reads it from kube-apiserver's cache.
+    pub(crate) async fn kubeadm_config<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
+        match self.find(KUBEADM_CONFIG).await {
+            Err(error) if error.is_server_error() => {
+                self.find(&format!("{KUBEADM_CONFIG}?resourceVersion=0")).await
+            }
+            result => result,
+        }
     }
 
     /// Runs API discovery on any kube-apiserver.
@@ -169,10 +183,13 @@ impl Kubernetes {
         self.try_each(async |client| Discovery::read(client).await).await
     }
 
-    /// The minor version of Kubernetes, such as 34. `None` if kube-apiserver reports none.
-    pub(crate) async fn minor_version(&self) -> Result<Option<u32>, ApiError> {
-        let version = self.find("/version").await?.unwrap_or_default();
-        Ok(text(&version["minor"]).trim_end_matches('+').parse().ok())
+    /// The minor version of Kubernetes, such as 34.
+    pub(crate) async fn minor_version(&self) -> Result<u32, ApiError> {
+        let version: Version = self.try_each(async |client| client.get("/version").await).await?;
+        let from_git_version =
+            || version.git_version.strip_prefix("v1.")?.split('.').next()?.parse().ok();
+        let minor = version.minor.trim_end_matches('+').parse().ok().or_else(from_git_version);
+        minor.ok_or_else(|| ApiError::no_response("/version reports no version".to_owned()))
     }
 }
 
@@ -209,7 +226,7 @@ impl Client {
         let version = revision.to_string();
         let empty_patch = json!({ "metadata": { "resourceVersion": version } });
         match self.patch(path, &empty_patch).await {
-            Err(error) if error.is_server_error() => {}
+            Err(error) if error.may_be_decryption_failure() => {}
             result => return result,
         }
 
@@ -258,11 +275,23 @@ impl Client {
         self.http.get(format!("{}{path}", self.url)).timeout(CHECK_TIMEOUT).send().await
     }
 
-    /// The etcd revision that kube-apiserver reports when it lists the objects of `api`.
+    /// The etcd revision that kube-apiserver reports when it lists the objects of `api`. If it
+    /// cannot read the first object, this lists a namespace without objects instead.
     pub(crate) async fn revision(&self, api: &Api) -> Result<Revision, ApiError> {
-        let path = format!("{}?limit=1&includeObject=None", api.list_path());
-        let list = self.send(Method::GET, &path, ACCEPT_TABLE, None).await?;
-        let revision = text(&list["metadata"]["resourceVersion"]).parse();
+        match (self.list_revision(&api.list_path()).await, api.empty_list_path()) {
+            (Err(error), Some(path)) if error.is_server_error() => self.list_revision(&path).await,
+            (result, _) => result,
+        }
+    }
+
+    async fn list_revision(&self, list_path: &str) -> Result<Revision, ApiError> {
+        self.resource_version(&format!("{list_path}?limit=1&includeObject=None")).await
+    }
+
+    /// The `resourceVersion` of the object or list at `path`, which is a revision of its etcd.
+    pub(crate) async fn resource_version(&self, path: &str) -> Result<Revision, ApiError> {
+        let response: Versioned = self.send(Method::GET, path, ACCEPT_TABLE, None).await?;
+        let revision = response.metadata.resource_version.parse();
         revision.map(Revision).map_err(|_| {
             ApiError::no_response(format!("the response to {path} has no resourceVersion"))
         })
@@ -270,7 +299,10 @@ impl Client {
 
     /// Reads an object. Returns `None` if it does not exist. Do not use this for sensitive objects,
     /// because the response contains the whole object.
-    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, ApiError> {
+    pub(crate) async fn find<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<Option<T>, ApiError> {
         match self.get(path).await {
             Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => Ok(None),
             result => result.map(Some),
@@ -285,37 +317,34 @@ impl Client {
         path: &str,
         body: &Value,
     ) -> Result<(), ApiError> {
-        self.send(method, path, JSON, Some(body)).await.map(drop)
+        self.send::<IgnoredAny>(method, path, JSON, Some(body)).await.map(drop)
     }
 
     /// Sends a merge patch.
     async fn patch(&self, path: &str, change: &Value) -> Result<(), ApiError> {
         let url = format!("{path}?{PATCH_PARAMETERS}");
-        self.send(Method::PATCH, &url, ACCEPT_TABLE, Some(change)).await.map(drop)
+        self.send::<IgnoredAny>(Method::PATCH, &url, ACCEPT_TABLE, Some(change)).await.map(drop)
     }
 
     /// Reads the items of a list.
-    pub(super) async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
-        match self.get(path).await?.get_mut("items").map(Value::take) {
-            Some(Value::Array(items)) => Ok(items),
-            _ => Err(ApiError::no_response(format!("the response to {path} is not a list"))),
-        }
+    pub(super) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ApiError> {
+        Ok(self.get::<List<T>>(path).await?.items)
     }
 
     /// Reads a JSON document. An error includes the path.
-    pub(super) async fn get(&self, path: &str) -> Result<Value, ApiError> {
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         let response = with_timeout(CHECK_TIMEOUT, self.send(Method::GET, path, JSON, None)).await;
         response.map_err(|error| error.context(path.split('?').next().unwrap_or(path)))
     }
 
     /// Sends a request, and retries it for as long as kube-apiserver responds with 429.
-    async fn send(
+    async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         accept: &str,
         body: Option<&Value>,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<T, ApiError> {
         let url = format!("{}{path}", self.url);
         let content_type =
             if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
@@ -348,13 +377,14 @@ async fn with_timeout<T>(
 
 /// Returns the JSON body of a successful response, or an error with the message from
 /// kube-apiserver.
-fn parse_response(status: StatusCode, body: &[u8]) -> Result<Value, ApiError> {
-    let body = serde_json::from_slice::<Value>(body);
+fn parse_response<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, ApiError> {
     if status.is_success() {
-        let problem = "the response is not JSON; is there a proxy in front of kube-apiserver?";
-        return body.map_err(|_| ApiError::no_response(problem.to_owned()));
+        // Omit the parser's error, because it can quote the response.
+        let problem =
+            "the response is not the expected JSON; is there a proxy in front of kube-apiserver?";
+        return serde_json::from_slice(body).map_err(|_| ApiError::no_response(problem.to_owned()));
     }
-    let message = text(&body.unwrap_or_default()["message"]);
+    let Status { message } = serde_json::from_slice(body).unwrap_or_default();
     let advice = match status {
         StatusCode::UNAUTHORIZED => "; has the certificate in the kubeconfig expired?",
         _ => "",
@@ -365,8 +395,14 @@ fn parse_response(status: StatusCode, body: &[u8]) -> Result<Value, ApiError> {
 // === impl ApiError ===
 
 impl ApiError {
-    pub(crate) fn is_server_error(&self) -> bool {
+    fn is_server_error(&self) -> bool {
         self.status.is_some_and(|status| status.is_server_error())
+    }
+
+    /// kube-apiserver reports both a failed decryption and a failed webhook as an internal error.
+    /// Only the message distinguishes them.
+    fn may_be_decryption_failure(&self) -> bool {
+        self.is_server_error() && !self.message.contains("failed calling webhook")
     }
 
     /// Prefixes the message with the server or the object that it concerns.
@@ -374,7 +410,7 @@ impl ApiError {
         Self { message: format!("{subject}: {}", self.message), ..self }
     }
 
-    fn no_response(message: String) -> Self {
+    pub(super) fn no_response(message: String) -> Self {
         Self { status: None, message }
     }
 }
@@ -390,6 +426,14 @@ impl From<reqwest::Error> for ApiError {
 mod tests {
     use super::*;
 
+    #[test]
+    fn an_unexpected_response_is_not_an_empty_list() {
+        for body in ["{}", r#"{"items": [{}]}"#, "<html>"] {
+            let result = parse_response::<List<objects::Lease>>(StatusCode::OK, body.as_bytes());
+            assert!(result.is_err(), "{body}");
+        }
+    }
+
     #[tokio::test]
     async fn retries_when_kube_apiserver_is_busy() -> lab::Result {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -399,7 +443,7 @@ mod tests {
         fake.script("/api", [busy, lab::FakeResponse::json(200, json!({ "items": [1] }))]);
         let client =
             Client { address: String::new(), http: reqwest::Client::new(), url: fake.address() };
-        assert_eq!(client.list("/api").await.unwrap(), [json!(1)]);
+        assert_eq!(client.list::<Value>("/api").await.unwrap(), [json!(1)]);
         assert_eq!(fake.requests(), 2);
         Ok(())
     }

@@ -1,13 +1,11 @@
 //! Parses kube-apiserver's static pod manifest and its command line.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::Error;
-use super::kubernetes::items;
+use super::{Error, read_optional};
 
 /// The flag that sets the path of the EncryptionConfiguration.
 pub(crate) const ENCRYPTION_CONFIG_FLAG: &str = "encryption-provider-config";
@@ -47,6 +45,11 @@ pub(crate) enum ManifestError {
     NoContainer,
     #[error("no `hostPath` volume contains {0}")]
     NotMounted(String),
+}
+
+/// Iterates over a list in a manifest. A missing list is empty.
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 // === impl CommandLine ===
@@ -90,10 +93,7 @@ impl Manifest {
     /// Reads a manifest. `None` if the file does not exist.
     pub(crate) fn read(path: impl AsRef<Path>) -> Result<Option<Self>, Error> {
         let path = path.as_ref();
-        let text = match std::fs::read_to_string(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            result => result.map_err(Error::at(path))?,
-        };
+        let Some(text) = read_optional(path)? else { return Ok(None) };
         let invalid = |source| Error::InvalidManifest { path: path.to_owned(), source };
         Self::parse(text).map(Some).map_err(invalid)
     }

@@ -2,7 +2,6 @@
 //! EncryptionConfiguration.
 
 use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::time::Duration;
 use super::kubeconfig::Kubeconfig;
 use super::manifest::Manifest;
 use super::process::Process;
-use super::{Error, Location, k3s, paths};
+use super::{Error, Location, k3s, paths, read_optional};
 use crate::clock::{UnixSeconds, node_time};
 use crate::encryption_config::{EncryptionConfig, Provider};
 use crate::file::is_same_file;
@@ -65,7 +64,7 @@ impl Node {
                 path: paths::MANIFEST.into(),
                 source,
             })?,
-            (None, None) if processes.is_empty() => k3s::encryption_config(),
+            (None, None) if processes.is_empty() => k3s::encryption_config()?,
             (None, None) => only_process.and_then(Process::file_on_host),
         };
         let file = configured_file.unwrap_or_else(|| paths::ENCRYPTION_CONFIG.into());
@@ -133,10 +132,7 @@ impl Node {
 impl ConfigFile {
     /// Reads and parses the file at `path`. Returns `None` if it does not exist.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, Error> {
-        let text = match fs::read_to_string(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            result => result.map_err(Error::at(path))?,
-        };
+        let Some(text) = read_optional(path)? else { return Ok(None) };
         let config = EncryptionConfig::parse(&text)
             .map_err(|source| Error::InvalidFile { path: path.to_owned(), source })?;
         let modified = UnixSeconds(fs::metadata(path).map_err(Error::at(path))?.mtime());

@@ -2,7 +2,12 @@
 //!
 //! A *directory* is the etcd key prefix that all objects of a resource share. A *stored name* is
 //! the resource name that [`from_etcd_key`] derives from an etcd key. It often lacks the API group:
-//! the stored name of `deployments.apps` is `deployments`.
+//! the stored name of `deployments.apps` is `deployments`. [`Groups::possible_names`] restores the
+//! group, which decides the entry of the EncryptionConfiguration that applies to a stored object.
+
+use std::collections::BTreeMap;
+
+use crate::encryption_config::{EncryptionConfig, split_group};
 
 /// `(directory, resource)` pairs for the resources whose directory is not named after the resource.
 const IRREGULAR_DIRECTORIES: &[(&str, &str)] = &[
@@ -18,14 +23,83 @@ const IRREGULAR_DIRECTORIES: &[(&str, &str)] = &[
 /// which are not listed here.
 const BUILT_IN_GROUPS: &[&str] = &["apps", "autoscaling", "batch", "extensions", "policy"];
 
-/// Returns the stored name of the resource that the etcd `key` belongs to, such as `secrets` or
-/// `widgets.example.com`.
+/// The stored resources of the core API group, to which Kubernetes adds no new ones.
+const CORE_RESOURCES: &[&str] = &[
+    "configmaps",
+    "endpoints",
+    "events",
+    "limitranges",
+    "namespaces",
+    "nodes",
+    "persistentvolumeclaims",
+    "persistentvolumes",
+    "pods",
+    "podtemplates",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "serviceaccounts",
+    "services",
+];
+
+/// The stored name of a key that is in no directory.
+const NO_RESOURCE: &str = "(no resource)";
+
+/// kube-apiserver's internal records, to which no EncryptionConfiguration applies.
+const INTERNAL_RECORDS: &[&str] = &[NO_RESOURCE, "masterleases", "peerserverleases", "ranges"];
+
+/// Stands for every API group that an EncryptionConfiguration does not mention.
+const OTHER_GROUP: &str = "(other)";
+
+/// The API group of each built-in resource that kube-apiserver serves, by stored name. The default
+/// value is for when API discovery is unavailable.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Groups(pub(super) BTreeMap<String, String>);
+
+impl Groups {
+    /// Returns the names, such as `deployments.apps`, under which kube-apiserver may look up the
+    /// resource `stored_name` in `config`.
+    ///
+    /// There is normally one name. There is none for an internal record. If the resource's group is
+    /// unknown, there is one for each entry that could apply.
+    pub(crate) fn possible_names(
+        &self,
+        stored_name: &str,
+        config: &EncryptionConfig,
+    ) -> Vec<String> {
+        if INTERNAL_RECORDS.contains(&stored_name) {
+            return Vec::new();
+        }
+        if stored_name.contains('.') || CORE_RESOURCES.contains(&stored_name) {
+            return vec![stored_name.to_owned()];
+        }
+        if let Some(group) = self.0.get(stored_name) {
+            return vec![format!("{stored_name}.{group}")];
+        }
+
+        let listed = config.entries.iter().flat_map(|entry| &entry.resources);
+        let matching = listed.map(|name| split_group(name)).filter(|(plural, group)| {
+            [stored_name, "*"].contains(plural) && may_be_built_in(group)
+        });
+        let groups = matching.map(|(_, group)| group).chain([OTHER_GROUP]);
+        groups.map(|group| format!("{stored_name}.{group}")).collect()
+    }
+}
+
+/// Whether etcd keys may omit the API group `group`.
+fn may_be_built_in(group: &str) -> bool {
+    BUILT_IN_GROUPS.contains(&group) || group.ends_with(".k8s.io")
+}
+
+/// Returns the stored name of the resource that an etcd key belongs to, such as `secrets` or
+/// `widgets.example.com`. `relative_key` is the part of the key after the etcd prefix.
 ///
 /// Most built-in resources are returned without their API group, because the key does not include
-/// it. The first segment of `key` is taken to be kube-apiserver's `--etcd-prefix`.
-pub(crate) fn from_etcd_key(key: &str) -> String {
-    let rest = key.trim_start_matches('/').split_once('/').map_or("", |(_, rest)| rest);
-    let Some((first, remainder)) = rest.split_once('/') else { return "(no resource)".to_owned() };
+/// it.
+pub(crate) fn from_etcd_key(relative_key: &str) -> String {
+    let Some((first, remainder)) = relative_key.split_once('/') else {
+        return NO_RESOURCE.to_owned();
+    };
     let second = remainder.split('/').next().unwrap_or_default();
     if first.contains('.') && remainder.contains('/') {
         return format!("{second}.{first}");
@@ -35,22 +109,6 @@ pub(crate) fn from_etcd_key(key: &str) -> String {
         .iter()
         .find(|(directory, _)| *directory == first || *directory == path);
     known.map_or(first, |(_, name)| name).to_owned()
-}
-
-/// The directory that contains the etcd `key`, such as `/registry/secrets/`.
-pub(crate) fn directory(key: &str) -> &str {
-    let resource = from_etcd_key(key);
-    let is_nested = |(directory, name): &(&str, &str)| *name == resource && directory.contains('/');
-    let levels =
-        if resource.contains('.') || IRREGULAR_DIRECTORIES.iter().any(is_nested) { 3 } else { 2 };
-    let mut slashes = key.match_indices('/').filter(|(index, _)| *index > 0);
-    slashes.nth(levels - 1).map_or(key, |(index, _)| &key[..=index])
-}
-
-/// Extracts kube-apiserver's `--etcd-prefix` from `key`, including the slashes: `/registry/`.
-pub(crate) fn etcd_prefix(key: &str) -> Option<&str> {
-    let (end, _) = key.match_indices('/').find(|(index, _)| *index > 0)?;
-    Some(&key[..=end])
 }
 
 /// The directory for the stored name `name`, relative to the etcd prefix: `secrets/` or
@@ -70,7 +128,7 @@ pub(crate) fn stored_names(resource: &str) -> Vec<String> {
     if group.contains('.') {
         names.push(resource.to_owned());
     }
-    if group.is_empty() || BUILT_IN_GROUPS.contains(&group) || group.ends_with(".k8s.io") {
+    if group.is_empty() || may_be_built_in(group) {
         names.push(name.to_owned());
     }
     names
@@ -83,37 +141,34 @@ mod tests {
     #[test]
     fn finds_the_resource_of_a_key() {
         for (key, resource) in [
-            ("/registry/secrets/default/a", "secrets"),
-            ("/registry/deployments/default/a", "deployments"),
-            ("/registry/minions/node-1", "nodes"),
-            ("/registry/services/specs/default/a", "services"),
-            ("/registry/services/endpoints/default/a", "endpoints"),
-            ("/registry/example.com/widgets/default/a", "widgets.example.com"),
+            ("secrets/default/a", "secrets"),
+            ("deployments/default/a", "deployments"),
+            ("minions/node-1", "nodes"),
+            ("services/specs/default/a", "services"),
+            ("services/endpoints/default/a", "endpoints"),
+            ("example.com/widgets/default/a", "widgets.example.com"),
             (
-                "/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com",
+                "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com",
                 "customresourcedefinitions.apiextensions.k8s.io",
             ),
-            ("/registry/health", "(no resource)"),
+            ("health", "(no resource)"),
         ] {
             assert_eq!(from_etcd_key(key), resource, "{key}");
         }
-        assert_eq!(from_etcd_key("/kubernetes.io/secrets/default/a"), "secrets");
         assert_eq!(from_etcd_key("compact_rev_key"), "(no resource)");
     }
 
     #[test]
     fn finds_the_directory_of_a_key() {
         for (directory, name) in [
-            ("/registry/secrets/", "default/a"),
-            ("/registry/services/specs/", "default/a"),
-            ("/registry/minions/", "node-1"),
-            ("/registry/example.com/widgets/", "default/a"),
-            ("/registry/example.com/gadgets/", "a"),
+            ("secrets/", "default/a"),
+            ("services/specs/", "default/a"),
+            ("minions/", "node-1"),
+            ("example.com/widgets/", "default/a"),
+            ("example.com/gadgets/", "a"),
         ] {
             let key = format!("{directory}{name}");
-            assert_eq!(super::directory(&key), directory);
-            let prefix = etcd_prefix(&key).unwrap();
-            assert_eq!(format!("{prefix}{}", relative_directory(&from_etcd_key(&key))), directory);
+            assert_eq!(relative_directory(&from_etcd_key(&key)), directory);
         }
     }
 

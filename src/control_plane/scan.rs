@@ -24,14 +24,6 @@ const MAX_OBJECTS_PER_SECOND: u32 = 10_000;
 /// being read.
 const MAX_ATTEMPTS: u32 = 4;
 
-/// The prefix for a full scan of kine, the k3s datastore that serves etcd's API from an SQL
-/// database. Every key that kube-apiserver writes has this prefix, whatever its `--etcd-prefix`.
-///
-/// A prefix is required because kine cannot page through an unbounded range. It treats etcd's
-/// marker for "no end" as the lowest possible key, and so returns nothing after the first page. The
-/// only kine keys outside this prefix are its own compaction records.
-const KINE_ROOT: &str = "/";
-
 /// Reads all etcd keys with a prefix, page by page.
 pub(crate) struct Pages {
     prefix: Vec<u8>,
@@ -58,18 +50,20 @@ impl Source for Etcd {
     }
 }
 
-/// Reads all objects in etcd and counts them in a copy of `empty_inventory`. Returns that copy and
-/// the revision that was read. Only one page is held in memory at a time.
+/// Reads all objects of the Kubernetes cluster and counts them in a copy of `empty_inventory`.
+/// Returns that copy and the revision that was read. Only one page is held in memory at a time.
 ///
 /// # Errors
-/// Fails if any object cannot be read, or if etcd is empty. A partial result is never returned.
+/// Fails if any object cannot be read, or if there are no Kubernetes objects under the inventory's
+/// etcd prefix. A partial result is never returned.
 pub(crate) async fn scan(
     source: &mut impl Source,
     empty_inventory: &Inventory,
 ) -> Result<(Inventory, Revision), EtcdError> {
-    let (inventory, revision) = scan_prefix(source, "", empty_inventory).await?;
-    if inventory.total == 0 {
-        return Err(EtcdError::Empty);
+    let prefix = &empty_inventory.etcd_prefix;
+    let (inventory, revision) = scan_prefix(source, prefix.as_str(), empty_inventory).await?;
+    if !inventory.has_kubernetes_objects() {
+        return Err(EtcdError::NoObjects(prefix.clone()));
     }
     Ok((inventory, revision))
 }
@@ -96,11 +90,11 @@ async fn scan_revision(
     mut inventory: Inventory,
 ) -> Result<(Inventory, Revision), EtcdError> {
     let start = Instant::now();
-    let Header { revision, is_kine } = source.header().await?;
+    let revision = source.header().await?.revision;
     // The first page reports the total number of objects.
     let mut reported = None;
     let mut found = 0;
-    let mut pages = Pages::new(if is_kine && prefix.is_empty() { KINE_ROOT } else { prefix });
+    let mut pages = Pages::new(prefix);
     while let Some(page) = pages.next(source, Some(revision)).await? {
         reported.get_or_insert(page.count);
         found += page.entries.len() as u64;
@@ -109,7 +103,7 @@ async fn scan_revision(
         tokio::time::sleep_until(start + Duration::from_secs(found) / MAX_OBJECTS_PER_SECOND).await;
     }
 
-    let expected = reported.ok_or(EtcdError::Empty)?;
+    let expected = reported.expect("there is always a first page");
     if found != expected {
         return Err(EtcdError::Incomplete { expected, found });
     }

@@ -41,10 +41,15 @@ pub(crate) fn short_hash(text: &str) -> String {
     hash(text)[..SHORT_HASH_DIGITS].to_owned()
 }
 
-/// Whether `disable` generated this file. If so, an operator explicitly asked for objects to be
-/// stored unencrypted.
-pub(crate) fn is_from_disable(text: &str) -> bool {
-    Header::parse(text).is_some_and(|header| header.command.starts_with("disable "))
+/// If `disable` generated this file, returns the value of its `--resource` option.
+pub(crate) fn disabled_resource(text: &str) -> Option<String> {
+    Header::parse(text)?.command.strip_prefix("disable --resource ").map(str::to_owned)
+}
+
+/// If `enable` generated this file, returns the value of its `--resource` option.
+pub(crate) fn enabled_resource(text: &str) -> Option<String> {
+    let command = Header::parse(text)?.command;
+    command.strip_prefix("enable --resource ")?.split(' ').next().map(str::to_owned)
 }
 
 // === impl Header ===
@@ -125,7 +130,7 @@ mod tests {
         let header = Header { command: "disable --resource a".into(), earlier: earlier.into() };
         let file = header.prepend_to("a: b\n");
         assert_eq!(Header::parse(&file), Some(header));
-        assert!(is_from_disable(&file));
-        assert!(!is_from_disable(&file.replace("a: b", "a: c")));
+        assert_eq!(disabled_resource(&file).as_deref(), Some("a"));
+        assert_eq!(disabled_resource(&file.replace("a: b", "a: c")), None);
     }
 }

@@ -8,22 +8,28 @@ use http_body_util::BodyExt as _;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use tonic::Request;
 use tonic::body::Body;
+use tonic::{Request, Status};
 
 use super::connector::Connector;
 use super::error::classify_status;
-use super::{Endpoint, Entry, EtcdError, EtcdSettings, Header, Page, Range, Revision, range_end};
+use super::{
+    DatabaseSize, Endpoint, Entry, EtcdError, EtcdSettings, Header, KeyPrefix, Page, Range,
+    Revision, range_end,
+};
 use crate::proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcd::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
+use crate::proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::etcd::etcdserverpb::{
+    MemberListRequest, RangeRequest, RangeResponse, StatusRequest,
+};
 use crate::tls::LoadedTls;
 
 /// The timeout for one request to one member, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for fetching a member's metrics.
-const METRICS_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The timeout for each way of reading a member's database size.
+const SIZE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The maximum size of a response. By default, etcd limits a value to 1.5 MiB. A caller that reads
 /// many keys must set [`Range::limit`] so that the page fits.
@@ -33,11 +39,9 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(250), Duration::from_millis(750), Duration::from_millis(1500)];
 
-/// The key to read when only the response header matters.
-///
-/// With etcd, any key would work. But before v0.17, kine (the SQL-backed datastore of k3s) may
-/// report an outdated revision if the key does not exist. This key always exists in kine.
-const PROBE_KEY: &[u8] = b"/registry/health";
+/// A key that always exists in kine, the SQL-backed datastore of k3s. Before v0.17, kine may report
+/// an outdated revision for a key that does not exist.
+const KINE_PROBE_KEY: &[u8] = b"/registry/health";
 
 type Http = Client<HttpsConnector<Connector>, Body>;
 
@@ -54,6 +58,7 @@ pub struct Etcd {
     /// The index of the member that responded most recently.
     current: usize,
     tls: LoadedTls,
+    prefix: KeyPrefix,
     /// The etcd cluster ID, and the URL of the first member that reported it.
     cluster: Option<(u64, String)>,
 }
@@ -65,6 +70,7 @@ struct Member {
     origin: Uri,
     kv: KvClient<Http>,
     cluster: ClusterClient<Http>,
+    maintenance: MaintenanceClient<Http>,
     /// A separate HTTP/1.1 client for `/metrics`. The HTTP/2 client cannot be reused, because on a
     /// port without TLS, etcd treats every HTTP/2 request as gRPC.
     metrics_client: Http,
@@ -85,7 +91,12 @@ impl Etcd {
         };
         let members =
             settings.endpoints.iter().map(|endpoint| Member::new(endpoint, &tls)).collect();
-        Ok(Self { members, current: 0, tls, cluster: None })
+        Ok(Self { members, current: 0, tls, prefix: settings.prefix.clone(), cluster: None })
+    }
+
+    /// The prefix of the Kubernetes cluster's keys.
+    pub fn prefix(&self) -> &KeyPrefix {
+        &self.prefix
     }
 
     /// The members' URLs as a comma-separated list, for messages.
@@ -122,19 +133,48 @@ impl Etcd {
     /// # Errors
     /// See [`Self::range`].
     pub async fn header(&mut self) -> Result<Header, EtcdError> {
-        let header = self.send(single_key(PROBE_KEY)).await?.header.unwrap_or_default();
-        Ok(Header { revision: Revision(header.revision), is_kine: header.cluster_id == 0 })
+        let mut header = self.send(self.probe()).await?.header.unwrap_or_default();
+        let is_kine = header.cluster_id == 0;
+        if is_kine {
+            header = self.send(single_key(KINE_PROBE_KEY)).await?.header.unwrap_or_default();
+        }
+        Ok(Header { revision: Revision(header.revision), is_kine })
     }
 
-    /// Returns the free space of the member that is closest to its quota, as two sizes in bytes.
+    /// Whether etcd has compacted `revision`, so that it can no longer be read.
     ///
-    /// The first size is how much the database file can still grow. The second size also includes
-    /// the free pages inside the file.
+    /// # Errors
+    /// See [`Self::range`].
+    pub async fn is_compacted(&mut self, revision: Revision) -> Result<bool, EtcdError> {
+        match self.send(RangeRequest { revision: revision.0, ..self.probe() }).await {
+            Err(EtcdError::Compacted) => Ok(true),
+            result => result.map(|_| false),
+        }
+    }
+
+    /// The request to send when only the response header matters.
+    fn probe(&self) -> RangeRequest {
+        single_key(format!("{}health", self.prefix).as_bytes())
+    }
+
+    /// Returns the database size of each member that reports it. One member is enough, because all
+    /// members store the same revisions.
     ///
-    /// Returns `None` if no member exposes these metrics, or if there is no quota, as with kine.
-    pub async fn free_space(&self) -> Option<(u64, u64)> {
-        let per_member = join_all(self.members.iter().map(Member::free_space)).await;
-        per_member.into_iter().flatten().min()
+    /// # Errors
+    /// Returns [`EtcdError::UnknownSize`] if no member reports its size.
+    pub async fn database_sizes(&self) -> Result<Vec<DatabaseSize>, EtcdError> {
+        let mut sizes = Vec::new();
+        let mut failures = Vec::new();
+        for result in join_all(self.members.iter().map(Member::database_size)).await {
+            match result {
+                Ok(size) => sizes.push(size),
+                Err(status) => failures.push(status.message().to_owned()),
+            }
+        }
+        if sizes.is_empty() {
+            return Err(EtcdError::UnknownSize(failures.join("; ")));
+        }
+        Ok(sizes)
     }
 
     /// Checks that all members belong to the same etcd cluster. If they did not, a scan would read
@@ -144,7 +184,7 @@ impl Etcd {
     /// Fails if two members belong to different clusters.
     pub async fn check_single_cluster(&mut self) -> Result<(), EtcdError> {
         for index in 0..self.members.len() {
-            let request = single_key(PROBE_KEY);
+            let request = self.probe();
             let member = &mut self.members[index];
             if let Ok(response) = member.send(request).await {
                 self.check_cluster_id(index, &response)?;
@@ -164,7 +204,7 @@ impl Etcd {
             members.extend(self.list_members(only).await?);
         }
         for member in &mut members {
-            let request = single_key(PROBE_KEY);
+            let request = self.probe();
             member.send(request).await.map_err(|error| unhealthy(&member.url, &error))?;
         }
         Ok(())
@@ -247,6 +287,14 @@ fn unhealthy(member: &str, cause: &dyn std::fmt::Display) -> EtcdError {
     EtcdError::Unhealthy { member: member.to_owned(), cause: cause.to_string() }
 }
 
+/// Interprets the numbers that etcd reports. 0 means "not reported", and a negative quota is
+/// disabled.
+fn database_size(file: i64, in_use: i64, quota: i64) -> Option<DatabaseSize> {
+    let reported = |bytes: i64| u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
+    let quota = if quota < 0 { Some(u64::MAX) } else { reported(quota) };
+    Some(DatabaseSize { file: reported(file)?, in_use: reported(in_use)?, quota })
+}
+
 /// A request that reads exactly one key.
 fn single_key(key: &[u8]) -> RangeRequest {
     RangeRequest { key: key.to_vec(), limit: 1, ..Default::default() }
@@ -282,23 +330,44 @@ impl Member {
         Self {
             url: endpoint.to_string(),
             kv: kv.max_decoding_message_size(MAX_RESPONSE_BYTES),
-            cluster: ClusterClient::with_origin(http, origin.clone()),
+            cluster: ClusterClient::with_origin(http.clone(), origin.clone()),
+            maintenance: MaintenanceClient::with_origin(http, origin.clone()),
             metrics_client: http_client(endpoint, tls, HttpVersion::Http1),
             origin,
         }
     }
 
-    /// Reads this member's free space from its metrics. See [`Etcd::free_space`].
-    async fn free_space(&self) -> Option<(u64, u64)> {
+    /// Reads the size with the Status call, or from the metrics. Neither is always enough: Status
+    /// lacks the quota before etcd 3.6 and may require the root role, and the client port does not
+    /// serve metrics if etcd has `--listen-client-http-urls`.
+    async fn database_size(&self) -> Result<DatabaseSize, Status> {
+        match self.size_from_status().await {
+            Ok(size) if size.quota.is_some() => Ok(size),
+            incomplete => self.size_from_metrics().await.map_or(incomplete, Ok),
+        }
+    }
+
+    async fn size_from_status(&self) -> Result<DatabaseSize, Status> {
+        let mut maintenance = self.maintenance.clone();
+        let status = tokio::time::timeout(SIZE_TIMEOUT, maintenance.status(StatusRequest {}))
+            .await
+            .map_err(|_| Status::deadline_exceeded(format!("no response from {}", self.url)))??
+            .into_inner();
+        database_size(status.db_size, status.db_size_in_use, status.db_size_quota)
+            .ok_or_else(|| Status::unimplemented(format!("{} reports no size", self.url)))
+    }
+
+    async fn size_from_metrics(&self) -> Option<DatabaseSize> {
         let metrics = self.metrics().await?;
         let gauge = |name: &str| {
             let value = metrics.lines().find_map(|line| line.strip_prefix(name))?;
-            Some(value.trim().parse::<f64>().ok()? as u64)
+            Some(value.trim().parse::<f64>().ok()? as i64)
         };
-        let quota = gauge("etcd_server_quota_backend_bytes ").filter(|quota| *quota > 0)?;
-        let size = gauge("etcd_mvcc_db_total_size_in_bytes ")?;
-        let in_use = gauge("etcd_mvcc_db_total_size_in_use_in_bytes ")?;
-        Some((quota.saturating_sub(size), quota.saturating_sub(in_use)))
+        database_size(
+            gauge("etcd_mvcc_db_total_size_in_bytes ")?,
+            gauge("etcd_mvcc_db_total_size_in_use_in_bytes ")?,
+            gauge("etcd_server_quota_backend_bytes ")?,
+        )
     }
 
     /// Fetches the metrics in the Prometheus text format. Returns `None` on any failure.
@@ -308,7 +377,7 @@ impl Member {
             let response = self.metrics_client.get(uri).await.ok()?;
             Some(response.into_body().collect().await.ok()?.to_bytes())
         };
-        let body = tokio::time::timeout(METRICS_TIMEOUT, fetch).await.ok()??;
+        let body = tokio::time::timeout(SIZE_TIMEOUT, fetch).await.ok()??;
         String::from_utf8(body.to_vec()).ok()
     }
 

@@ -5,6 +5,7 @@ use std::io;
 
 use tonic::{Code, Status};
 
+use super::KeyPrefix;
 use crate::error_chain::{explain_io, find_cause, root_cause};
 use crate::tls::{self, TlsError};
 
@@ -21,8 +22,17 @@ pub enum EtcdError {
         "etcd compacted the revision while it was being read; try again when etcd is less busy"
     )]
     Compacted,
-    #[error("etcd is empty: is this kube-apiserver's etcd?")]
-    Empty,
+    #[error(
+        "etcd contains no Kubernetes objects under {0}. Check that this is kube-apiserver's etcd, \
+         and pass kube-apiserver's prefix with --etcd-prefix"
+    )]
+    NoObjects(KeyPrefix),
+    #[error(
+        "cannot read the size of etcd's database ({0}), so re-encryption could exhaust its quota. \
+         Use a client certificate that may call etcd's Status method, or watch the size yourself \
+         and pass --etcd-quota=0"
+    )]
+    UnknownSize(String),
     #[error("etcd reported {expected} objects but returned {found}; try again")]
     Incomplete { expected: u64, found: u64 },
     #[error("the response from etcd is too large")]
@@ -39,7 +49,8 @@ pub enum EtcdError {
     },
     #[error(
         "{member} rejected the request: {message}. Check that this is etcd's client port (usually \
-         2379), and that the client certificate (--cert, --key) has permission to read all keys"
+         2379), and that the client certificate (--cert, --key) has permission to read all keys \
+         under --etcd-prefix"
     )]
     Rejected { member: String, message: String },
     #[error(

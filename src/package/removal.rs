@@ -89,7 +89,7 @@ pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
     }
 
     let mut etcd = EtcdOptions::default().client(&node)?;
-    let empty_inventory = Inventory::new(file.config.prefixes());
+    let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
     let (objects, _) =
         scan::scan(&mut etcd, &empty_inventory).await.map_err(control_plane::Error::from)?;
     if objects.count(|stored| drift::needs_daemon(stored, &file.config, socket)).objects > 0 {
@@ -108,7 +108,7 @@ fn encryption_configs_in_use(socket: &Path) -> Result<Vec<PathBuf>, control_plan
     }
 
     for path in RANCHER_CONFIGURATIONS.map(PathBuf::from) {
-        let entries = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let entries = control_plane::list_directory(&path)?.into_iter();
         for path in entries.chain([path.clone()]).filter(|path| path.is_file()) {
             let text = fs::read_to_string(&path).map_err(control_plane::Error::at(&path))?;
             files.extend(k3s::encryption_config_paths(&text));

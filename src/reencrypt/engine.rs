@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::pass::{Failure, Reencrypter};
+use super::pass::{Failure, Pass, Reencrypter};
+use super::permissions::Permissions;
 use super::readiness::{self, AcceptedFiles, Cause, Problem};
 use crate::clock::UnixSeconds;
 use crate::config::settings::Settings;
@@ -23,8 +24,8 @@ use crate::control_plane::node::Node;
 use crate::control_plane::progress::Progress;
 use crate::control_plane::{self, Clients, scan};
 use crate::encryption_config::hash;
-use crate::etcd::EtcdError;
-use crate::telemetry::scan_report::CompletedScan;
+use crate::etcd::{EtcdError, KeyPrefix};
+use crate::telemetry::scan_report::{CompletedScan, ETCD_FULL_MESSAGE};
 
 /// The number of concurrent requests to kube-apiserver.
 pub(super) const CONCURRENCY: u32 = 8;
@@ -43,17 +44,24 @@ const KINE_WARNING: &str = "\
     `etcdctl defrag` does not remove it. See \"Remove unencrypted values from SQLite\" in \
     docs/get-started/k3s-rke2.md";
 
-/// Rate and time limits for re-encryption.
+/// What to do about objects that a rescue has not saved.
+pub(crate) const LOST_KEY_ADVICE: &str = "\
+    Some objects still need a lost key. Do not restart kube-apiserver, because its cache may hold \
+    the only readable copy. See docs/incidents/lost-key.md.";
+
+/// Rate, time and space limits for re-encryption.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// The maximum number of objects per second, or 0 for no limit.
     pub(crate) rate: u32,
     /// How long to wait for the kube-apiservers to converge on the same EncryptionConfiguration and
-    /// key ID.
+    /// key ID, and for room in etcd.
     pub(crate) wait: Duration,
     /// kube-apiserver's `--request-timeout`. After the key ID changes, a write that uses the
     /// previous key ID can still reach etcd for this long.
     pub(crate) request_timeout: Duration,
+    /// etcd's quota in bytes, or 0 for no limit. `None` uses the quota that etcd reports.
+    pub(crate) etcd_quota: Option<u64>,
 }
 
 /// Re-encrypts the objects in a cluster from one control plane node.
@@ -66,10 +74,11 @@ pub(crate) struct Engine<'a> {
 }
 
 /// What to re-encrypt, along with what earlier runs have established.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Job<'a> {
     /// The resources to re-encrypt. If empty, every resource in the EncryptionConfiguration.
     pub(crate) resources: &'a [String],
+    pub(crate) permissions: Permissions<'a>,
     /// The abbreviated SHA-256 hashes of other EncryptionConfigurations that store objects the same
     /// way as the one on this node.
     pub(crate) equivalent_file_hashes: &'a [String],
@@ -82,11 +91,12 @@ pub(crate) struct Job<'a> {
 }
 
 /// How much of etcd a scan reads.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Scope {
+    #[default]
     Everything,
-    /// Only the resources that the EncryptionConfiguration encrypts, under these etcd prefixes.
-    EncryptedResources(Vec<String>),
+    /// Only the resources that the EncryptionConfiguration lists.
+    ListedResources,
 }
 
 /// The result of a run, based on its final scan.
@@ -106,6 +116,12 @@ pub(crate) struct Outcome {
     pub(crate) problems: Vec<Problem>,
     /// Maps the etcd key of each object that was not re-encrypted to the reason.
     pub(crate) failures: BTreeMap<String, Failure>,
+    /// Whether re-encryption stopped because etcd had no room.
+    pub(crate) is_etcd_full: bool,
+    /// Whether Events are in a separate etcd cluster, and therefore missing from [`Self::objects`].
+    pub(crate) are_events_elsewhere: bool,
+    /// What could not be checked, each with the reason.
+    pub(crate) untested: Vec<String>,
     /// Whether the run encrypted objects that were stored unencrypted.
     pub(crate) found_unencrypted: bool,
     /// The nodes whose kube-apiserver is stopped.
@@ -131,19 +147,19 @@ pub(crate) enum Error {
     )]
     OtherEtcd { resource: String, etcd: String },
     #[error(
-        "etcd contains no Kubernetes objects under a key such as /registry/namespaces/. An \
-         --etcd-prefix with multiple path segments is not supported"
+        "the keys under {0} in etcd are not those of this Kubernetes cluster. Pass \
+         kube-apiserver's prefix with --etcd-prefix"
     )]
-    UnsupportedPrefix,
-    #[error("{details}")]
-    FilesDiffer { nodes: Vec<String>, details: String },
+    OtherPrefix(KeyPrefix),
     #[error("{0}")]
+    FilesDiffer(String),
+    #[error("{0}. When all kube-apiservers use the same file and key, run this command again")]
     ServersDisagree(String),
     #[error(
-        "re-encryption stopped because etcd is close to its quota. Run `etcdctl defrag`, or raise \
-         --quota-backend-bytes"
+        "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
+         key: {0}. Run `vault-kms-proxy status`"
     )]
-    EtcdFull,
+    UnverifiedKey(String),
 }
 
 /// What this node's EncryptionConfiguration and daemon currently require.
@@ -170,7 +186,6 @@ struct Run<'a> {
     clients: &'a mut Clients,
     job: &'a Job<'a>,
     discovery: Discovery,
-    lost_keys: Vec<String>,
     /// Whether kube-apiserver stores Events in a separate etcd cluster. If so, any Events left in
     /// the scanned etcd cluster are ignored, because kube-apiserver never reads them.
     are_events_elsewhere: bool,
@@ -185,15 +200,10 @@ impl Engine<'_> {
     /// scans again, and asks Vault to decrypt every data encryption key.
     ///
     /// # Errors
-    /// Fails if the cluster cannot be observed, the kube-apiservers do not agree in time, or etcd
-    /// runs out of space. Failures of individual objects are reported in the [`Outcome`] instead.
+    /// Fails if the cluster cannot be observed, or the kube-apiservers do not agree in time.
+    /// Failures of individual objects are reported in the [`Outcome`] instead.
     pub(crate) async fn run(self, clients: &mut Clients, job: &Job<'_>) -> Result<Outcome, Error> {
         let discovery = clients.kubernetes.discover().await?;
-        if let Some(unknown) =
-            discovery.unknown_resources(job.resources.iter().map(String::as_str)).pop()
-        {
-            return Err(Error::UnknownResource(unknown));
-        }
         for unknown in
             discovery.unknown_resources(self.node.require_file()?.config.named_resources())
         {
@@ -203,28 +213,40 @@ impl Engine<'_> {
             ));
         }
 
-        let lost_keys = daemon::lost_keys(self.settings).await;
-        let mut run = Run {
-            engine: self,
-            clients,
-            job,
-            discovery,
-            lost_keys,
-            are_events_elsewhere: false,
-            last_message_at: None,
+        Box::pin(Run::new(self, clients, job, discovery).converge()).await
+    }
+
+    /// Re-encrypts only the objects whose key Vault has lost, from the caches of the
+    /// kube-apiservers. [`Self::run`] includes this *rescue*. Call this method when that one cannot
+    /// proceed: it needs only etcd, the daemon, and one kube-apiserver with this node's
+    /// EncryptionConfiguration.
+    pub(crate) async fn rescue(self, clients: &mut Clients, job: &Job<'_>) -> Result<(), Error> {
+        let discovery = match clients.kubernetes.discover().await {
+            Ok(discovery) => discovery,
+            Err(_) => clients.kubernetes.try_each(Discovery::read_core_group).await?,
         };
-        run.check_resources_are_stored_here().await?;
-        Box::pin(run.converge()).await
+        Box::pin(Run::new(self, clients, job, discovery).rescue()).await
     }
 }
 
 // === impl Run ===
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(
+        engine: Engine<'a>,
+        clients: &'a mut Clients,
+        job: &'a Job<'a>,
+        discovery: Discovery,
+    ) -> Self {
+        Self { engine, clients, job, discovery, are_events_elsewhere: false, last_message_at: None }
+    }
+
     /// Alternates between scanning and re-encrypting until no stale objects remain or no further
     /// progress is possible.
     async fn converge(&mut self) -> Result<Outcome, Error> {
         let limits = self.engine.limits;
+        let mut untested = self.check_resources_are_stored_here().await?;
+        let mut pass = Pass::default();
         let mut previous: Option<(Expected, String)> = None;
         // The time by which all writes that used an earlier EncryptionConfiguration or key ID will
         // have reached etcd. `None` if there can be no such writes.
@@ -243,7 +265,7 @@ impl Run<'_> {
             }
 
             let is_settled = settles_at.is_none_or(|time| time <= Instant::now());
-            let scope = if settles_at.is_none() { &self.job.scope } else { &Scope::Everything };
+            let scope = if settles_at.is_none() { self.job.scope } else { Scope::Everything };
             let (objects, scope) = self.scan(&observation.expected, scope, is_settled).await?;
 
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
@@ -258,9 +280,10 @@ impl Run<'_> {
                 continue;
             }
 
-            let mut failures = BTreeMap::new();
-            if !is_clean {
-                let pass = self.build_reencrypter(&observation)?.run(&stale).await?;
+            if is_clean {
+                pass = Pass::default();
+            } else if !pass.is_etcd_full {
+                pass = self.build_reencrypter(&observation)?.run(&stale).await?;
                 if pass.reencrypted > 0 {
                     last_progress = Instant::now();
                     continue;
@@ -273,9 +296,11 @@ impl Run<'_> {
                     sleep(REPORT_INTERVAL).await;
                     continue;
                 }
-                failures = pass.failures;
             }
 
+            if !untested.is_empty() {
+                untested = self.check_resources_are_stored_here().await?;
+            }
             let verification = if is_clean {
                 Some(self.verify_deks(&objects, &observation.expected).await?)
             } else {
@@ -294,10 +319,13 @@ impl Run<'_> {
                 scope,
                 verification,
                 problems: observation.problems,
-                failures,
+                failures: pass.failures,
+                is_etcd_full: pass.is_etcd_full,
+                are_events_elsewhere: self.are_events_elsewhere,
+                untested,
                 found_unencrypted,
                 stopped_nodes: stopped.map(|absent| absent.name).collect(),
-                lost_keys: self.lost_keys.clone(),
+                lost_keys: daemon::lost_keys(self.engine.settings).await,
             });
         }
     }
@@ -308,7 +336,14 @@ impl Run<'_> {
         let file = node.require_file()?;
         let key_id = daemon::current_key_id(&node.socket).await?;
         let unknown = self.discovery.unknown_resources(file.config.named_resources());
-        let expected = Expected::new(&file, key_id, &node.socket, self.job.resources, &unknown)?;
+        let expected = Expected::new(
+            &file,
+            key_id,
+            &node.socket,
+            self.job.resources,
+            &unknown,
+            &self.discovery.groups,
+        );
         Ok(LocalState {
             expected,
             file_hash: hash(&file.text),
@@ -316,30 +351,76 @@ impl Run<'_> {
         })
     }
 
-    /// Waits until all kube-apiservers store objects the same way. Returns immediately if Vault has
-    /// lost a key version: the kube-apiserver caches may hold the only readable copies of some
-    /// objects, so those objects must be re-encrypted while they are still cached.
+    /// Compares `servers` with this node's EncryptionConfiguration and the current key ID.
+    async fn compare(&self, servers: ApiServers) -> Result<Observation, Error> {
+        let LocalState { expected, file_hash, is_file_new } = self.read_local_state().await?;
+        let hashes = self.job.equivalent_file_hashes.iter().chain([&file_hash]).cloned().collect();
+        let problems =
+            readiness::find_problems(&servers, &AcceptedFiles { hashes, is_file_new }, &expected);
+        Ok(Observation { expected, file_hash, servers, problems })
+    }
+
+    async fn observe_servers(&mut self) -> Result<ApiServers, ApiError> {
+        ApiServers::observe(&mut self.clients.kubernetes, self.engine.node.apiserver_address())
+            .await
+    }
+
+    /// Waits until all kube-apiservers store objects the same way. Objects whose key is lost cannot
+    /// wait for that, so they are rescued first.
     async fn wait_for_servers(&mut self) -> Result<Observation, Error> {
         let start = Instant::now();
+        let mut has_rescued = false;
         loop {
-            let LocalState { expected, file_hash, is_file_new } = self.read_local_state().await?;
-            let own_address = self.engine.node.apiserver_address();
-            let servers = ApiServers::observe(&mut self.clients.kubernetes, own_address).await?;
-            let hashes =
-                self.job.equivalent_file_hashes.iter().chain([&file_hash]).cloned().collect();
-            let problems = readiness::find_problems(
-                &servers,
-                &AcceptedFiles { hashes, is_file_new },
-                &expected,
-            );
-            if !problems.iter().any(Problem::blocks_reencryption) || !self.lost_keys.is_empty() {
-                return Ok(Observation { expected, file_hash, servers, problems });
+            let servers = self.observe_servers().await?;
+            let observation = self.compare(servers).await?;
+            if !observation.problems.iter().any(Problem::blocks_reencryption) {
+                return Ok(observation);
             }
-            if start.elapsed() >= self.engine.limits.wait {
-                return Err(Error::from_unresolved_problems(&problems));
+            self.report_waiting(&observation.problems);
+            if !has_rescued {
+                Box::pin(self.rescue()).await?;
+                has_rescued = true;
+            } else if start.elapsed() >= self.engine.limits.wait {
+                return Err(Error::from_unresolved_problems(&observation.problems));
+            } else {
+                sleep(POLL_INTERVAL).await;
             }
-            self.report_waiting(&problems);
-            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// See [`Engine::rescue`].
+    async fn rescue(&mut self) -> Result<(), Error> {
+        let Engine { limits, progress, .. } = self.engine;
+        let start = Instant::now();
+        loop {
+            let servers = match self.observe_servers().await {
+                Ok(servers) => servers,
+                Err(_) => ApiServers::observe_known(&self.clients.kubernetes).await,
+            };
+            let observation = self.compare(servers).await?;
+            let (objects, _) =
+                self.scan(&observation.expected, Scope::ListedResources, false).await?;
+            let stale = objects.filtered(|category| observation.expected.is_stale(category));
+            let pass = self.build_reencrypter(&observation)?.rescue(&stale).await?;
+            if pass.failures.is_empty() && !pass.is_etcd_full {
+                return Ok(());
+            }
+            if observation.problems.iter().any(Problem::is_catching_up)
+                && start.elapsed() < limits.wait
+            {
+                self.report_waiting(&observation.problems);
+                sleep(REPORT_INTERVAL).await;
+                continue;
+            }
+
+            for (key, failure) in &pass.failures {
+                progress.report(format_args!("{key}: {failure}"));
+            }
+            if pass.is_etcd_full {
+                progress.report(ETCD_FULL_MESSAGE);
+            }
+            progress.report(LOST_KEY_ADVICE);
+            return Ok(());
         }
     }
 
@@ -359,32 +440,24 @@ impl Run<'_> {
     async fn scan(
         &mut self,
         expected: &Expected,
-        scope: &Scope,
+        scope: Scope,
         keep_deks: bool,
     ) -> Result<(Inventory, Scope), Error> {
         let etcd = &mut self.clients.etcd;
-        let mut objects = Inventory::new(expected.known_prefixes.clone()).collect_deks(keep_deks);
+        let mut objects =
+            Inventory::new(etcd.prefix(), expected.known_prefixes.clone()).collect_deks(keep_deks);
         let directories = match scope {
-            Scope::EncryptedResources(prefixes) => expected.directories(prefixes),
+            Scope::ListedResources => expected.directories(),
             Scope::Everything => None,
         };
         let scanned_scope = if let Some(directories) = directories {
             for directory in directories {
-                objects = scan::scan_prefix(etcd, &directory, &objects).await?.0;
+                let prefix = format!("{}{directory}", etcd.prefix());
+                objects = scan::scan_prefix(etcd, &prefix, &objects).await?.0;
             }
-            scope.clone()
+            scope
         } else {
             objects = scan::scan(etcd, &objects).await?.0;
-            // Fail if the scan found neither a Namespace nor an object of a resource in
-            // `expected.covered`. If kube-apiserver uses an unsupported `--etcd-prefix`, no object
-            // is matched to its resource, and the scan would wrongly appear clean.
-            let recognized = objects.count(|category| {
-                category.resource == "namespaces"
-                    || expected.covered.contains_key(&category.resource)
-            });
-            if recognized.objects == 0 {
-                return Err(Error::UnsupportedPrefix);
-            }
             Scope::Everything
         };
         Ok((
@@ -400,22 +473,23 @@ impl Run<'_> {
         observation: &'w Observation,
     ) -> Result<Reencrypter<'w>, Error> {
         let mut responding: Vec<_> = observation.servers.responding.iter().collect();
-        responding.sort_by_key(|server| {
-            observation.problems.iter().any(|problem| problem.node == server.name)
-        });
+        let problem = |node: &str| observation.problems.iter().find(|problem| problem.node == node);
+        responding
+            .retain(|server| !problem(&server.name).is_some_and(Problem::has_unknown_provider));
+        responding.sort_by_key(|server| problem(&server.name).is_some());
 
         let mut servers = Vec::new();
         for server in responding {
             servers.push((server.name.clone(), self.clients.kubernetes.client(&server.address)?));
         }
         Ok(Reencrypter {
+            engine: self.engine,
             etcd: &self.clients.etcd,
             discovery: &self.discovery,
             expected: &observation.expected,
+            permissions: self.job.permissions,
             servers,
-            rate: self.engine.limits.rate,
-            progress: self.engine.progress,
-            unusable_servers: Default::default(),
+            pass: Default::default(),
         })
     }
 
@@ -426,29 +500,36 @@ impl Run<'_> {
         expected: &Expected,
     ) -> Result<Verification, Error> {
         let plugin = Plugin::connect(&self.engine.node.socket).await?;
-        let verifiable = objects.filtered(|category| expected.is_verifiable(category));
+        let verifiable = objects.filtered(|category| {
+            expected.includes(&category.resource) && expected.writes_with_daemon(&category.resource)
+        });
         Ok(dek_verification::verify(&verifiable, &plugin).await)
     }
 
     /// Checks that the scanned etcd cluster stores every resource that the run covers, because
     /// stale objects in another etcd cluster would be missed. Events are exempt, since they expire
     /// after an hour.
-    async fn check_resources_are_stored_here(&mut self) -> Result<(), Error> {
+    ///
+    /// Returns the checks that could not be made. They do not stop re-encryption, which may be what
+    /// makes a resource readable again, but the run cannot succeed without them.
+    async fn check_resources_are_stored_here(&mut self) -> Result<Vec<String>, Error> {
         self.clients.etcd.check_single_cluster().await?;
         let expected = self.read_local_state().await?.expected;
 
         let apis = self.discovery.apis.iter();
         let included =
             apis.filter(|api| api.stored_names.iter().any(|name| expected.includes(name)));
-        let checks =
-            included.map(async |api| Ok::<_, Error>((api, self.is_stored_here(api).await?)));
-        let results: Vec<_> =
-            stream::iter(checks).buffered(CONCURRENCY as usize).try_collect().await?;
-        let missing_resources: Vec<_> = results
-            .into_iter()
-            .filter(|(_, is_here)| !is_here)
-            .map(|(api, _)| api.name.clone())
-            .collect();
+        let checks = included.map(async |api| (api.name.clone(), self.is_stored_here(api).await));
+        let results: Vec<_> = stream::iter(checks).buffered(CONCURRENCY as usize).collect().await;
+        let mut missing_resources = Vec::new();
+        let mut untested = Vec::new();
+        for (name, result) in results {
+            match result {
+                Ok(true) => {}
+                Ok(false) => missing_resources.push(name),
+                Err(error) => untested.push(format!("whether this etcd stores {name}: {error}")),
+            }
+        }
 
         if let Some(resource) = missing_resources.iter().find(|name| !name.starts_with("events")) {
             return Err(Error::OtherEtcd {
@@ -462,7 +543,30 @@ impl Run<'_> {
                 .progress
                 .report("Skipping events, which are stored in a separate etcd cluster");
         }
-        Ok(())
+        match self.is_own_prefix().await {
+            Ok(true) => {}
+            Ok(false) => return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone())),
+            Err(error) => untested.push(format!("whether the etcd prefix is correct: {error}")),
+        }
+        Ok(untested)
+    }
+
+    /// Whether the keys under the etcd prefix are this cluster's, and not a neighbor's. The
+    /// `resourceVersion` of an object is the revision at which its key was written.
+    async fn is_own_prefix(&self) -> Result<bool, Error> {
+        let mut etcd = self.clients.etcd.clone();
+        let key = format!("{}namespaces/kube-system", etcd.prefix());
+        let path = "/api/v1/namespaces/kube-system";
+        let before = etcd.get(key.as_bytes()).await?;
+        let served = self
+            .clients
+            .kubernetes
+            .try_each(async |client| client.resource_version(path).await)
+            .await?;
+        let after = etcd.get(key.as_bytes()).await?;
+        Ok(before.zip(after).is_some_and(|(before, after)| {
+            (before.mod_revision..=after.mod_revision).contains(&served)
+        }))
     }
 
     /// Whether the scanned etcd cluster stores the resource. This is tested by listing the resource
@@ -472,13 +576,9 @@ impl Run<'_> {
     async fn is_stored_here(&self, api: &Api) -> Result<bool, Error> {
         let mut etcd = self.clients.etcd.clone();
         let before = etcd.header().await?.revision;
-        match self.clients.kubernetes.try_each(async |client| client.revision(api).await).await {
-            // Listing can fail because the key version that encrypts the resource was lost. Assume
-            // that the resource is stored here. If that is wrong, re-encrypting the resource will
-            // fail.
-            Err(error) if error.is_server_error() => Ok(true),
-            list_revision => Ok((before..=etcd.header().await?.revision).contains(&list_revision?)),
-        }
+        let listed =
+            self.clients.kubernetes.try_each(async |client| client.revision(api).await).await?;
+        Ok((before..=etcd.header().await?.revision).contains(&listed))
     }
 }
 
@@ -491,7 +591,11 @@ fn join_problems(problems: &[Problem]) -> String {
 impl Outcome {
     /// Whether no stale objects remain, and Vault can decrypt the data encryption keys in use.
     pub(crate) fn is_complete(&self) -> bool {
-        self.verification.as_ref().is_some_and(|result| result.verdict() == Verdict::Decryptable)
+        self.untested.is_empty()
+            && self
+                .verification
+                .as_ref()
+                .is_some_and(|result| result.verdict() == Verdict::Decryptable)
     }
 
     /// Returns the number of stale objects in the final scan.
@@ -505,21 +609,29 @@ impl Outcome {
             category.kek != Kek::None && category.key_id.as_ref() != Some(&self.expected.key_id)
         });
         let all_on_current_key = self.is_complete() && on_old_key.objects == 0;
-        CompletedScan { time, stale_objects: self.stale_objects(), all_on_current_key }
+        CompletedScan {
+            time,
+            stale_objects: self.stale_objects(),
+            all_on_current_key,
+            is_etcd_full: self.is_etcd_full,
+        }
     }
 }
 
 // === impl Error ===
 
 impl Error {
+    /// Whether the kube-apiservers were observed to use different files or keys.
+    pub(crate) fn is_disagreement(&self) -> bool {
+        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_))
+    }
+
     /// Builds the error for `problems` that did not clear in time.
     fn from_unresolved_problems(problems: &[Problem]) -> Self {
-        let different = problems.iter().filter(|problem| problem.cause == Cause::DifferentFile);
-        let nodes: Vec<_> = different.map(|problem| problem.node.clone()).collect();
-        if nodes.is_empty() {
-            Self::ServersDisagree(join_problems(problems))
+        if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
+            Self::FilesDiffer(join_problems(problems))
         } else {
-            Self::FilesDiffer { nodes, details: join_problems(problems) }
+            Self::ServersDisagree(join_problems(problems))
         }
     }
 }

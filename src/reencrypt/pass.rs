@@ -2,177 +2,334 @@
 //! current provider and encryption key.
 //!
 //! kube-apiserver encrypts an object on every write, so an empty PATCH is enough to re-encrypt the
-//! object. This way, no Secret leaves kube-apiserver and no concurrent change is overwritten.
+//! object. This way, kube-apiserver sends no Secret to this command, and no concurrent change is
+//! overwritten. Admission webhooks see the PATCH like any other update.
+//!
+//! A pass begins with the *rescue* of the objects whose key Vault has lost. Their only readable
+//! copy is in the cache of a running kube-apiserver, so most precautions do not apply to them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use indicatif::HumanCount;
+use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
-use super::engine::{CONCURRENCY, Error, REPORT_INTERVAL};
+use super::engine::{CONCURRENCY, Engine, Error, POLL_INTERVAL, REPORT_INTERVAL};
+use super::permissions::{BackwardMove, Permissions};
+use super::space::{DEFAULT_QUOTA, Reserve, Uncompacted};
+use crate::control_plane::daemon::{self, DecryptOutcome, Plugin};
+use crate::control_plane::dek_verification::{self, Verdict};
 use crate::control_plane::discovery::Discovery;
 use crate::control_plane::expected::Expected;
 use crate::control_plane::inventory::{Category, Inventory};
-use crate::control_plane::kubernetes::Client;
-use crate::control_plane::progress::Progress;
-use crate::control_plane::resource;
+use crate::control_plane::kubernetes::{ApiError, Client};
 use crate::control_plane::scan::Pages;
-use crate::etcd::{Entry, Etcd, EtcdError};
+use crate::control_plane::{drift, resource};
+use crate::encryption_config::SECRETS;
+use crate::etcd::{DatabaseSize, Entry, Etcd, EtcdError};
 
-/// The amount of free space in etcd that is reserved for other clients.
-const RESERVED_BYTES: u64 = 8 << 20;
-
-/// How long to wait for free space. This is enough for kube-apiserver to compact etcd twice.
-const COMPACTION_TIMEOUT: Duration = Duration::from_secs(660);
+/// After this many failed objects in a row, a pass skips the rest of their resource. If
+/// kube-apiserver denied the writes, it skips only the rest of their namespace, so that the policy
+/// of one namespace cannot keep all later ones on an old key.
+const MAX_CONSECUTIVE_FAILURES: u32 = 8;
 
 /// Re-encrypts objects through the kube-apiservers.
 pub(super) struct Reencrypter<'a> {
+    pub(super) engine: Engine<'a>,
     pub(super) etcd: &'a Etcd,
     pub(super) discovery: &'a Discovery,
     pub(super) expected: &'a Expected,
+    pub(super) permissions: Permissions<'a>,
     /// The node name and client of each kube-apiserver, in order of preference.
     pub(super) servers: Vec<(String, Client)>,
-    /// The maximum number of objects per second, or 0 for no limit.
-    pub(super) rate: u32,
-    pub(super) progress: Progress,
-    /// The kube-apiservers to skip for the rest of the pass, as a map from address to failure.
-    pub(super) unusable_servers: RefCell<BTreeMap<String, Failure>>,
+    /// The state that the concurrent requests share.
+    pub(super) pass: RefCell<Pass>,
 }
 
-/// The result of a pass.
+/// The state and result of a pass.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
     /// The number of objects that were re-encrypted.
     pub(super) reencrypted: u64,
     /// The objects that could not be re-encrypted, by etcd key.
     pub(super) failures: BTreeMap<String, Failure>,
+    /// Whether the pass stopped because etcd had no room.
+    pub(super) is_etcd_full: bool,
+    /// The kube-apiservers to skip for the rest of the pass, as a map from address to failure.
+    unusable_servers: BTreeMap<String, Failure>,
+    /// The number of objects of the current resource that have failed since the last success.
+    consecutive_failures: u32,
+    /// Like [`Self::consecutive_failures`], for denied writes, by [`Target::collection`].
+    consecutive_denials: BTreeMap<String, u32>,
+    /// The last sizes that etcd reported, plus the writes since then.
+    estimated_sizes: Vec<DatabaseSize>,
+    uncompacted: Uncompacted,
+    has_warned_about_quota: bool,
 }
 
 /// Why an object was not re-encrypted.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error(
-        "the EncryptionConfiguration would store the object unencrypted. If that is intended, run \
-         `vault-kms-proxy disable`. Otherwise, run `vault-kms-proxy enable`"
-    )]
-    WouldDecrypt,
+    #[error(transparent)]
+    Backward(#[from] BackwardMove),
     #[error(
         "kube-apiserver does not serve the API version in which the object is stored; if it is a \
          custom resource, set `served: true` for that version"
     )]
     NoApi,
-    #[error("no kube-apiserver is responding")]
+    #[error(
+        "no responding kube-apiserver has loaded this node's EncryptionConfiguration. If the file \
+         has changed, restore the one that kube-apiserver has loaded, or pass a copy with --file"
+    )]
     NoServer,
     #[error("kube-apiserver on {0} did not store the object with the current provider and key")]
     StillStale(String),
     #[error("kube-apiserver on {node}: {error}")]
-    Rejected { node: String, error: String },
+    Rejected { node: String, error: ApiError },
     #[error("{0}")]
     Etcd(String),
+    #[error("Vault cannot decrypt the object, and it was not recovered from a cache: {0}")]
+    NotRescued(Box<Failure>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Routine,
+    Rescue,
+}
+
+/// An object to re-encrypt.
+struct Target<'a> {
+    entry: &'a Entry,
+    resource: &'a str,
+    /// The object's URL path.
+    path: String,
 }
 
 // === impl Reencrypter ===
 
 impl Reencrypter<'_> {
-    /// Re-encrypts every resource that has stale objects in the `objects` inventory.
-    pub(super) async fn run(&self, objects: &Inventory) -> Result<Pass, Error> {
-        let stale =
-            objects.sorted().into_iter().filter(|(category, _)| self.expected.is_stale(category));
-        // Re-encrypt Events last, because they expire anyway. If Vault has lost a key version,
-        // Events must not delay the recovery of other objects.
-        let directories: BTreeSet<_> = stale
-            .filter_map(|(category, count)| {
-                let directory = resource::directory(count.examples.first()?);
-                Some((category.resource == "events", category.resource.as_str(), directory))
-            })
-            .collect();
-        let mut pass = Pass::default();
-        for (_, resource, directory) in directories {
-            self.reencrypt_directory(resource, directory, &mut pass).await?;
-        }
-        Ok(pass)
+    /// Re-encrypts all `stale` objects.
+    pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
+        let lost = self.find_lost(stale).await?;
+        self.reencrypt_categories(&lost, Mode::Rescue).await?;
+
+        let categories = stale.sorted().into_iter().map(|(category, _)| category.clone());
+        let readable = categories.filter(|category| !lost.contains(category)).collect();
+        self.reencrypt_categories(&readable, Mode::Routine).await?;
+        Ok(self.pass.into_inner())
     }
 
-    /// Re-encrypts the stale objects under the etcd key prefix `directory`, one page at a time.
-    async fn reencrypt_directory(
-        &self,
-        resource: &str,
-        directory: &str,
-        pass: &mut Pass,
-    ) -> Result<(), Error> {
-        let verb =
-            if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
-        let initial_count = pass.reencrypted;
-        let mut last_report = Instant::now();
-        let mut etcd = self.etcd.clone();
-        let mut pages = Pages::new(directory);
-        while let Some(page) = pages.next(&mut etcd, None).await? {
-            let stale: Vec<_> = page.entries.iter().filter(|entry| self.is_stale(entry)).collect();
-            let mut remaining = &stale[..];
-            while !remaining.is_empty() {
-                let (batch, rest) = remaining.split_at(self.wait_for_space(remaining).await?);
-                self.reencrypt_batch(batch, resource, pass).await;
-                remaining = rest;
-            }
+    /// Re-encrypts only those `stale` objects whose key is lost.
+    pub(super) async fn rescue(self, stale: &Inventory) -> Result<Pass, Error> {
+        self.reencrypt_categories(&self.find_lost(stale).await?, Mode::Rescue).await?;
+        Ok(self.pass.into_inner())
+    }
 
-            let count = pass.reencrypted - initial_count;
-            if count > 0 && (!page.more || last_report.elapsed() >= REPORT_INTERVAL) {
-                last_report = Instant::now();
-                self.progress.report(format_args!("{verb} {resource}: {}", HumanCount(count)));
-            }
+    async fn find_lost(&self, stale: &Inventory) -> Result<BTreeSet<Category>, Error> {
+        let socket = &self.engine.node.socket;
+        let own =
+            stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
+        let verdicts = dek_verification::test_keys(&own, &Plugin::connect(socket).await?).await;
+        if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotTested) {
+            self.engine
+                .progress
+                .report("Warning: cannot tell whether Vault still has all old keys");
+        }
+        let lost = verdicts.into_iter().filter(|(_, verdict)| *verdict == Verdict::Undecryptable);
+        Ok(lost.map(|(category, _)| category.clone()).collect())
+    }
+
+    async fn reencrypt_categories(
+        &self,
+        categories: &BTreeSet<Category>,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        let mut resources: Vec<_> = categories.iter().map(|category| &*category.resource).collect();
+        resources.dedup();
+        // Time or space may run out, so begin with Secrets, and end with Events, which expire.
+        resources.sort_by_key(|resource| (*resource != SECRETS, *resource == "events"));
+        for resource in resources {
+            self.pass.borrow_mut().consecutive_failures = 0;
+            self.reencrypt_resource(resource, categories, mode).await?;
         }
         Ok(())
     }
 
-    /// Re-encrypts `batch` concurrently, and adds the results to `pass`.
-    async fn reencrypt_batch(&self, batch: &[&Entry], resource: &str, pass: &mut Pass) {
-        // Limit the rate by making each concurrent request take at least this long.
-        let min_duration =
-            (CONCURRENCY * Duration::from_secs(1)).checked_div(self.rate).unwrap_or_default();
-        let requests = batch.iter().map(async |object| {
-            let (result, ()) = tokio::join!(self.reencrypt(object, resource), sleep(min_duration));
-            (object.key_lossy(), result)
-        });
-
-        let mut results = stream::iter(requests).buffer_unordered(CONCURRENCY as usize);
-        while let Some((key, result)) = results.next().await {
-            match result {
-                Ok(()) => pass.reencrypted += 1,
-                Err(failure) => {
-                    pass.failures.insert(key, failure);
+    /// Re-encrypts the objects of `resource` that are in one of the `categories`, one page at a
+    /// time.
+    async fn reencrypt_resource(
+        &self,
+        resource: &str,
+        categories: &BTreeSet<Category>,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        let verb =
+            if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
+        let initial_count = self.pass.borrow().reencrypted;
+        let mut last_report = Instant::now();
+        let mut etcd = self.etcd.clone();
+        let mut pages = Pages::new(&self.directory(resource));
+        while !self.must_stop()
+            && let Some(page) = pages.next(&mut etcd, None).await?
+        {
+            let mut targets = Vec::new();
+            for entry in &page.entries {
+                let category = self.classify(entry, resource);
+                if !categories.contains(&category) {
+                    // Another node or an earlier pass may just have re-encrypted this object.
+                    if !self.expected.is_stale(&category) {
+                        self.pass.borrow_mut().uncompacted.add(entry);
+                    }
+                    continue;
+                }
+                match self.object_path(entry, &category, mode) {
+                    Ok(path) => targets.push(Target { entry, resource, path }),
+                    Err(failure) => self.record_failure(entry, failure, mode),
                 }
             }
+
+            let mut remaining = &targets[..];
+            while !remaining.is_empty() && !self.must_stop() {
+                let (batch, rest) = remaining.split_at(self.wait_for_space(remaining, mode).await?);
+                if !self.is_still_safe(resource, mode).await? {
+                    return Ok(());
+                }
+                self.reencrypt_batch(batch, mode).await;
+                remaining = rest;
+            }
+
+            let count = self.pass.borrow().reencrypted - initial_count;
+            if count > 0
+                && (!page.more || self.must_stop() || last_report.elapsed() >= REPORT_INTERVAL)
+            {
+                last_report = Instant::now();
+                self.engine
+                    .progress
+                    .report(format_args!("{verb} {resource}: {}", HumanCount(count)));
+            }
         }
+        if self.pass.borrow().consecutive_failures >= MAX_CONSECUTIVE_FAILURES {
+            self.engine
+                .progress
+                .report(format_args!("Stopped re-encrypting {resource} after repeated failures"));
+        }
+        Ok(())
+    }
+
+    fn must_stop(&self) -> bool {
+        let pass = self.pass.borrow();
+        pass.is_etcd_full || pass.consecutive_failures >= MAX_CONSECUTIVE_FAILURES
+    }
+
+    /// Returns the URL path of an object, provided that the object may be rewritten.
+    fn object_path(
+        &self,
+        entry: &Entry,
+        category: &Category,
+        mode: Mode,
+    ) -> Result<String, Failure> {
+        let mut permissions = self.permissions;
+        permissions.older_version |= mode == Mode::Rescue;
+        permissions.check(category, self.expected, &self.engine.settings.keyring.keks)?;
+
+        let name = &entry.key[self.directory(&category.resource).len()..];
+        let api = self.discovery.api(&category.resource).ok_or(Failure::NoApi)?;
+        api.object_path(&String::from_utf8_lossy(name)).ok_or(Failure::NoApi)
+    }
+
+    /// Whether the EncryptionConfiguration and the key are still those with which the pass began. A
+    /// pass can take hours.
+    ///
+    /// # Errors
+    /// Fails if readable objects would move to a key that Vault is not known to have. A
+    /// kube-apiserver keeps encrypting during an outage, and for a while after its key was lost.
+    async fn is_still_safe(&self, resource: &str, mode: Mode) -> Result<bool, Error> {
+        let node = self.engine.node;
+        if node.require_file()?.config != self.expected.config {
+            return Ok(false);
+        }
+        if mode == Mode::Rescue || !self.expected.writes_with_daemon(resource) {
+            return Ok(true);
+        }
+        match Plugin::connect(&node.socket).await?.test_current_key().await {
+            DecryptOutcome::Decrypted => {
+                Ok(daemon::current_key_id(&node.socket).await? == self.expected.key_id)
+            }
+            DecryptOutcome::Undecryptable(reason) | DecryptOutcome::Inconclusive(reason) => {
+                Err(Error::UnverifiedKey(reason))
+            }
+        }
+    }
+
+    /// Re-encrypts `batch` concurrently.
+    async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode) {
+        // Limit the rate by making each concurrent request take at least this long.
+        let min_duration = (CONCURRENCY * Duration::from_secs(1))
+            .checked_div(self.engine.limits.rate)
+            .unwrap_or_default();
+        let reencrypt = async |target: &Target<'_>| {
+            let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
+            // A rescue tries every object, because a cache may have only some of them.
+            if mode == Mode::Routine {
+                self.pass.borrow_mut().count_consecutive(target, &result);
+            }
+            match result {
+                Ok(()) => self.pass.borrow_mut().reencrypted += 1,
+                Err(failure) => self.record_failure(target.entry, failure, mode),
+            }
+        };
+        stream::iter(batch)
+            .take_while(|_| ready(!self.must_stop()))
+            .filter(|target| ready(!self.pass.borrow().is_denied(target)))
+            .for_each_concurrent(CONCURRENCY as usize, &reencrypt)
+            .await;
+    }
+
+    /// Records a failure, and reports it immediately if it is the first.
+    fn record_failure(&self, entry: &Entry, cause: Failure, mode: Mode) {
+        let key = entry.key_lossy();
+        let failures = &mut self.pass.borrow_mut().failures;
+        if failures.is_empty() {
+            self.engine.progress.report(format_args!("Failed to re-encrypt {key}: {cause}"));
+        }
+        let failure = match mode {
+            Mode::Routine => cause,
+            Mode::Rescue => Failure::NotRescued(Box::new(cause)),
+        };
+        failures.insert(key, failure);
     }
 
     /// Asks kube-apiserver to write an object, then checks the result in etcd. If one
     /// kube-apiserver fails, tries the next: after Vault loses a key version, only some
     /// kube-apiservers might still have the object in their cache.
-    async fn reencrypt(&self, object: &Entry, resource: &str) -> Result<(), Failure> {
-        if self.expected.writes_unencrypted(resource) && !self.expected.may_write_unencrypted {
-            return Err(Failure::WouldDecrypt);
-        }
-        let path =
-            self.discovery.object_path(resource, &object.key_lossy()).ok_or(Failure::NoApi)?;
-
-        let mut revision = object.mod_revision;
+    async fn reencrypt(&self, target: &Target<'_>) -> Result<(), Failure> {
+        let mut revision = target.entry.mod_revision;
         let mut failure = Failure::NoServer;
         for (node, client) in &self.servers {
-            if let Some(earlier_failure) = self.unusable_servers.borrow().get(&client.address) {
+            if let Some(earlier_failure) = self.pass.borrow().unusable_servers.get(&client.address)
+            {
                 failure = earlier_failure.clone();
                 continue;
             }
 
-            let result = client.reencrypt(&path, revision).await;
-            let current_entry = self.etcd.clone().get(&object.key).await?;
+            let result = client.reencrypt(&target.path, revision).await;
+            let current_entry = self.etcd.clone().get(&target.entry.key).await?;
+            if let Some(written) =
+                current_entry.as_ref().filter(|entry| entry.mod_revision > revision)
+            {
+                self.pass.borrow_mut().uncompacted.add(written);
+            }
             // Succeed if the object is no longer stale, even if that is because another client
             // updated or deleted it.
-            let Some(still_stale) = current_entry.filter(|entry| self.is_stale(entry)) else {
-                return Ok(());
+            let is_stale = |entry: &Entry| {
+                let category = self.classify(entry, target.resource);
+                self.expected.is_stale(&category) || self.expected.is_left_unencrypted(&category)
             };
+            let Some(still_stale) = current_entry.filter(is_stale) else { return Ok(()) };
             revision = still_stale.mod_revision;
 
             // An HTTP error status might be specific to this object. Any other failure would recur
@@ -180,89 +337,153 @@ impl Reencrypter<'_> {
             let is_object_specific = result.as_ref().is_err_and(|error| error.status.is_some());
             failure = match result {
                 Ok(()) => Failure::StillStale(node.clone()),
-                Err(error) => Failure::Rejected { node: node.clone(), error: error.to_string() },
+                Err(error) => Failure::Rejected { node: node.clone(), error },
             };
             if !is_object_specific {
-                self.unusable_servers.borrow_mut().insert(client.address.clone(), failure.clone());
+                self.pass
+                    .borrow_mut()
+                    .unusable_servers
+                    .insert(client.address.clone(), failure.clone());
             }
         }
         Err(failure)
     }
 
-    fn is_stale(&self, entry: &Entry) -> bool {
-        let resource = resource::from_etcd_key(&entry.key_lossy());
-        self.expected.is_stale(&Category::classify(
-            resource,
-            &entry.value,
-            &self.expected.known_prefixes,
-        ))
+    fn classify(&self, entry: &Entry, resource: &str) -> Category {
+        Category::classify(resource.to_owned(), &entry.value, &self.expected.known_prefixes)
     }
 
-    /// Waits until etcd has room for at least the first object, and returns how many of `objects`
-    /// may be written.
-    ///
-    /// Each write adds an etcd revision, and kube-apiserver only compacts old revisions every five
-    /// minutes. Writing too fast could therefore exhaust etcd's quota, which makes the whole
-    /// Kubernetes cluster read-only.
-    async fn wait_for_space(&self, objects: &[&Entry]) -> Result<usize, Error> {
-        let sizes: Vec<_> = objects.iter().map(|object| object.value.len() as u64).collect();
+    fn directory(&self, resource: &str) -> String {
+        format!("{}{}", self.etcd.prefix(), resource::relative_directory(resource))
+    }
+
+    /// Waits until etcd has room for at least the first of the `targets`, and returns how many of
+    /// them may be written. Returns 0 and ends the pass if the wait times out.
+    async fn wait_for_space(&self, targets: &[Target<'_>], mode: Mode) -> Result<usize, Error> {
+        let sizes: Vec<_> = targets.iter().map(|target| target.entry.value.len() as u64).collect();
+        let reserve = if mode == Mode::Rescue { Reserve::RESCUE } else { Reserve::ROUTINE };
+        // A compaction can take exactly as long as the default `--wait`, so add a margin.
+        let timeout = self.engine.limits.wait.mul_f32(1.1);
         let start = Instant::now();
+        let mut next_report = start;
         loop {
-            let Some((max_growth, free)) = self.etcd.free_space().await else {
-                return Ok(objects.len());
-            };
-            match count_objects_that_fit(&sizes, max_growth, free) {
-                0 if start.elapsed() >= COMPACTION_TIMEOUT => return Err(Error::EtcdFull),
-                0 => self.progress.report("Waiting for a compaction: etcd is close to its quota"),
-                count => return Ok(count),
+            let mut databases = self.database_sizes(mode).await?;
+            let count = self.count_objects_that_fit(&sizes, reserve, &databases).await?;
+            if count > 0 {
+                let written: u64 =
+                    sizes[..count].iter().map(|size| reserve.bytes_written(*size)).sum();
+                for database in &mut databases {
+                    database.file += written;
+                    database.in_use += written;
+                }
+                self.pass.borrow_mut().estimated_sizes = databases;
+                return Ok(count);
             }
-            sleep(REPORT_INTERVAL).await;
+            if start.elapsed() >= timeout {
+                self.pass.borrow_mut().is_etcd_full = true;
+                return Ok(0);
+            }
+            if Instant::now() >= next_report {
+                next_report += REPORT_INTERVAL;
+                self.engine.progress.report("Waiting for a compaction: etcd is close to its quota");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn count_objects_that_fit(
+        &self,
+        sizes: &[u64],
+        reserve: Reserve,
+        databases: &[DatabaseSize],
+    ) -> Result<usize, Error> {
+        let count_with = |uncompacted: &Uncompacted| {
+            let counts = databases
+                .iter()
+                .map(|database| reserve.count_objects_that_fit(sizes, *database, uncompacted));
+            counts.min().unwrap_or(sizes.len())
+        };
+        let mut uncompacted = std::mem::take(&mut self.pass.borrow_mut().uncompacted);
+        if count_with(&uncompacted) == 0 {
+            uncompacted.remove_compacted(&mut self.etcd.clone()).await?;
+        }
+        let count = count_with(&uncompacted);
+        self.pass.borrow_mut().uncompacted = uncompacted;
+        Ok(count)
+    }
+
+    /// Returns the databases whose quota limits the next batch.
+    async fn database_sizes(&self, mode: Mode) -> Result<Vec<DatabaseSize>, Error> {
+        let quota_option = self.engine.limits.etcd_quota;
+        if quota_option == Some(0) || self.etcd.clone().header().await?.is_kine {
+            return Ok(Vec::new());
+        }
+        let mut databases = match self.etcd.database_sizes().await {
+            Err(_) if mode == Mode::Rescue => {
+                self.warn_about_quota(
+                    "cannot read the size of etcd's database. Continuing, because a key is lost",
+                );
+                return Ok(self.pass.borrow().estimated_sizes.clone());
+            }
+            result => result?,
+        };
+        for database in &mut databases {
+            database.quota = quota_option.into_iter().chain(database.quota).min();
+            if database.quota.is_none() {
+                self.warn_about_quota(&format!(
+                    "etcd does not report its quota, so its default of {} is assumed. If etcd has \
+                     --quota-backend-bytes, pass that value with --etcd-quota",
+                    HumanBytes(DEFAULT_QUOTA)
+                ));
+            }
+        }
+        Ok(databases)
+    }
+
+    fn warn_about_quota(&self, warning: &str) {
+        if !std::mem::replace(&mut self.pass.borrow_mut().has_warned_about_quota, true) {
+            self.engine.progress.report(format_args!("Warning: {warning}"));
         }
     }
 }
 
-/// Returns how many objects from the start of `sizes` can be written safely.
-///
-/// `max_growth` is the number of bytes by which etcd's database file can still grow. `free` is that
-/// number plus the free space inside the file.
-fn count_objects_that_fit(sizes: &[u64], max_growth: u64, free: u64) -> usize {
-    // etcd stores a value in contiguous pages, so fragmented free space inside the file may be
-    // unusable. Therefore, require the database file to have room to grow by one value per
-    // concurrent request.
-    let largest = sizes.iter().max().copied().unwrap_or(0);
-    if max_growth <= largest * u64::from(CONCURRENCY) {
-        return 0;
+// === impl Pass ===
+
+impl Pass {
+    /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies.
+    fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) {
+        match result {
+            Ok(()) => {
+                self.consecutive_failures = 0;
+                self.consecutive_denials.remove(target.collection());
+            }
+            Err(Failure::Rejected { error, .. })
+                if error.status.is_some_and(|status| status.is_client_error()) =>
+            {
+                *self.consecutive_denials.entry(target.collection().to_owned()).or_default() += 1;
+            }
+            Err(_) => self.consecutive_failures += 1,
+        }
     }
 
-    let room = (free / 2).saturating_sub(RESERVED_BYTES);
-    let totals = sizes.iter().scan(0, |total, size| {
-        // Count each object twice, because recovering it after a lost key version takes two writes.
-        *total += 2 * size;
-        Some(*total)
-    });
-    totals.take_while(|total| *total <= room).count()
+    fn is_denied(&self, target: &Target<'_>) -> bool {
+        self.consecutive_denials.get(target.collection()) >= Some(&MAX_CONSECUTIVE_FAILURES)
+    }
 }
+
+// === impl Target ===
+
+impl Target<'_> {
+    /// The URL path of the objects with the same resource and namespace.
+    fn collection(&self) -> &str {
+        self.path.rsplit_once('/').map_or(&self.path, |(collection, _)| collection)
+    }
+}
+
+// === impl Failure ===
 
 impl From<EtcdError> for Failure {
     fn from(error: EtcdError) -> Self {
         Self::Etcd(error.to_string())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leaves_half_of_the_free_space_plus_a_reserve() {
-        const MIB: u64 = 1 << 20;
-        assert_eq!(count_objects_that_fit(&[MIB; 10], 100 * MIB, 100 * MIB), 10);
-        // 24 / 2 - 8 leaves 4 MiB, and each object counts twice.
-        assert_eq!(count_objects_that_fit(&[MIB; 10], 24 * MIB, 24 * MIB), 2);
-        assert_eq!(
-            count_objects_that_fit(&[MIB; 10], 4 * MIB, 100 * MIB),
-            0,
-            "the file cannot grow"
-        );
     }
 }

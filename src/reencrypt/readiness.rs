@@ -5,7 +5,7 @@
 use std::fmt;
 
 use crate::control_plane::apiservers::{ApiServer, ApiServers};
-use crate::control_plane::expected::{Expected, Storage};
+use crate::control_plane::expected::Expected;
 use crate::encryption_config::hash;
 
 /// A kube-apiserver that cannot be relied on to store objects as expected.
@@ -64,13 +64,11 @@ pub(super) fn find_problems(
 /// Returns what is wrong with a responding kube-apiserver, if anything.
 fn find_cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) -> Option<Cause> {
     let is_accepted = |loaded: &String| files.hashes.iter().any(|hash| loaded.starts_with(hash));
-    let encrypts_nothing = expected.daemon_providers().next().is_none()
-        && expected.covered.values().all(|storage| *storage == Storage::Unencrypted);
     match &server.file_hash {
         Some(loaded) if is_accepted(loaded) => {}
         Some(_) if files.is_file_new => return Some(Cause::FileNotLoadedYet),
         Some(_) => return Some(Cause::DifferentFile),
-        None if encrypts_nothing => {}
+        None if expected.config.writes_unencrypted() => {}
         None => return Some(Cause::NoFile),
     }
 
@@ -90,6 +88,17 @@ impl Problem {
     /// problem lasts.
     pub(super) fn blocks_reencryption(&self) -> bool {
         !matches!(self.cause, Cause::NotReady(_) | Cause::Unresponsive)
+    }
+
+    /// Whether the server might write with any provider, including `identity`. Not even a rescue
+    /// writes through such a server.
+    pub(super) fn has_unknown_provider(&self) -> bool {
+        matches!(self.cause, Cause::NoFile | Cause::FileNotLoadedYet | Cause::DifferentFile)
+    }
+
+    /// Whether the server should switch to the expected file and key within a minute.
+    pub(super) fn is_catching_up(&self) -> bool {
+        matches!(self.cause, Cause::FileNotLoadedYet | Cause::OldKey(_))
     }
 }
 
@@ -134,7 +143,7 @@ mod tests {
     /// in which `V2` is the daemon and `PLAIN` is the `identity` provider.
     fn causes(servers: &ApiServers, entries: &str, is_file_new: bool) -> Vec<Cause> {
         let files = AcceptedFiles { hashes: vec![hash("file")], is_file_new };
-        let found = find_problems(servers, &files, &expected(entries, &[]).unwrap());
+        let found = find_problems(servers, &files, &expected(entries, &[]));
         found.into_iter().map(|problem| problem.cause).collect()
     }
 

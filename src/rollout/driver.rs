@@ -20,7 +20,7 @@ use crate::clock::node_time;
 use crate::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::control_plane::daemon::{self, Plugin};
 use crate::control_plane::dek_verification::{self, Verdict};
-use crate::control_plane::drift::{self, ClusterFacts, Drift, Facts};
+use crate::control_plane::drift::{self, ClusterFacts, DriftCheck};
 use crate::control_plane::installer::Installer;
 use crate::control_plane::inventory::Inventory;
 use crate::control_plane::kubernetes::KUBEADM_CONFIG;
@@ -28,10 +28,13 @@ use crate::control_plane::manifest::ENCRYPTION_CONFIG_FLAG;
 use crate::control_plane::node::{ConfigFile, Node};
 use crate::control_plane::process::Process;
 use crate::control_plane::progress::Progress;
-use crate::control_plane::{self, Clients, lock, scan};
+use crate::control_plane::readability;
+use crate::control_plane::resource::Groups;
+use crate::control_plane::{self, Clients, MIN_MINOR_VERSION, lock, scan};
 use crate::encryption_config::{EncryptionConfig, SECRETS};
 use crate::file::{self, Access, User};
 use crate::reencrypt::engine::{self, Engine, Job, Scope};
+use crate::reencrypt::permissions::Permissions;
 use crate::telemetry::scan_report::ScanReport;
 
 /// The interval between observations of the cluster.
@@ -77,6 +80,8 @@ pub(crate) struct Rollout<'a> {
     /// exist yet, this is the content that it will be created with.
     pub(super) file: ConfigFile,
     pub(super) plan: RolloutPlan,
+    /// The groups of the built-in resources, which [`Self::check_cluster`] discovers.
+    pub(super) groups: Groups,
     /// The latest comparison of etcd with the EncryptionConfiguration, and when it was made.
     object_summary: Option<(ObjectSummary, Instant)>,
     reencryption: Option<Reencryption>,
@@ -125,7 +130,7 @@ impl<'a> Rollout<'a> {
     pub(crate) fn try_new(options: &'a Options<'a>, progress: Progress) -> Result<Self, Error> {
         let Options { request, location, settings, .. } = options;
         let node = Node::inspect(location.file.as_deref(), &settings.socket.path)?;
-        let facts = node_facts(&node, options);
+        let facts = node_facts(&node, options)?;
         let has_encryption_config_flag = facts.has_encryption_config_flag;
         guards::check_node(request.direction, facts)?;
 
@@ -152,6 +157,7 @@ impl<'a> Rollout<'a> {
             pod,
             file,
             plan,
+            groups: Groups::default(),
             object_summary: None,
             reencryption: None,
             has_changed_file: false,
@@ -167,7 +173,20 @@ impl<'a> Rollout<'a> {
 
     /// Performs one step at a time until the goal is reached or the wait for a blocker times out.
     pub(crate) async fn apply(mut self) -> Result<Outcome, Error> {
+        // Taking the lock creates a file, so first give a refusal the chance to change nothing.
+        if !self.pod.as_ref().is_some_and(StaticPod::is_restarting) {
+            self.wait_for_api().await;
+            self.check_cluster().await?;
+        }
         let path = self.node.file.clone();
+        host::create_parent_directory(&path).map_err(control_plane::Error::at(&path))?;
+        let _lock = lock::acquire(&path).await.map_err(control_plane::Error::at(&path))?;
+
+        // Another command may have changed the node until now, so gather all facts again.
+        self = Self::try_new(self.options, self.progress)?;
+        if self.node.file != path {
+            return Err(Error::FileChanged(path));
+        }
         if let Some(pod) = &self.pod {
             pod.resume_restart(self.progress).await?;
         }
@@ -176,8 +195,6 @@ impl<'a> Rollout<'a> {
             self.progress.report(format_args!("Warning: {warning}"));
         }
 
-        host::create_parent_directory(&path).map_err(control_plane::Error::at(&path))?;
-        let _lock = lock::acquire(&path).await.map_err(control_plane::Error::at(&path))?;
         self.prepare_services().await?;
         if !path.exists() {
             file::replace(&path, self.file.text.as_bytes(), Access::PRIVATE)
@@ -245,7 +262,9 @@ impl<'a> Rollout<'a> {
                             last_step_at = Instant::now();
                             continue;
                         }
-                        Ok(Some(incomplete)) if attempts == MAX_REENCRYPTION_ATTEMPTS => {
+                        Ok(Some(incomplete))
+                            if attempts == MAX_REENCRYPTION_ATTEMPTS || incomplete.is_etcd_full =>
+                        {
                             self.save_scan_report(Some(&incomplete)).await;
                             return Ok(Outcome::Incomplete(Box::new(incomplete)));
                         }
@@ -279,6 +298,9 @@ impl<'a> Rollout<'a> {
         unchanged_since: Instant,
         last_step_at: Instant,
     ) -> bool {
+        if matches!(blocker, Blocker::ProviderInUse(_) | Blocker::EventsNotScanned) {
+            return true; // waiting would only repeat the re-encryption
+        }
         let wait = self.options.limits.wait;
         let needs_intervention =
             blocker.needs_operator() || matches!(blocker, Blocker::RestartFailed(_));
@@ -374,6 +396,7 @@ impl<'a> Rollout<'a> {
         let proposed_step = view.next_step();
         let mut conditions = self.gather_conditions(&proposed_step).await;
         conditions.other_lease_holder = lease_holder.filter(|_| !holds_lease);
+        conditions.removal_blocker = self.check_removal(&proposed_step)?;
         let blocker = guards::find_blocker(&proposed_step, &view, &conditions);
         let step = blocker.map_or(proposed_step, Step::Blocked);
 
@@ -388,6 +411,30 @@ impl<'a> Rollout<'a> {
         })
     }
 
+    /// If `step` removes a provider, checks that the next file can still read every
+    /// object. This covers all of etcd, whichever resources were re-encrypted.
+    fn check_removal(&self, step: &Step) -> Result<Option<Blocker>, Error> {
+        let next_text = match *step {
+            Step::AdvanceTo(stage) if stage > WRITE_STAGE => self.plan.text_at(stage),
+            Step::RemoveTemporaryIdentity => {
+                self.plan.without_temporary_identity().map(str::to_owned)
+            }
+            _ => return Ok(None),
+        };
+        let text = next_text.expect("the rules only choose files in the plan");
+        let scan = self.reencryption.as_ref().expect("the rules remove only after a full scan");
+        let current = &self.file.config;
+        let next = parse_config_file(text, &self.node)?.config;
+        let unreadable =
+            readability::find_newly_unreadable(&scan.result.objects, current, &next, &self.groups);
+        if !unreadable.is_empty() {
+            return Ok(Some(Blocker::ProviderInUse(unreadable)));
+        }
+        let affects_events = current.entry("events") != next.entry("events");
+        Ok((affects_events && scan.result.are_events_elsewhere)
+            .then_some(Blocker::EventsNotScanned))
+    }
+
     /// Gathers the facts that the guards need to check `step`.
     async fn gather_conditions(&self, step: &Step) -> Conditions {
         if !matches!(step, Step::Restart | Step::Repair | Step::AdvanceTo(_)) {
@@ -397,6 +444,7 @@ impl<'a> Rollout<'a> {
         let process_and_pod = self.node.process.as_ref().zip(self.pod.as_ref());
         Conditions {
             other_lease_holder: None,
+            removal_blocker: None,
             etcd_error: self.clients.etcd.check_health().await.err().map(|error| error.to_string()),
             key_id: daemon::current_key_id(socket).await.ok(),
             is_socket_unmounted: socket.exists()
@@ -447,54 +495,33 @@ impl<'a> Rollout<'a> {
 
     /// Reduces an inventory to the facts that the rules use.
     fn summarize(&self, inventory: &Inventory) -> ObjectSummary {
-        let facts =
-            Facts { node: &self.node, file: &self.file, cluster: None, objects: Some(inventory) };
-        let drift = drift::detect(facts);
+        let mut unreadable =
+            readability::find_unreadable(inventory, &self.file.config, &self.groups);
+        // kube-apiserver does not serve the uncertain objects, so they need no repair.
+        unreadable.retain(|objects| objects.is_certain);
         ObjectSummary {
             are_encrypted: inventory.count(|category| !category.is_unencrypted()).objects > 0,
-            are_undecryptable: drift
-                .iter()
-                .any(|drift| matches!(drift, Drift::MissingProvider { .. })),
-            need_identity: drift
-                .iter()
-                .any(|drift| matches!(drift, Drift::UnencryptedObjects { .. })),
+            are_undecryptable: unreadable.iter().any(|objects| !objects.category.is_unencrypted()),
+            need_identity: unreadable.iter().any(|objects| objects.category.is_unencrypted()),
         }
-    }
-
-    /// Returns the resources that would be unreadable without the temporary `identity` provider,
-    /// named as they are in etcd keys.
-    fn resources_needing_identity(&self, inventory: &Inventory) -> Result<Vec<String>, Error> {
-        let Some(original) = self.plan.without_temporary_identity() else {
-            return Ok(Vec::new());
-        };
-        let file = parse_config_file(original.to_owned(), &self.node)?;
-        let drift = drift::detect(Facts {
-            node: &self.node,
-            file: &file,
-            cluster: None,
-            objects: Some(inventory),
-        });
-        let resources = drift.into_iter().filter_map(|drift| match drift {
-            Drift::UnencryptedObjects { resource, .. } => Some(resource),
-            _ => None,
-        });
-        Ok(resources.collect())
     }
 
     /// Returns the resources to re-encrypt. An empty list means every resource in the
     /// EncryptionConfiguration.
     async fn select_resources(&mut self) -> Result<Vec<String>, Error> {
-        let discovery = self.clients.kubernetes.discover().await?;
-        // Skip resources that kube-apiserver does not serve. The EncryptionConfiguration may list a
-        // custom resource that is not installed.
-        let unknown = discovery.unknown_resources(self.plan.resources.iter().map(String::as_str));
         let mut resources = self.plan.resources.clone();
-        resources.retain(|name| unknown.iter().all(|unknown| unknown.name != *name));
-
-        if self.plan.has_temporary_identity() {
+        if let Some(original) = self.plan.without_temporary_identity().map(str::to_owned) {
+            let discovery = self.clients.kubernetes.discover().await?;
             let inventory = self.scan().await?;
-            let unreadable = self.resources_needing_identity(&inventory)?;
-            let apis = unreadable.iter().filter_map(|stored_name| discovery.api(stored_name));
+            let next = parse_config_file(original, &self.node)?.config;
+            let unreadable = readability::find_newly_unreadable(
+                &inventory,
+                &self.file.config,
+                &next,
+                &self.groups,
+            );
+            let apis =
+                unreadable.iter().filter_map(|objects| discovery.api(&objects.category.resource));
             resources.extend(apis.map(|api| api.name.clone()));
         } else if self.plan.has_wildcard && self.options.request.resource == SECRETS {
             resources.clear();
@@ -504,14 +531,17 @@ impl<'a> Rollout<'a> {
 
     /// Scans all of etcd.
     pub(super) async fn scan(&mut self) -> Result<Inventory, Error> {
-        let empty_inventory = Inventory::new(self.file.config.prefixes());
+        let empty_inventory =
+            Inventory::new(self.clients.etcd.prefix(), self.file.config.prefixes());
         Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
     }
 
     /// Like [`Self::scan`], but also collects the encrypted data encryption keys (DEKs), so that
     /// they can be verified.
     async fn scan_with_deks(&mut self) -> Result<Inventory, Error> {
-        let empty_inventory = Inventory::new(self.file.config.prefixes()).collect_deks(true);
+        let empty_inventory =
+            Inventory::new(self.clients.etcd.prefix(), self.file.config.prefixes())
+                .collect_deks(true);
         Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
     }
 
@@ -545,8 +575,13 @@ impl<'a> Rollout<'a> {
 
         let resources = self.select_resources().await?;
         let previous = self.reencryption.take();
+        let decrypt: &[_] = match self.plan.direction {
+            Direction::Enable => &[],
+            Direction::Disable => &self.plan.entry_resources,
+        };
         let job = Job {
             resources: &resources,
+            permissions: Permissions { decrypt, older_version: false },
             equivalent_file_hashes: &self.plan.equivalent_hashes(),
             settled_key_id: previous.as_ref().map(|last| last.result.expected.key_id.as_str()),
             scope: Scope::Everything,
@@ -559,9 +594,6 @@ impl<'a> Rollout<'a> {
         self.found_unencrypted |= result.found_unencrypted;
         if !result.is_complete() {
             return Ok(Some(result));
-        }
-        if let Some(resource) = self.resources_needing_identity(&result.objects)?.pop() {
-            return Err(Error::StillUnencrypted(resource));
         }
 
         self.object_summary = Some((self.summarize(&result.objects), Instant::now()));
@@ -593,31 +625,39 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    /// Detects drift on a best-effort basis, skipping anything that cannot be observed.
-    pub(super) async fn detect_drift(&mut self, objects: Option<&Inventory>) -> Vec<Drift> {
-        let file = self.node.read_file().ok().flatten().unwrap_or_default();
-        let cluster =
-            ClusterFacts::observe(&mut self.clients.kubernetes, &self.node, &file).await.ok();
-        drift::detect(Facts { node: &self.node, file: &file, cluster: cluster.as_ref(), objects })
+    /// Checks the file on disk, the cluster and `objects` for drift.
+    pub(super) async fn check_drift(&mut self, objects: Option<&Inventory>) -> DriftCheck {
+        let file = match self.node.read_file() {
+            Ok(file) => file.unwrap_or_default(),
+            Err(error) => {
+                return DriftCheck { untested: vec![error.to_string()], ..DriftCheck::default() };
+            }
+        };
+        let cluster = ClusterFacts::observe(&mut self.clients.kubernetes, &self.node, &file).await;
+        cluster.check(&self.node, &file, objects)
     }
 
     /// Writes the scan report, so that the `status` command and the alerts reflect the rollout
     /// without waiting for the next scheduled run of `reencrypt`. Returns the detected drift.
-    async fn save_scan_report(&mut self, result: Option<&engine::Outcome>) -> Vec<Drift> {
+    async fn save_scan_report(&mut self, result: Option<&engine::Outcome>) -> DriftCheck {
         let drift = match result {
-            Some(result) => self.detect_drift(Some(&result.objects)).await,
+            Some(result) => self.check_drift(Some(&result.objects)).await,
             None => {
-                let objects = self.scan().await.ok();
-                self.detect_drift(objects.as_ref()).await
+                let objects = self.scan().await;
+                let mut drift = self.check_drift(objects.as_ref().ok()).await;
+                drift
+                    .untested
+                    .extend(objects.err().map(|error| format!("the objects in etcd: {error}")));
+                drift
             }
         };
 
         let state_dir = &self.options.settings.state_dir;
         let mut report = ScanReport::default();
-        if self.file.references_daemon(&self.node.socket) || !drift.is_empty() {
+        if self.file.references_daemon(&self.node.socket) || !drift.has_passed() {
             let now = node_time();
             report = ScanReport { baseline: None, ..ScanReport::read(state_dir) };
-            report.set_drift(drift.iter().map(Drift::to_report), now);
+            drift.record(&mut report, now);
             report.last_scan = result.map(|result| result.completed_scan(now)).or(report.last_scan);
         }
 
@@ -643,11 +683,12 @@ impl<'a> Rollout<'a> {
 
     /// Rejects a rollout that would be unable to finish. Returns a warning if a cluster installer,
     /// such as Kubespray, might undo the changes.
-    pub(super) async fn check_cluster(&self) -> Result<Option<Warning>, Error> {
+    pub(super) async fn check_cluster(&mut self) -> Result<Option<Warning>, Error> {
         let request = &self.options.request;
         let kubernetes = &self.clients.kubernetes;
         let discovery = kubernetes.discover().await?;
         let is_already_enabled = self.plan.last_stage(request.removals) == self.plan.current_stage;
+        let has_begun = self.node.file.exists() && self.file.references_daemon(&self.node.socket);
         let (kubeadm_change, kubeadm_error) =
             match self.compute_kubeadm_change(Direction::Enable).await {
                 Ok(change) => (change, None),
@@ -655,6 +696,9 @@ impl<'a> Rollout<'a> {
                 // lost its flags may be unable to read the ConfigMap or the Nodes.
                 Err(_) if is_already_enabled => (None, None),
                 Err(Error::Kubeadm(error)) => (None, Some(error)),
+                // Once a rollout has begun, continuing may be the only way to make the ConfigMap
+                // readable. The steps that depend on the ConfigMap read it again.
+                Err(_) if has_begun => (None, None),
                 Err(error) => return Err(error),
             };
         let installer = match Installer::detect(kubernetes).await {
@@ -663,7 +707,7 @@ impl<'a> Rollout<'a> {
         };
 
         let facts = guards::ClusterFacts {
-            minor_version: kubernetes.minor_version().await?,
+            is_too_old: kubernetes.minor_version().await? < MIN_MINOR_VERSION,
             unknown_resource_option: discovery
                 .unknown_resources([request.resource.as_str()].into_iter())
                 .pop(),
@@ -674,6 +718,7 @@ impl<'a> Rollout<'a> {
             installer,
         };
         guards::check_cluster(request.direction, facts)?;
+        self.groups = discovery.groups;
 
         let adds_flags =
             kubeadm_change.is_some() || self.pod.as_ref().is_some_and(StaticPod::lacks_flags);
@@ -719,7 +764,7 @@ impl<'a> Rollout<'a> {
         direction: Direction,
     ) -> Result<Option<kubeadm::Change>, Error> {
         let Some(pod) = &self.pod else { return Ok(None) };
-        let config_map = self.clients.kubernetes.find(KUBEADM_CONFIG).await?.unwrap_or_default();
+        let config_map = self.clients.kubernetes.kubeadm_config().await?.unwrap_or_default();
         Ok(match direction {
             Direction::Enable => {
                 kubeadm::change_to_add_flags(&config_map, &pod.desired, &self.node.socket)?
@@ -800,21 +845,21 @@ fn loaded_files(servers: &[ApiServer]) -> Vec<(String, Option<String>)> {
 }
 
 /// Gathers the facts for [`guards::check_node`].
-fn node_facts(node: &Node, options: &Options<'_>) -> NodeFacts {
+fn node_facts(node: &Node, options: &Options<'_>) -> Result<NodeFacts, Error> {
     let can_see_flags = node.manifest.is_some() || node.process.is_some();
     let non_root_user = node.manifest.as_ref().and_then(|manifest| manifest.non_root_user());
     let user_without_access = non_root_user.filter(|(uid, groups)| {
         let user = User::with_ids(*uid, groups.clone());
         !user.can_connect(&node.socket) || !user.can_read_mounted(&node.file)
     });
-    NodeFacts {
+    Ok(NodeFacts {
         has_apiserver: node.has_apiserver(&options.location),
         has_encryption_config_flag: can_see_flags
             .then(|| node.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_some()),
         has_manifest: node.manifest.is_some(),
-        second_manifest: node.manifest.as_ref().and_then(|_| host::find_second_manifest()),
+        second_manifest: if node.manifest.is_some() { host::find_second_manifest()? } else { None },
         user_without_access: user_without_access.map(|(uid, _)| uid),
-    }
+    })
 }
 
 /// Returns the initial EncryptionConfiguration for a kube-apiserver that does not have one. This

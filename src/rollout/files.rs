@@ -12,7 +12,7 @@
 //! provider that is added to keep unencrypted objects readable, and is removed once they have been
 //! encrypted; see [`temporary_identity`].
 
-use crate::encryption_config::header::{FileHashes, Header};
+use crate::encryption_config::header::{self, FileHashes, Header};
 use crate::encryption_config::{
     EncryptionConfig, Entry, ParseError, Provider, SECRETS, temporary_identity,
 };
@@ -93,12 +93,17 @@ pub(crate) struct RolloutPlan {
     pub(crate) has_wildcard: bool,
     /// Whether the file on this node already writes with the target provider.
     pub(crate) uses_target_for_writes: bool,
+    /// Whether `disable` generated the file on this node, for the entry that this plan enables.
+    /// Even if the providers are still right, the file must be replaced to end that `disable`.
+    cancels_disable: bool,
     /// Whether the file on this node writes every resource unencrypted.
     pub(crate) writes_unencrypted: bool,
     /// Whether the file at [`WRITE_STAGE`] and later writes every resource unencrypted.
     pub(crate) ends_unencrypted: bool,
     /// The name of the daemon's provider.
     pub(crate) provider_name: String,
+    /// The resources that the entry being changed lists.
+    pub(crate) entry_resources: Vec<String>,
     /// The resources to re-encrypt: those in the entry being changed, plus any others that the
     /// daemon encrypts.
     pub(crate) resources: Vec<String>,
@@ -170,6 +175,8 @@ impl RolloutPlan {
         let current_stage = ids.len();
         ids.push(FileHashes::for_text(text));
 
+        let disabled_entry =
+            header::disabled_resource(text).and_then(|name| config.entry_index(&name));
         let mut plan = Self {
             direction: goal.direction,
             current_stage,
@@ -181,9 +188,11 @@ impl RolloutPlan {
             identity_removed_at: None,
             has_wildcard: entry.has_wildcard(),
             uses_target_for_writes: *entry.write_provider() == target,
+            cancels_disable: goal.direction == Direction::Enable && disabled_entry == Some(index),
             writes_unencrypted,
             ends_unencrypted: false,
             provider_name,
+            entry_resources: entry.named_resources().map(str::to_owned).collect(),
             resources: goal.affected_resources(&config, index),
         };
         plan.append_remaining_files(config, index, &target, goal, &command)?;
@@ -267,8 +276,10 @@ impl RolloutPlan {
             self.identity_removed_at.filter(|_| removals.identity),
         ];
         let last = requested.into_iter().flatten().max().unwrap_or(self.last_required_stage);
-        let needs_no_change =
-            self.current_stage == START_STAGE && self.uses_target_for_writes && last == WRITE_STAGE;
+        let needs_no_change = self.current_stage == START_STAGE
+            && self.uses_target_for_writes
+            && !self.cancels_disable
+            && last == WRITE_STAGE;
         if needs_no_change { START_STAGE } else { last }
     }
 
@@ -343,11 +354,9 @@ impl Goal<'_> {
         let existing =
             entry.providers.iter().filter(|provider| self.is_daemon(provider)).find(has_name);
         existing.cloned().unwrap_or_else(|| {
-            let name = match (self.provider_name, self.resource) {
-                (Some(name), _) => name.to_owned(),
-                (None, SECRETS) => "vault-v2".to_owned(),
-                (None, resource) => format!("vault-v2-{resource}"),
-            };
+            let name = self
+                .provider_name
+                .map_or_else(|| default_provider_name(self.resource), str::to_owned);
             Provider::kms_v2(&name, self.socket)
         })
     }
@@ -374,6 +383,11 @@ impl Goal<'_> {
         }
         resources
     }
+}
+
+/// The name that `enable` gives to a new provider for `resource`, unless `--name` is passed.
+pub(super) fn default_provider_name(resource: &str) -> String {
+    if resource == SECRETS { "vault-v2".to_owned() } else { format!("vault-v2-{resource}") }
 }
 
 /// Checks that kube-apiserver can distinguish the providers of the entry at `index`.

@@ -129,7 +129,8 @@ pub(super) struct NodeFacts {
 /// Facts gathered from the Kubernetes API before the first step.
 #[derive(Debug, Default)]
 pub(super) struct ClusterFacts {
-    pub(super) minor_version: Option<u32>,
+    /// Whether Kubernetes is older than [`MIN_MINOR_VERSION`].
+    pub(super) is_too_old: bool,
     /// The value of `--resource`, if kube-apiserver does not serve that resource.
     pub(super) unknown_resource_option: Option<UnknownResource>,
     /// Resources in the EncryptionConfiguration that kube-apiserver does not serve.
@@ -156,6 +157,8 @@ pub(super) struct Conditions {
     pub(super) is_socket_unmounted: bool,
     /// Whether the running kube-apiserver was started from something other than the manifest.
     pub(super) differs_from_manifest: bool,
+    /// Set if the step removes a provider that objects need, or might need.
+    pub(super) removal_blocker: Option<Blocker>,
 }
 
 /// Checks that this node can take part in a rollout.
@@ -177,10 +180,14 @@ pub(super) fn check_node(direction: Direction, facts: NodeFacts) -> Result<(), R
 
 /// Checks that a rollout can finish in this cluster.
 pub(super) fn check_cluster(direction: Direction, facts: ClusterFacts) -> Result<(), Refusal> {
-    if facts.minor_version.is_some_and(|minor| minor < MIN_MINOR_VERSION) {
+    if facts.is_too_old {
         return Err(Refusal::OldKubernetes);
     }
-    if let Some(unknown) = facts.unknown_resource_option {
+    // A listed custom resource may have objects in etcd even while it is not served.
+    let is_listed_custom = |name: &UnknownResource| {
+        name.may_be_custom() && facts.unknown_resources_in_file.contains(name)
+    };
+    if let Some(unknown) = facts.unknown_resource_option.filter(|name| !is_listed_custom(name)) {
         return Err(Refusal::UnknownResourceOption(unknown));
     }
     // The remaining checks must never prevent a repair or a rollback with `disable`.
@@ -233,6 +240,10 @@ pub(super) fn find_blocker(
         } else {
             Blocker::Restarting(node.clone())
         });
+    }
+
+    if let Some(blocker) = &conditions.removal_blocker {
+        return Some(blocker.clone());
     }
 
     let is_enabling = view.plan.direction == Direction::Enable;

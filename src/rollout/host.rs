@@ -12,6 +12,7 @@ use super::Error;
 use crate::control_plane::manifest::Manifest;
 use crate::control_plane::paths::{DAEMON_USER, MANIFEST, MANIFESTS};
 use crate::control_plane::process::Process;
+use crate::control_plane::{self, list_directory};
 use crate::encryption_config::header::short_hash;
 use crate::file::{self, Access, User};
 use crate::text::one_line;
@@ -59,11 +60,19 @@ pub(super) fn log_change(subject: &str, old: &str, new: &str) {
 
 /// Finds a second kube-apiserver manifest, such as a backup, in the static pod directory. kubelet
 /// loads every file there whose name does not start with a dot.
-pub(super) fn find_second_manifest() -> Option<PathBuf> {
-    let entries = fs::read_dir(MANIFESTS).into_iter().flatten().flatten();
-    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
-    let mut others = visible.map(|entry| entry.path()).filter(|path| path != Path::new(MANIFEST));
-    others.find(|path| matches!(Manifest::read(path), Ok(Some(_))))
+pub(super) fn find_second_manifest() -> Result<Option<PathBuf>, control_plane::Error> {
+    for path in list_directory(MANIFESTS)? {
+        let is_hidden =
+            path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
+        if is_hidden || !path.is_file() || path == Path::new(MANIFEST) {
+            continue;
+        }
+        let bytes = fs::read(&path).map_err(control_plane::Error::at(&path))?;
+        if Manifest::parse(String::from_utf8_lossy(&bytes).into_owned()).is_ok() {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the last lines of the most recent kube-apiserver container log.

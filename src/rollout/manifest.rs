@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::control_plane::kubernetes::items;
 use crate::control_plane::manifest::{
-    ENCRYPTION_CONFIG_FLAG, Manifest, ManifestError, RELOAD_FLAG,
+    ENCRYPTION_CONFIG_FLAG, Manifest, ManifestError, RELOAD_FLAG, items,
 };
 
 /// The `type` of the `hostPath` volumes that this module adds. The type `Directory` is avoided,

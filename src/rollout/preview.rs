@@ -6,15 +6,16 @@ use std::time::Duration;
 use similar::TextDiff;
 
 use super::driver::Rollout;
-use super::files::WRITE_STAGE;
+use super::files::{Direction, WRITE_STAGE, default_provider_name};
 use super::guards::Warning;
 use super::rules::{Blocker, Step};
 use super::{Error, describe};
-use crate::control_plane::drift::Drift;
+use crate::control_plane::drift::{DriftCheck, resource_option};
 use crate::control_plane::expected::Expected;
 use crate::control_plane::inventory::Inventory;
+use crate::control_plane::node::is_daemon;
 use crate::control_plane::paths::MANIFEST;
-use crate::control_plane::{self, daemon, resource};
+use crate::control_plane::{daemon, resource, webhooks};
 use crate::encryption_config::EncryptionConfig;
 
 /// The typical duration of a kube-apiserver restart, including the preceding wait for the cluster
@@ -32,8 +33,14 @@ pub(crate) struct Preview {
     pub(crate) diff: String,
     /// The nodes whose kube-apiserver will probably restart.
     pub(crate) restarts: Vec<String>,
+    /// The resources of the entry that changes.
+    pub(crate) resources: Vec<String>,
     /// The maximum number of objects that will be re-encrypted.
     pub(crate) objects: u64,
+    /// The admission webhooks that would receive those objects.
+    pub(crate) webhooks: Vec<String>,
+    /// How to return to the provider that writes now. `None` if that provider does not change.
+    pub(crate) rollback: Option<RollbackAdvice>,
     /// The estimated duration of the rollout.
     pub(crate) duration: Duration,
     /// Whether the `identity` provider, which keeps unencrypted objects readable, will be removed
@@ -42,13 +49,22 @@ pub(crate) struct Preview {
     /// Set if a cluster installer, such as Kubespray, might undo the changes.
     pub(crate) warning: Option<Warning>,
     /// The ways in which the control plane currently differs from its intended encryption setup.
-    pub(crate) drift: Vec<Drift>,
+    pub(crate) drift: DriftCheck,
     /// Two progress lines: the state of the kube-apiservers, and the next step.
     pub(crate) state: [String; 2],
     /// The reason why the next step cannot proceed, if any.
     pub(crate) blocker: Option<Blocker>,
     /// Whether the goal is already reached.
     pub(crate) is_finished: bool,
+}
+
+/// How to undo a rollout.
+#[derive(Debug)]
+pub(crate) enum RollbackAdvice {
+    /// Run `vault-kms-proxy` with these arguments.
+    Command(String),
+    /// The opposite command would not restore the current state.
+    Manual,
 }
 
 impl Rollout<'_> {
@@ -84,7 +100,20 @@ impl Rollout<'_> {
         diff += &unified_diff(&self.node.file.to_string_lossy(), &before, &after);
 
         let inventory = self.scan().await?;
-        let objects = self.count_objects_to_reencrypt(&inventory).await?;
+        // `enable` starts the daemon, so it may not be running yet.
+        let key_id = daemon::current_key_id(&self.node.socket).await.ok();
+        let is_daemon_missing = key_id.is_none() && self.file.references_daemon(&self.node.socket);
+        let objects = self.count_objects_to_reencrypt(&inventory, key_id);
+
+        let mut drift = self.check_drift(Some(&inventory)).await;
+        let webhooks =
+            match webhooks::find_matching(&self.clients.kubernetes, &self.plan.resources).await {
+                Ok(webhooks) => webhooks,
+                Err(error) => {
+                    drift.untested.push(format!("which admission webhooks apply: {error}"));
+                    Vec::new()
+                }
+            };
 
         let limits = &self.options.limits;
         let file_changes = last.saturating_sub(self.plan.current_stage);
@@ -94,9 +123,14 @@ impl Rollout<'_> {
             + limits.request_timeout;
 
         Ok(Preview {
-            is_finished: decision.step == Step::Reencrypt && diff.is_empty() && objects == 0,
+            is_finished: decision.step == Step::Reencrypt
+                && diff.is_empty()
+                && objects == 0
+                && !is_daemon_missing,
             removes_identity: last > WRITE_STAGE && self.plan.removes_identity(last),
-            drift: self.detect_drift(Some(&inventory)).await,
+            rollback: self.rollback_advice(&inventory),
+            drift,
+            webhooks,
             state: describe::progress_lines(
                 &self.plan,
                 &decision.servers,
@@ -110,6 +144,7 @@ impl Rollout<'_> {
             warning,
             diff,
             restarts,
+            resources: self.plan.entry_resources,
             objects,
             duration,
         })
@@ -118,20 +153,57 @@ impl Rollout<'_> {
     /// Counts the objects that the rollout would re-encrypt. Until the EncryptionConfiguration
     /// writes with the new provider, that is every object of the affected resources. Afterward, it
     /// is only those that are not stored with the current provider and key.
-    async fn count_objects_to_reencrypt(&self, inventory: &Inventory) -> Result<u64, Error> {
+    fn count_objects_to_reencrypt(&self, inventory: &Inventory, key_id: Option<String>) -> u64 {
         let resources = &self.plan.resources;
-        let count = if self.has_switched_provider() {
-            let key_id = daemon::current_key_id(&self.node.socket).await.unwrap_or_default();
-            let expected = Expected::new(&self.file, key_id, &self.node.socket, resources, &[])
-                .map_err(control_plane::Error::from)?;
-            inventory.count(|category| expected.is_stale(category)).objects
-        } else {
-            let names: Vec<_> =
-                resources.iter().flat_map(|name| resource::stored_names(name)).collect();
-            inventory.count(|category| names.contains(&category.resource)).objects
-        };
-        Ok(count)
+        if !self.has_switched_provider() {
+            let names = stored_names(resources);
+            return inventory.count(|category| names.contains(&category.resource)).objects;
+        }
+        // An unknown key ID matches no object, so the result is still an upper bound.
+        let key_id = key_id.unwrap_or_default();
+        let expected =
+            Expected::new(&self.file, key_id, &self.node.socket, resources, &[], &self.groups);
+        inventory.count(|category| expected.is_stale(category)).objects
     }
+
+    /// Recommends the opposite command only if it would store the objects as they are stored now.
+    fn rollback_advice(&self, inventory: &Inventory) -> Option<RollbackAdvice> {
+        if self.has_switched_provider() {
+            return None;
+        }
+        let resource = &self.options.request.resource;
+        let mut options = resource_option(resource);
+        let provider = self.file.config.entry(resource).map(|entry| entry.write_provider());
+        let opposite = match self.plan.direction {
+            Direction::Enable => {
+                let names = stored_names(&self.plan.entry_resources);
+                let encrypted = inventory.count(|category| {
+                    names.contains(&category.resource) && !category.is_unencrypted()
+                });
+                if encrypted.objects > 0 || provider.is_some_and(|provider| !provider.is_identity())
+                {
+                    return Some(RollbackAdvice::Manual);
+                }
+                Direction::Disable
+            }
+            Direction::Disable => {
+                if !provider.is_some_and(|provider| {
+                    provider.is_kms_v2() && is_daemon(provider, &self.node.socket)
+                }) {
+                    return Some(RollbackAdvice::Manual);
+                }
+                if self.plan.provider_name != default_provider_name(resource) {
+                    options += &format!(" --name {}", self.plan.provider_name);
+                }
+                Direction::Enable
+            }
+        };
+        Some(RollbackAdvice::Command(format!("{opposite}{options} --apply")))
+    }
+}
+
+fn stored_names(resources: &[String]) -> Vec<String> {
+    resources.iter().flat_map(|name| resource::stored_names(name)).collect()
 }
 
 /// Returns a unified diff, which is empty if the texts are equal.

@@ -18,7 +18,8 @@ use super::guards::Refusal;
 use super::manifest::{self, EditError};
 use super::{Error, host};
 use crate::control_plane::apiservers::ApiServer;
-use crate::control_plane::kubernetes::{ApiError, Client, Kubernetes, text};
+use crate::control_plane::kubernetes::objects::Lease;
+use crate::control_plane::kubernetes::{ApiError, Client, Kubernetes};
 use crate::control_plane::manifest::Manifest;
 use crate::control_plane::node::Node;
 use crate::control_plane::paths::MANIFEST;
@@ -129,10 +130,14 @@ impl StaticPod {
     /// Returns the node that is restarting its kube-apiserver or whose restart failed, if any.
     pub(super) async fn lease_holder(&self) -> Result<Option<LeaseHolder>, ApiError> {
         let lease = self.client.find(&format!("{LEASES_PATH}/{LEASE}")).await?;
-        Ok(lease.map(|lease| LeaseHolder {
-            address: text(&lease["spec"]["holderIdentity"]),
-            node: text(&lease["metadata"]["annotations"][NODE_ANNOTATION]),
-            has_failed: lease["metadata"]["annotations"][FAILED_ANNOTATION].is_string(),
+        // A Lease that does not name its holder still blocks this node.
+        Ok(lease.map(|Lease { mut metadata, spec }| LeaseHolder {
+            address: spec.holder_identity.unwrap_or_default(),
+            node: metadata
+                .annotations
+                .remove(NODE_ANNOTATION)
+                .unwrap_or_else(|| "an unknown node".into()),
+            has_failed: metadata.annotations.contains_key(FAILED_ANNOTATION),
         }))
     }
 
@@ -179,10 +184,15 @@ impl StaticPod {
         Err(RestartError::NotReady { log, rollback }.into())
     }
 
+    /// Whether a run has begun a restart, and has not seen it finish.
+    pub(super) fn is_restarting(&self) -> bool {
+        Path::new(BACKUP_PATH).exists()
+    }
+
     /// If an earlier run was interrupted during a restart, waits for that restart to finish. Never
     /// rolls back, because the operator may have made other changes in the meantime.
     pub(super) async fn resume_restart(&self, progress: Progress) -> Result<(), Error> {
-        if !Path::new(BACKUP_PATH).exists() {
+        if !self.is_restarting() {
             return Ok(());
         }
         if self.lacks_flags() {
@@ -233,7 +243,7 @@ impl StaticPod {
         );
         // The backup was written just before the manifest, so its modification time is the time of
         // the edit.
-        let edited_at = time_before_modification(BACKUP_PATH);
+        let edited_at = time_before_modification(BACKUP_PATH)?;
         if !self.wait_until_ready(|started| started >= edited_at).await {
             return Ok(false);
         }
@@ -249,13 +259,13 @@ impl StaticPod {
             return Ok(Rollback::ManifestChanged);
         }
         progress.report("kube-apiserver is not ready. Restoring the old manifest");
-        let edited_at = time_before_modification(BACKUP_PATH);
+        let edited_at = time_before_modification(BACKUP_PATH)?;
         replace_manifest(&self.desired, &self.current)?;
         remove_backup()?;
 
         // Accept any kube-apiserver process that was not started from the failed manifest. That
         // includes the original process, which never stopped if kubelet is down.
-        let failed_period = edited_at..time_before_modification(MANIFEST);
+        let failed_period = edited_at..time_before_modification(MANIFEST)?;
         let is_ready = self.wait_until_ready(|started| !failed_period.contains(&started)).await;
         Ok(if is_ready { Rollback::Succeeded } else { Rollback::StillNotReady })
     }
@@ -280,9 +290,11 @@ impl StaticPod {
 /// Returns a time (since the Unix epoch) shortly before the file at `path` was last modified. The
 /// margin is needed because the result is compared with process start times, which are only
 /// accurate to the second.
-fn time_before_modification(path: &str) -> Duration {
-    let time = fs::metadata(path).and_then(|metadata| metadata.modified()).unwrap_or(UNIX_EPOCH);
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(POLL_INTERVAL)
+fn time_before_modification(path: &str) -> Result<Duration, Error> {
+    let time = fs::metadata(path)
+        .and_then(|metadata| metadata.modified())
+        .map_err(control_plane::Error::at(path))?;
+    Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(POLL_INTERVAL))
 }
 
 fn remove_backup() -> Result<(), Error> {

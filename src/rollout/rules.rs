@@ -16,6 +16,7 @@ use std::fmt;
 use super::files::{Direction, Removals, RolloutPlan, WRITE_STAGE};
 use super::restart::LEASE;
 use crate::control_plane::apiservers::ApiServer;
+use crate::control_plane::readability::Unreadable;
 
 /// One node's view of the cluster, from which it chooses its next step.
 #[derive(Clone, Copy)]
@@ -95,6 +96,10 @@ pub(crate) enum Blocker {
     FileNotInUse,
     /// This node cannot decrypt some objects in etcd.
     Undecryptable,
+    /// The next file would remove a provider that these objects need, or might need.
+    ProviderInUse(Vec<Unreadable>),
+    /// The next file would remove a provider of Events, which are in an etcd that was not scanned.
+    EventsNotScanned,
     /// The local kube-apiserver lacks the encryption flags, and this command cannot add them.
     NoFlags,
     /// The running kube-apiserver was not started from kubeadm's manifest.
@@ -260,6 +265,8 @@ impl Blocker {
             Self::DifferentFile(_)
                 | Self::FileNotInUse
                 | Self::Undecryptable
+                | Self::ProviderInUse(_)
+                | Self::EventsNotScanned
                 | Self::NoFlags
                 | Self::NotFromManifest
                 | Self::SocketNotMounted
@@ -292,9 +299,27 @@ impl fmt::Display for Blocker {
             Self::DifferentFile(node) => write!(
                 f,
                 "kube-apiserver on {node} has loaded a different EncryptionConfiguration than the \
-                 one on this node. If the files differ, append the providers of one to the other, \
-                 and copy the result to every node. If they are identical, check the \
-                 kube-apiserver log on {node}"
+                 one on this node. If a rollout was interrupted, finish it first: run the command \
+                 in the first line of the newer file on every node, with --apply. However, if that \
+                 command is `disable` and you want to keep encryption, copy the newer file to \
+                 every node, and run `enable`. If a file was edited, merge the files so that each \
+                 provider appears exactly once, and copy the result to every node. kube-apiserver \
+                 cannot start with two KMS providers of the same name. If the files are identical, \
+                 check the kube-apiserver log on {node}"
+            ),
+            Self::ProviderInUse(objects) => write!(
+                f,
+                "no provider was removed, because that could make these objects unreadable: {}. \
+                 Make kube-apiserver serve their API, so that they can be rewritten. If they are \
+                 left over from a removed API, and belong to no other program, delete them from \
+                 etcd",
+                objects.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+            ),
+            Self::EventsNotScanned => write!(
+                f,
+                "no provider was removed, because the Events in the separate etcd cluster may \
+                 still need it. When they have expired (--event-ttl, one hour by default), \
+                 generate the next file with --print, and install it on every node"
             ),
             Self::FileNotInUse => write!(
                 f,

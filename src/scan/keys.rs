@@ -96,13 +96,13 @@ pub(super) fn count_with_verb(count: u64) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::config::{Sources, load};
     use crate::control_plane::inventory::tests::v1;
 
     /// Builds a configuration with these `keyNames`, and with a retired KEK named `gone`.
-    pub(in crate::scan) fn keys(names: &str) -> ConfiguredKeys {
+    pub(crate) fn keys(names: &str) -> ConfiguredKeys {
         let variables = [
             ("KEY_NAMES", names),
             ("RETIRED", "gone"),

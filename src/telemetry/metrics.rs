@@ -155,6 +155,8 @@ metrics! {
     /// Number of objects that still needed re-encryption in the last scan of etcd, because they
     /// were not stored with the current provider or key.
     StaleObjects = Kind::Gauge, "vault_kms_proxy.scan.stale_objects", "{object}", [];
+    /// 1 if the last re-encryption stopped because etcd was close to its quota, otherwise 0.
+    EtcdFull = Kind::Gauge, "vault_kms_proxy.scan.etcd_full", "{state}", [];
     /// 1 if the last drift check found this `kind` of drift, otherwise 0. The `command` label is
     /// the command that repairs the drift or explains what to change.
     Drift = Kind::Gauge, "vault_kms_proxy.drift", "{state}", ["kind", "command"];

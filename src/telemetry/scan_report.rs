@@ -37,6 +37,11 @@ pub(crate) const SUBJECT: &str = "encryption";
 /// leaves room for one failed hourly run, or for a run that is still in progress.
 const SCAN_OVERDUE_AFTER: Duration = Duration::from_secs(2 * 3_600);
 
+/// The explanation of [`CompletedScan::is_etcd_full`].
+pub(crate) const ETCD_FULL_MESSAGE: &str = "Re-encryption stopped because etcd is close to its \
+    quota. Run `etcdctl defrag` on one member at a time. If that does not help, check that \
+    etcd is being compacted, and delete unused objects or raise etcd's --quota-backend-bytes.";
+
 /// The contents of `scan.json`. The default value means that no scan is expected on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -67,6 +72,9 @@ pub(crate) struct CompletedScan {
     /// Whether every object encrypted by the daemon uses the current key. Resources that the run
     /// could not re-encrypt are also taken into account.
     pub(crate) all_on_current_key: bool,
+    /// Whether re-encryption stopped because etcd had no room.
+    #[serde(default)]
+    pub(crate) is_etcd_full: bool,
 }
 
 /// The conditions under which a full scan was clean. As long as they still hold, the next run scans
@@ -80,8 +88,8 @@ pub(crate) struct Baseline {
     pub(crate) key_id: String,
     /// When etcd was last scanned in full.
     pub(crate) full_scan_at: UnixSeconds,
-    /// The etcd key prefixes under which the full scan found objects, such as `/registry/`.
-    pub(crate) etcd_prefixes: Vec<String>,
+    /// The etcd key prefix that was scanned, such as `/registry/`.
+    pub(crate) etcd_prefix: String,
 }
 
 /// One instance of drift, as stored in the report.
@@ -108,6 +116,8 @@ pub(crate) enum DriftKind {
     /// The EncryptionConfiguration lists the daemon's KMS provider but uses it only for decryption,
     /// or a repair was left unfinished.
     HalfEnabled,
+    /// `disable` was left unfinished.
+    HalfDisabled,
     /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
     UnreadableObjects,
     /// The EncryptionConfiguration lists a resource that does not exist.
@@ -143,16 +153,17 @@ impl ScanReport {
         file::replace(&path, &serde_json::to_vec_pretty(self)?, Access::PUBLIC)
     }
 
-    /// Records the result of a successful drift check.
-    pub(crate) fn set_drift(
+    /// Records drift, replacing earlier drift of the same kinds.
+    pub(crate) fn add_drift(
         &mut self,
         drift: impl IntoIterator<Item = ReportedDrift>,
         now: UnixSeconds,
     ) {
         self.expected_since.get_or_insert(now);
         self.checked_at = Some(now);
-        self.drift = drift.into_iter().collect();
-        self.error = None;
+        let found: Vec<_> = drift.into_iter().collect();
+        self.drift.retain(|earlier| found.iter().all(|drift| drift.kind != earlier.kind));
+        self.drift.splice(..0, found);
     }
 
     /// Returns the recorded drift. If no drift was recorded, and the first scan has failed or is
@@ -180,6 +191,9 @@ impl ScanReport {
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
         let mut sentences: Vec<_> =
             self.current_drift(now).into_iter().map(|drift| drift.message).collect();
+        if self.last_scan.is_some_and(|scan| scan.is_etcd_full) {
+            sentences.push(ETCD_FULL_MESSAGE.to_owned());
+        }
         let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
         if sentences.is_empty() && stale_objects > 0 {
             sentences.push(format!(
@@ -212,6 +226,7 @@ impl ScanReport {
         let scan = self.last_scan;
         set(Metric::ScanTime, scan.map_or(f64::NAN, |scan| scan.time.0 as f64), &[]);
         set(Metric::StaleObjects, scan.map_or(f64::NAN, |scan| scan.stale_objects as f64), &[]);
+        set(Metric::EtcdFull, scan.map_or(f64::NAN, |scan| f64::from(scan.is_etcd_full)), &[]);
 
         let current_drift = self.current_drift(now);
         for kind in DriftKind::iter() {
@@ -231,7 +246,9 @@ impl DriftKind {
     /// The command that repairs this kind of drift, or explains what the operator must change.
     fn repair_command(self) -> &'static str {
         match self {
-            Self::NeverScanned | Self::UnknownResource => "vault-kms-proxy reencrypt",
+            Self::NeverScanned | Self::HalfDisabled | Self::UnknownResource => {
+                "vault-kms-proxy reencrypt"
+            }
             _ => "vault-kms-proxy enable --apply",
         }
     }
@@ -286,7 +303,7 @@ mod tests {
             file_hash: String::new(),
             key_id: String::new(),
             full_scan_at: UnixSeconds(0),
-            etcd_prefixes: vec!["/nothing/".to_owned()],
+            etcd_prefix: "/nothing/".to_owned(),
         };
         let report = ScanReport { baseline: Some(baseline), ..ScanReport::default() };
         report.write(state_dir.path()).unwrap();
@@ -308,7 +325,12 @@ mod tests {
         let failed = ScanReport { error: Some("etcd is down".into()), ..running };
         assert!(failed.current_drift(started)[0].message.contains("etcd is down"));
 
-        let scan = CompletedScan { time: started, stale_objects: 0, all_on_current_key: true };
+        let scan = CompletedScan {
+            time: started,
+            stale_objects: 0,
+            all_on_current_key: true,
+            is_etcd_full: false,
+        };
         let scanned = ScanReport { last_scan: Some(scan), ..failed };
         assert_eq!(scanned.finding(started), None);
         assert!(

@@ -4,6 +4,7 @@ mod decrypt_script;
 mod demo;
 mod migration;
 mod reencrypt;
+mod robustness;
 mod rollout;
 
 /// Makes a file look as if it was last changed `age` ago.

@@ -298,7 +298,7 @@ async fn login_and_key_can_be_in_different_namespaces_on_openbao() -> lab::Resul
 #[tokio::test]
 async fn check_rejects_tokens_with_limited_uses() -> lab::Result {
     let bao = Bao::start().await?;
-    let printed = bao.check(&bao.config(bao.app_role(10).await?), 1).await?;
+    let printed = bao.check(&bao.config(bao.app_role(10).await?), 2).await?;
     let expected = "FAIL AppRole: the token is valid for only 10 requests; run `vault write \
                     auth/approle/role/ROLE token_num_uses=0`";
     assert!(printed.contains(expected), "{printed}");

@@ -44,7 +44,7 @@ async fn usage_errors_exit_with_64_and_help_has_examples() -> lab::Result {
     for (command, parts) in [
         (
             &["--help"][..],
-            &["Exit codes: 0 success, 1 failure, 64 invalid", "-socketFile PATH"][..],
+            &["Exit codes: 0 success, 1 error, 2 problem found", "-socketFile PATH"][..],
         ),
         (&["status", "--help"], &["vault-kms-proxy status", "Exit codes"]),
         (&["serve", "--help"], &["vault-kms-proxy serve --config", "SIGHUP", "Environment"]),
@@ -111,7 +111,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let without_decrypt: String =
         policy.lines().filter(|l| !l.contains("/decrypt/")).map(|l| format!("{l}\n")).collect();
     let ran = check_online(folder, with_policy(&without_decrypt, "24h").await?).await?;
-    assert_eq!(ran.code, 1);
+    assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
         &[
@@ -140,7 +140,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
     // A missing key and an unsuitable one, with a token that could create keys.
     let ran = check_online(folder, root.clone().keys(&["typo", "derived"])).await?;
-    assert_eq!(ran.code, 1);
+    assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
         &["  FAIL key `transit/typo`: no such key in Transit.", "  FAIL the key is derived"],
@@ -152,7 +152,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     std::fs::write(&other, lab::Authority::new("other")?.pem())?;
     let ca = config.clone().with("vaultCACert", other.display().to_string());
     let ran = check_online(folder, &ca).await?;
-    assert_eq!(ran.code, 1);
+    assert_eq!(ran.code, 2);
     let wrong = format!("  FAIL {}: TLS: its certificate is not signed by", bao.address());
     let no_token = format!("  FAIL no token: {}: TLS: ", bao.address());
     assert_contains(&ran.stdout, &[&wrong, &no_token]);
@@ -164,7 +164,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
     bao.seal().await?;
     let ran = check_online(folder, &config).await?;
-    assert_eq!(ran.code, 1);
+    assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
         &[&format!("  FAIL {}: is sealed; unseal it\n", bao.address()), "FAIL no token: "],
@@ -191,7 +191,7 @@ async fn check_online_includes_the_findings_of_the_daemon() -> lab::Result {
     bao.admin().create_key("kube").await?;
     daemon.wait_readyz("replaced", WAIT_TIMEOUT).await?;
     let ran = cli(["check", "--online", "--config", &file]).run().await?;
-    assert_eq!(ran.code, 1, "{}", ran.stdout);
+    assert_eq!(ran.code, 2, "{}", ran.stdout);
     assert_contains(
         &ran.stdout,
         &["  FAIL kek kube: the Transit key transit/kube was deleted or replaced"],
@@ -219,7 +219,7 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
 
     let daemon = Daemon::start(DAEMON, &config).await?;
     let ran = check(&daemon.config_file().display().to_string()).await?;
-    assert_eq!(ran.code, 1, "the daemon lacks it");
+    assert_eq!(ran.code, 2, "the daemon lacks it");
     assert_contains(
         &ran.stdout,
         &[
@@ -239,7 +239,7 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_rejected_login_has_its_own_exit_code() -> lab::Result {
+async fn a_failed_login_fails_the_check() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
     let config = bao.config(&["kube"]).await?;
@@ -256,7 +256,7 @@ async fn a_rejected_login_has_its_own_exit_code() -> lab::Result {
         assert_contains(&ran.stdout, &["  FAIL no token: ", why]);
     }
     bao.kill();
-    assert_eq!(check_online(bao.directory(), &config).await?.code, 1, "Vault is down");
+    assert_eq!(check_online(bao.directory(), &config).await?.code, 2, "Vault is down");
     Ok(())
 }
 
@@ -269,8 +269,8 @@ async fn check_accepts_an_rsa_key_that_only_decrypts() -> lab::Result {
     let config = bao.config(&["kube", "rsa", "signs"]).await?;
     for (keys, code, expected) in [
         (["kube", "rsa"], 0, "  ok   rsa-2048, latest version v1, decrypts v1 and later"),
-        (["rsa", "kube"], 1, "An RSA key can only decrypt: list the new key before it in keyNames"),
-        (["kube", "signs"], 1, "  FAIL the key's type is `ed25519`; create one of type aes256"),
+        (["rsa", "kube"], 2, "An RSA key can only decrypt: list the new key before it in keyNames"),
+        (["kube", "signs"], 2, "  FAIL the key's type is `ed25519`; create one of type aes256"),
     ] {
         let ran = check_online(bao.directory(), config.clone().keys(&keys)).await?;
         assert_eq!(ran.code, code, "{keys:?}");

@@ -172,7 +172,7 @@ async fn a_wrong_scheme_is_reported() -> lab::Result {
     ] {
         let config = config.clone().addresses(&[address]);
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-        assert_eq!(code, 1, "{text}");
+        assert_eq!(code, 2, "{text}");
         assert!(text.contains(&format!("  FAIL {address}: TLS: {error}\n")), "{text}");
     }
     let daemon = Daemon::start(DAEMON, config.addresses(&[plain])).await?;
@@ -191,7 +191,7 @@ async fn a_redirect_to_https_is_reported() -> lab::Result {
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(redirect)).await });
     let config = Config::new().keys(&["kube"]).token("t").addresses(&[&address]);
     let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     let advice = "redirects to https://vault.example:8443; add this address to `addr`";
     assert!(text.contains(advice), "{text}");
     Ok(())
@@ -207,7 +207,7 @@ async fn the_target_of_every_redirect_is_reported() -> lab::Result {
     for path in ["auth/", ""] {
         fake.on(path, redirect.clone());
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-        assert_eq!(code, 1, "{text}");
+        assert_eq!(code, 2, "{text}");
         assert!(text.contains(&format!("FAIL no token: {}: {problem}", fake.address())), "{text}");
     }
     let daemon = Daemon::start(DAEMON, &config).await?;
@@ -229,7 +229,7 @@ async fn check_finds_a_use_limit_that_the_login_response_omits() -> lab::Result 
     fake.on("auth/token/lookup-self", FakeResponse::json(200, token));
     let config = Config::new().keys(&["kube"]).addresses(&[fake.address()]).with("roleID", "r");
     let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     let problem = "  FAIL AppRole: the token is valid for only 9 requests; run `vault write \
                    auth/approle/role/ROLE token_num_uses=0`\n";
     assert!(text.contains(problem), "{text}");

@@ -15,6 +15,7 @@ fn settings(server: &Server, endpoints: &[&str]) -> EtcdSettings {
     let client = ClientIdentity { cert_file: file("client.pem"), key_file: file("client-key.pem") };
     EtcdSettings {
         endpoints: endpoints.iter().map(|url| url.parse().unwrap()).collect(),
+        prefix: Default::default(),
         tls: TlsSettings { ca_file: Some(file("ca.pem")), client: Some(client), server_name: None },
     }
 }
@@ -84,6 +85,7 @@ async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     let down = format!("http://127.0.0.1:{}", lab::free_port()?);
     let plain = |endpoints: &[&str]| EtcdSettings {
         endpoints: endpoints.iter().map(|url| url.parse().unwrap()).collect(),
+        prefix: Default::default(),
         tls: TlsSettings::default(),
     };
     let mut etcd = Etcd::try_new(&plain(&[both[0], &down]))?;
@@ -191,7 +193,8 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     server.client().put_all(&objects).await?;
 
     let (code, text, peak) = scan(&server, &[]).await?;
-    assert!(code == 0 && text.starts_with("5,000 objects in etcd "), "{text}");
+    assert!(text.starts_with("5,000 objects in etcd "), "{text}");
+    assert!(code == 1 && text.contains("Not tested: "), "there is no kube-apiserver: {text}");
     let on = |kek: &str, api: &str| -> u64 {
         let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         let these = rows.filter(|row| row.get(3..5) == Some(&[api, kek]));
@@ -226,13 +229,14 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     assert!(code == 2 && text.contains("so it encrypts new objects"), "{code}: {text}");
     assert_eq!(scan(&server, &["--require-none-on=k8s:enc:kms:v3"]).await?.0, 64);
 
-    // The second apiserver of OpenShift has its own prefix, and a provider name can contain any
-    // character.
+    // Another cluster has its own prefix, and a provider name can contain any character.
     let provider = format!("a\t{}", "b".repeat(290));
     let value = lab::apiserver::sample::v1(&provider, "kube-2030:v1:AAAA");
-    server.client().put_all(&[("/openshift.io/oauthclients/a".to_owned(), value)]).await?;
-    let (code, text, _) = scan(&server, &[gate]).await?;
-    let expected = "objects that need it: 1, such as /openshift.io/";
+    server.client().put_all(&[("/other/secrets/default/a".to_owned(), value)]).await?;
+    assert_eq!(scan(&server, &[gate]).await?.0, 0);
+    assert_eq!(scan(&server, &[gate, "--etcd-prefix=/typo"]).await?.0, 1);
+    let (code, text, _) = scan(&server, &[gate, "--etcd-prefix=/other"]).await?;
+    let expected = "objects that need it: 1, such as /other/";
     assert!(code == 2 && text.contains(expected) && !text.contains('\t'), "{code}: {text}");
 
     // If one value cannot be read, no key is known to be unused.

@@ -168,7 +168,7 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     ] {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
-    assert_eq!(code, 1);
+    assert_eq!(code, 2);
     assert!(!text.contains(secret), "{text}");
 
     // Without a running daemon, `check` fails only with `--running`.
@@ -178,7 +178,7 @@ async fn check_compares_a_file_with_the_running_daemon() -> lab::Result {
     let running = ["--running".into(), format!("http://{at}")];
     let (code, text) = check([vec!["--config".into(), file], running.into()].concat()).await?;
     let error = format!("cannot read the running configuration from http://{at}: ");
-    assert!(code == 1 && text.contains(&error), "{text}");
+    assert!(code == 2 && text.contains(&error), "{text}");
     Ok(())
 }
 
@@ -224,7 +224,7 @@ async fn check_reports_when_a_used_key_can_be_removed() -> lab::Result {
     assert_eq!(v1.decrypt(&old).await?, [7; 32]);
     let (code, text) = check(arguments.to_vec()).await?;
     println!("{text}");
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     let line = daemon.reload(&without, RELOAD_FAILED).await?;
     for text in [text, line] {
         for part in [

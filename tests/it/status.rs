@@ -105,7 +105,7 @@ async fn status_names_the_vault_node_that_is_down() -> lab::Result {
     let problem = format!("- endpoint {}: has been failing for ", node.address());
     let text = eventually("status names the node", WAIT_TIMEOUT, || async {
         let (code, text) = status(&["--running", &url]).await?;
-        if code != 1 || !text.contains(&problem) || !text.contains("connection refused") {
+        if code != 2 || !text.contains(&problem) || !text.contains("connection refused") {
             lab::fail!("exit code {code}: {text}");
         }
         Ok(Some(text))
@@ -148,10 +148,10 @@ async fn status_reports_a_running_reload_and_waits_for_it() -> lab::Result {
     begin("2s").await?;
     let (code, text) = status(&["--running", &url]).await?;
     println!("{text}");
-    assert!(code == 1 && text.contains("\n- configuration: generation 1. A reload "), "{text}");
+    assert!(code == 2 && text.contains("\n- configuration: generation 1. A reload "), "{text}");
     let (code, text) = status(&["--running", &url, "--wait"]).await?;
     println!("{text}");
-    assert!(code == 1 && text.contains(" The last reload was rejected"), "{text}");
+    assert!(code == 2 && text.contains(" The last reload was rejected"), "{text}");
 
     begin("60s").await?;
     let arguments = ["--running", &url, "--wait"];
@@ -199,7 +199,7 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
     println!("{text}");
     assert!(text.starts_with("KMS v2 Status is not ok. Problems:\n- status: "), "{text}");
     assert!(text.contains(&format!(": pid {}, ", daemon.pid())), "{text}");
-    assert_eq!(code, 1);
+    assert_eq!(code, 2);
 
     // The configuration of another cluster's daemon with the same admin address.
     let other = daemon.config_file().with_file_name("other.yaml");

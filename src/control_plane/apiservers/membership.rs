@@ -9,9 +9,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::Value;
-
-use crate::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes, items, text};
+use crate::control_plane::kubernetes::objects::{self, EndpointSlice, Pod};
+use crate::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes};
 use crate::encryption_config::hash;
 
 // `resourceVersion=0` makes kube-apiserver respond from its cache, so these requests succeed even
@@ -100,7 +99,12 @@ impl Membership {
         Ok(Self::parse(&slices?, &leases?, &nodes?, &pods.unwrap_or_default()))
     }
 
-    fn parse(slices: &[Value], leases: &[Value], nodes: &[Value], pods: &[Value]) -> Self {
+    fn parse(
+        slices: &[EndpointSlice],
+        leases: &[objects::Lease],
+        nodes: &[objects::Node],
+        pods: &[Pod],
+    ) -> Self {
         Self {
             endpoints: slices.iter().flat_map(endpoint_addresses).collect(),
             nodes: nodes.iter().map(|node| Node::parse(node, pods)).collect(),
@@ -215,29 +219,25 @@ impl Membership {
 }
 
 /// The addresses in an EndpointSlice.
-fn endpoint_addresses(slice: &Value) -> impl Iterator<Item = SocketAddr> {
-    let port = slice["ports"][0]["port"].as_u64().and_then(|port| port.try_into().ok());
-    items(&slice["endpoints"])
-        .flat_map(|endpoint| items(&endpoint["addresses"]))
-        .filter_map(|ip| text(ip).parse().ok())
-        .map(move |ip| SocketAddr::new(ip, port.unwrap_or(443)))
+fn endpoint_addresses(slice: &EndpointSlice) -> impl Iterator<Item = SocketAddr> {
+    let port = slice.ports.iter().flatten().find_map(|port| port.port).unwrap_or(443);
+    let ips = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    ips.map(move |ip| SocketAddr::new(*ip, port))
 }
 
 // === impl Node ===
 
 impl Node {
     /// Parses a Node object. Its advertised address comes from its mirror pod in `pods`.
-    fn parse(node: &Value, pods: &[Value]) -> Self {
-        let name = text(&node["metadata"]["name"]);
+    fn parse(node: &objects::Node, pods: &[Pod]) -> Self {
+        let name = node.metadata.name.clone();
         let advertised = pods
             .iter()
-            .find(|pod| pod["spec"]["nodeName"] == name)
-            .map(|pod| text(&pod["metadata"]["annotations"][ADVERTISE_ADDRESS_ANNOTATION]))
+            .find(|pod| pod.spec.node_name.as_ref() == Some(&name))
+            .and_then(|pod| pod.metadata.annotations.get(ADVERTISE_ADDRESS_ANNOTATION))
             .and_then(|address| address.parse().ok());
-        let ips = items(&node["status"]["addresses"])
-            .filter(|address| address["type"] == "InternalIP")
-            .filter_map(|address| text(&address["address"]).parse().ok())
-            .collect();
+        let internal = node.status.addresses.iter().filter(|address| address.kind == "InternalIP");
+        let ips = internal.filter_map(|address| address.address.parse().ok()).collect();
         Self { name, advertised, ips }
     }
 }
@@ -246,18 +246,22 @@ impl Node {
 
 impl Lease {
     /// Parses all Lease objects together, because their ages are relative to the newest one.
-    fn parse_all(leases: &[Value]) -> Vec<Self> {
-        let renew_time = |lease: &Value| {
-            let time = humantime::parse_rfc3339(lease["spec"]["renewTime"].as_str()?).ok()?;
+    fn parse_all(leases: &[objects::Lease]) -> Vec<Self> {
+        let renew_time = |lease: &objects::Lease| {
+            let time = humantime::parse_rfc3339(lease.spec.renew_time.as_ref()?).ok()?;
             time.duration_since(UNIX_EPOCH).ok()
         };
         let newest = leases.iter().filter_map(renew_time).max().unwrap_or_default();
         leases
             .iter()
-            .map(|lease| Self {
-                hash: hash(&text(&lease["metadata"]["name"])),
-                host: text(&lease["metadata"]["labels"]["kubernetes.io/hostname"]),
-                age: newest - renew_time(lease).unwrap_or_default(),
+            .map(|lease| {
+                let objects::Metadata { name, labels, .. } = &lease.metadata;
+                Self {
+                    hash: hash(name),
+                    host: labels.get("kubernetes.io/hostname").unwrap_or(name).clone(),
+                    // Without a time, nothing shows that the server has stopped.
+                    age: renew_time(lease).map_or(Duration::ZERO, |time| newest - time),
+                }
             })
             .collect()
     }
@@ -290,6 +294,10 @@ mod tests {
             nodes: nodes.iter().map(node).collect(),
             leases: leases.iter().map(lease).collect(),
         }
+    }
+
+    fn typed<T: serde::de::DeserializeOwned>(object: serde_json::Value) -> T {
+        serde_json::from_value(object).unwrap()
     }
 
     fn absent(name: &str, may_be_running: bool) -> Vec<AbsentMember> {
@@ -341,18 +349,22 @@ mod tests {
             json!({ "endpoints": [{ "addresses": ["fd00::1"] }], "ports": null }),
             json!({ "endpoints": null }),
         ];
-        let nodes = [json!({ "metadata": { "name": "cp2" } })];
+        let nodes = [json!({ "metadata": { "name": "cp2" }, "status": {} })];
         // The second pod has no Node, so its address must be ignored.
         let pods =
             [("cp2", "10.0.0.2:8443"), ("deleted", "10.0.0.3:8443")].map(|(node, address)| {
                 json!({
-                    "metadata": { "annotations": { ADVERTISE_ADDRESS_ANNOTATION: address } },
+                    "metadata": {
+                        "name": node,
+                        "annotations": { ADVERTISE_ADDRESS_ANNOTATION: address },
+                    },
                     "spec": { "nodeName": node },
                 })
             });
         let expected = ["10.0.0.1:6443", "10.0.0.2:8443", "[fd00::1]:443"].map(str::to_owned);
         assert_eq!(
-            Membership::parse(&slices, &[], &nodes, &pods).advertised_addresses(),
+            Membership::parse(&slices.map(typed), &[], &nodes.map(typed), &pods.map(typed))
+                .advertised_addresses(),
             expected.into()
         );
     }

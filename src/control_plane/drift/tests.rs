@@ -3,8 +3,6 @@
 //! EncryptionConfigurations are written in a shorthand such as `secrets: V2, PLAIN`. `V1` and `V2`
 //! are the daemon's KMS providers, and `PLAIN` is the `identity` provider.
 
-use serde_json::json;
-
 use super::*;
 use crate::control_plane::apiservers::tests::server;
 use crate::control_plane::expected::tests::file;
@@ -27,7 +25,7 @@ fn node(has_flags: bool) -> Node {
 /// A healthy cluster in which all nodes have `file`.
 fn cluster(file: &ConfigFile) -> ClusterFacts {
     let servers = ["cp1", "cp2"].map(|name| server(name, Some(&file.text))).into();
-    ClusterFacts { servers, kubeadm_has_flags: Some(true), unknown_resources: Vec::new() }
+    ClusterFacts { servers, kubeadm_has_flags: Some(true), ..ClusterFacts::default() }
 }
 
 /// An inventory with one Secret that is stored as `value`, and one unencrypted Pod. An unencrypted
@@ -87,13 +85,13 @@ fn different_files_are_drift_unless_recently_modified() {
 }
 
 #[test]
-fn a_daemon_that_only_decrypts_is_drift_unless_disable_wrote_the_file() {
+fn a_daemon_that_only_decrypts_is_an_unfinished_enable_or_disable() {
     assert_eq!(node_drift(&node(true), &file("secrets: V1, V2"), None).len(), 1);
     let mut file = file("secrets: PLAIN, V2");
     assert_eq!(node_drift(&node(true), &file, None), [Drift::HalfEnabled("secrets".into())]);
     let header = Header { command: "disable --resource secrets".into(), earlier: Vec::new() };
     file.text = header.prepend_to(&file.text);
-    assert_eq!(node_drift(&node(true), &file, None), []);
+    assert_eq!(node_drift(&node(true), &file, None), [Drift::UnfinishedDisable("secrets".into())]);
 }
 
 #[test]
@@ -114,10 +112,15 @@ fn there_is_no_drift_after_disable() {
 #[test]
 fn objects_without_a_provider_are_drift() {
     let unencrypted = one_secret(b"k8s\0");
-    for entries in ["secrets: V2", "'*.': V2"] {
-        let expected = Drift::UnencryptedObjects { resource: "secrets".into(), count: 1 };
-        assert_eq!(node_drift(&node(true), &file(entries), Some(&unencrypted)), [expected]);
-    }
+    let drift = |resource: &str| Drift::UnencryptedObjects { resource: resource.into(), count: 1 };
+    assert_eq!(
+        node_drift(&node(true), &file("secrets: V2"), Some(&unencrypted)),
+        [drift("secrets")]
+    );
+    assert_eq!(
+        node_drift(&node(true), &file("'*.': V2"), Some(&unencrypted)),
+        [drift("pods"), drift("secrets")]
+    );
     let encrypted = one_secret(&v1("vault-v1", "kube:v1:AA"));
     assert_eq!(node_drift(&node(true), &file("secrets: V2, V1"), Some(&encrypted)), []);
     let drift = node_drift(&node(true), &file("secrets: V2 | configmaps: V1"), Some(&encrypted));
@@ -152,7 +155,21 @@ fn parses_kubeadm_extra_args_as_list_or_map() {
         ("[{name: v, value: '2'}]", false),
     ] {
         let config = format!("apiServer: {{extraArgs: {flags}}}");
-        let config_map = json!({ "data": { "ClusterConfiguration": config } });
+        let config_map = ConfigMap { data: [("ClusterConfiguration".into(), config)].into() };
         assert_eq!(passes_encryption_config_flag(&config_map), Some(expected), "{flags}");
     }
+}
+
+#[test]
+fn only_a_complete_check_clears_reported_drift() {
+    let mut report = ScanReport::default();
+    let now = UnixSeconds(0);
+    DriftCheck { found: vec![Drift::KubeadmLostFlags], ..DriftCheck::default() }
+        .record(&mut report, now);
+    DriftCheck { untested: vec!["kubeadm".into()], ..DriftCheck::default() }
+        .record(&mut report, now);
+    assert_eq!(report.drift, [Drift::KubeadmLostFlags.to_report()]);
+    assert!(report.error.is_some());
+    DriftCheck::default().record(&mut report, now);
+    assert!(report.drift.is_empty() && report.error.is_none());
 }

@@ -18,7 +18,6 @@ struct FakeEtcd {
     requests: Vec<(u32, Option<Revision>)>,
     /// The number of objects that are reported, but never returned.
     missing: u64,
-    is_kine: bool,
     /// The prefix of the keys.
     directory: &'static str,
 }
@@ -32,7 +31,6 @@ impl FakeEtcd {
             compacted_at: Vec::new(),
             requests: Vec::new(),
             missing: 0,
-            is_kine: false,
             directory: "/registry/secrets/a/",
         }
     }
@@ -40,7 +38,7 @@ impl FakeEtcd {
 
 impl Source for FakeEtcd {
     async fn header(&mut self) -> Result<Header, EtcdError> {
-        Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: self.is_kine })
+        Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: false })
     }
 
     async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
@@ -54,11 +52,7 @@ impl Source for FakeEtcd {
             return Err(EtcdError::TooLarge);
         }
         let revision = Revision(100 + i64::from(number));
-        // kine returns nothing for a range without an end, unless it starts at the very first key.
-        let is_unbounded_continuation = range.prefix.is_empty() && range.from != Some(b"");
-        if (self.is_kine && is_unbounded_continuation)
-            || !self.directory.as_bytes().starts_with(range.prefix)
-        {
+        if !self.directory.as_bytes().starts_with(range.prefix) {
             return Ok(Page { entries: Vec::new(), more: false, count: 0, revision });
         }
         let key = |n: u64| format!("{}{n:08}", self.directory);
@@ -93,15 +87,11 @@ async fn counts_every_object_once_at_one_revision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_every_page_from_kine() {
-    let mut etcd = FakeEtcd { is_kine: true, ..FakeEtcd::new(2_501, 100) };
-    assert_eq!(run(&mut etcd).await.unwrap().0.total, 2_501);
-}
-
-#[tokio::test(start_paused = true)]
-async fn reads_keys_without_a_leading_slash_from_etcd() {
-    let mut etcd = FakeEtcd { directory: "other/", ..FakeEtcd::new(2_501, 100) };
-    assert_eq!(run(&mut etcd).await.unwrap().0.total, 2_501);
+async fn a_prefix_without_kubernetes_objects_is_an_error() {
+    for directory in ["/other/secrets/a/", "/registry/nested/secrets/a/"] {
+        let error = run(&mut FakeEtcd { directory, ..FakeEtcd::new(10, 100) }).await.unwrap_err();
+        assert!(matches!(error, EtcdError::NoObjects(_)), "{directory}: {error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,15 +131,13 @@ async fn respects_the_rate_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn fails_when_etcd_returns_fewer_objects_than_reported() {
-    for is_kine in [false, true] {
-        let mut etcd = FakeEtcd { missing: 1, is_kine, ..FakeEtcd::new(10, 100) };
-        let error = run(&mut etcd).await.unwrap_err().to_string();
-        assert!(error.contains("reported 11 objects but returned 10"), "{error}");
-    }
+    let mut etcd = FakeEtcd { missing: 1, ..FakeEtcd::new(10, 100) };
+    let error = run(&mut etcd).await.unwrap_err().to_string();
+    assert!(error.contains("reported 11 objects but returned 10"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_etcd_is_an_error() {
     let error = run(&mut FakeEtcd::new(0, 100)).await.unwrap_err();
-    assert!(matches!(error, EtcdError::Empty), "{error}");
+    assert!(matches!(error, EtcdError::NoObjects(_)), "{error}");
 }

@@ -70,11 +70,8 @@ fn rejects_a_rollout_that_cannot_finish() {
     };
     let kubeadm_error = || KubeadmError("it is not valid YAML".into());
     for (facts, expected) in [
-        (ClusterFacts { minor_version: Some(34), ..ClusterFacts::default() }, Ok(())),
-        (
-            ClusterFacts { minor_version: Some(33), ..ClusterFacts::default() },
-            Err(Refusal::OldKubernetes),
-        ),
+        (ClusterFacts::default(), Ok(())),
+        (ClusterFacts { is_too_old: true, ..ClusterFacts::default() }, Err(Refusal::OldKubernetes)),
         (
             ClusterFacts {
                 unknown_resource_option: Some(unknown("secret")),

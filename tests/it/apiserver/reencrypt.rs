@@ -15,9 +15,11 @@ use crate::support::Run as _;
 
 mod drift;
 mod keys;
+mod prefix;
 mod resources;
 mod servers;
 mod space;
+mod webhooks;
 
 /// The number of objects: ten Secrets, and as many of three other resources.
 const OBJECTS: usize = 40;

@@ -18,6 +18,9 @@ use super::backdate;
 use crate::support::{COMMAND_TIMEOUT, Run as _};
 use crate::{DAEMON, replace};
 
+mod advice;
+mod removal;
+
 const OBJECTS: usize = 40;
 
 const ENABLE: &str = "enable --apply";
@@ -239,9 +242,9 @@ async fn mismatched_or_ambiguous_configurations_are_rejected() -> lab::Result {
         bed.kubernetes.configure(1, &other).await?;
         // The same happens for a minute after both files were edited by hand.
         let text = refuses(&bed, ENABLE, 2, "on node-1 has not loaded the changed").await?;
-        assert!(!text.contains("append the providers"), "{text}");
+        assert!(!text.contains("merge the files"), "{text}");
         backdate(&bed.kubernetes.encryption_file(0), Duration::from_secs(3_600))?;
-        refuses(&bed, ENABLE, 1, "append the providers of one to the other").await?;
+        refuses(&bed, ENABLE, 2, "so that each provider appears exactly once").await?;
 
         bed.configure("secrets, configmap: AES, V2, PLAIN").await?;
         refuses(&bed, ENABLE, 1, "`configmap` (did you mean `configmaps`?)").await?;
@@ -275,6 +278,13 @@ async fn resources_can_be_added_with_events_in_a_separate_etcd() -> lab::Result 
         roll_out(&bed, "enable --apply --resource configmaps").await?;
         let outdated = bed.outdated().await?;
         assert!(outdated.iter().all(|key| key.contains("example.com")), "{outdated:?}");
+
+        let removal = "enable --apply --remove-identity";
+        let ((code, text), _) = tokio::try_join!(run(&bed, 0, removal), run(&bed, 1, removal))?;
+        assert!(
+            code == 2 && text.contains("no provider was removed, because the Events"),
+            "{text}"
+        );
         Ok(())
     })
     .await

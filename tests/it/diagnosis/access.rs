@@ -49,7 +49,7 @@ async fn a_denial_does_not_exhaust_a_secret_id_with_an_unknown_use_limit() -> la
     assert_eq!(vault.count_requests(APPROLE_LOGIN), 1 + 2, "one by the daemon, two by the control");
     status_with(&daemon, "restart the daemon")
         .await?
-        .expect(1, &["could use up the secret ID", "needs a secret ID that still works"]);
+        .expect(2, &["could use up the secret ID", "needs a secret ID that still works"]);
 
     admin.write("auth/approle/role/kms", json!({ "token_policies": ["right"] })).await?;
     daemon.stop().await?;
@@ -76,7 +76,7 @@ async fn check_names_the_certificate_role_that_vault_chose() -> lab::Result {
         .with("clientKey", files.key.display().to_string());
 
     check(&config.clone().with("auth", json!({ "cert": {} }))).await?.expect(
-        1,
+        2,
         &[
             "FAIL role billing is not allowed to use transit/kube",
             "Vault chose role billing because auth.cert.role is not set",
@@ -97,12 +97,12 @@ async fn check_suspects_the_key_name_before_the_policy() -> lab::Result {
         "Only if both are correct, add these rules to the policy: path \"transit/encrypt/prod-2\"",
     ];
     let config = config.keys(&["prod-2"]);
-    check(&config).await?.expect(1, &["FAIL role kms-"]).expect(1, &advice);
+    check(&config).await?.expect(2, &["FAIL role kms-"]).expect(2, &advice);
 
     // Without sys/capabilities-self, the check must not refer to itself.
     let config =
         with_policy(&vault, config, &policy_without(&[KEY], &["capabilities-self"])).await?;
-    check(&config).await?.expect(1, &advice).expect_none_of(&["check --online"]);
+    check(&config).await?.expect(2, &advice).expect_none_of(&["check --online"]);
     Ok(())
 }
 
@@ -117,7 +117,7 @@ async fn check_does_not_require_encryption_with_an_old_key() -> lab::Result {
         .expect(0, &["warn the policy does not allow encryption with this key"]);
     check(&config.keys(&["old", KEY]))
         .await?
-        .expect(1, &["FAIL the token is not allowed to use transit/old"]);
+        .expect(2, &["FAIL the token is not allowed to use transit/old"]);
     Ok(())
 }
 
@@ -144,7 +144,7 @@ async fn check_tests_the_pinned_key_version() -> lab::Result {
     let pinned = |version: u32| {
         config.clone().with("keyNames", json!([{ "name": KEY, "activeVersion": version }]))
     };
-    check(&pinned(9)).await?.expect(1, &["FAIL activeVersion is 9"]);
+    check(&pinned(9)).await?.expect(2, &["FAIL activeVersion is 9"]);
     check(&pinned(1)).await?.expect(0, &["decrypted a test value with v1"]);
     Ok(())
 }

@@ -47,7 +47,7 @@ async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
     status.expect(0, &["Warnings:", advice]);
 
     vault.seal().await?;
-    status_with(&daemon, "no endpoint can serve requests").await?.expect(1, &["unseal it"]);
-    check().await?.expect(1, &[&format!("FAIL {address} (::1): ")]);
+    status_with(&daemon, "no endpoint can serve requests").await?.expect(2, &["unseal it"]);
+    check().await?.expect(2, &[&format!("FAIL {address} (::1): ")]);
     Ok(())
 }

@@ -38,9 +38,9 @@ async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result 
     move_mount(&vault, "transit", "k8s/transit").await?;
     status_with(&daemon, MOVED)
         .await?
-        .expect(1, &[MOVED, "move it back", "If it was disabled", "the local keys still decrypt"])
+        .expect(2, &[MOVED, "move it back", "If it was disabled", "the local keys still decrypt"])
         .expect_none_of(&["not been derived", "from a backup"]);
-    check_beside(&daemon).await?.expect(1, &["whether the mount was moved", MOVED]);
+    check_beside(&daemon).await?.expect(2, &["whether the mount was moved", MOVED]);
     // A disabled mount looks the same, so the key counts as lost.
     assert_eq!(daemon.metric("vault_kms_proxy_kek_lost", "").await?, 1.0);
     daemon.kms().v2().encrypt(&DEK, "uid").await.unwrap_err();
@@ -61,7 +61,7 @@ async fn moving_the_mount_back_clears_the_finding() -> lab::Result {
 
     // A read that fails for another reason must not change the diagnosis. `status` reads the key again.
     vault.seal().await?;
-    status_with(&daemon, "unseal it").await?.expect(1, &[MOVED]);
+    status_with(&daemon, "unseal it").await?.expect(2, &[MOVED]);
     vault.unseal().await?;
     vault.wait_active().await?;
 

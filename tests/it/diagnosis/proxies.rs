@@ -48,7 +48,7 @@ async fn a_revoked_static_token_is_reported_behind_nginx() -> lab::Result {
     vault.admin().revoke_token(&token).await?;
     status_with(&daemon, "the token may have expired or been revoked")
         .await?
-        .expect(1, &["set a new token in the configuration", "`proxy_intercept_errors off`"])
+        .expect(2, &["set a new token in the configuration", "`proxy_intercept_errors off`"])
         .expect_none_of(&["Check that Vault is running"]);
     Ok(())
 }
@@ -86,7 +86,7 @@ async fn a_valid_token_is_kept_while_a_proxy_denies_everything() -> lab::Result 
     std::fs::write(&switch, "")?;
     status_with(&daemon, "The last login did not help")
         .await?
-        .expect(1, &["A proxy or firewall blocks the request"]);
+        .expect(2, &["A proxy or firewall blocks the request"]);
 
     std::fs::remove_file(&switch)?;
     round_trip(&daemon).await?;
@@ -140,7 +140,7 @@ async fn status_reports_failing_calls_despite_a_successful_self_test() -> lab::R
     tokio::join!(encrypt(), encrypt(), encrypt());
     Printed::by(cli(["status", "--config"]).arg(daemon.config_file()))
         .await?
-        .expect(1, &["calls: 3 of the last 3 Encrypt and Decrypt calls failed", "HTTP 412"]);
+        .expect(2, &["calls: 3 of the last 3 Encrypt and Decrypt calls failed", "HTTP 412"]);
     Ok(())
 }
 
@@ -165,7 +165,7 @@ async fn check_finds_an_address_that_passes_only_health_checks() -> lab::Result 
     let nginx = ReverseProxy::nginx(vault.address(), directives).await?;
     let config = config.addresses(&[vault.http().to_owned(), nginx.address()]);
     let failure = format!("FAIL {}: 6 of 6 authenticated requests failed", nginx.address());
-    check(&config).await?.expect(1, &[&failure]);
+    check(&config).await?.expect(2, &[&failure]);
     Ok(())
 }
 
@@ -178,7 +178,7 @@ async fn a_rate_limit_of_the_proxy_is_not_blamed_on_vault() -> lab::Result {
     let daemon = Daemon::start(DAEMON, config.addresses(&[nginx.address()])).await?;
     status_with(&daemon, "no endpoint can serve requests")
         .await?
-        .expect(1, &["raise the limit in the proxy"])
+        .expect(2, &["raise the limit in the proxy"])
         .expect_none_of(&["sys/quotas"]);
     Ok(())
 }

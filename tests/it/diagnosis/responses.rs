@@ -17,9 +17,9 @@ async fn a_rate_limit_with_a_single_address_points_to_the_quota() -> lab::Result
     let advice = ["vault list sys/quotas/rate-limit"];
     status_with(&daemon, "cluster default: no endpoint")
         .await?
-        .expect(1, &advice)
+        .expect(2, &advice)
         .expect_none_of(SILENCE);
-    check_beside(&daemon).await?.expect(1, &advice).expect_none_of(SILENCE);
+    check_beside(&daemon).await?.expect(2, &advice).expect_none_of(SILENCE);
     let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     assert!(error.message().contains(advice[0]), "{error}");
     Ok(())
@@ -32,7 +32,7 @@ async fn a_sealed_node_is_not_reported_as_gone() -> lab::Result {
     vault.seal().await?;
     status_with(&daemon, "cluster default: no endpoint")
         .await?
-        .expect(1, &["unseal it"])
+        .expect(2, &["unseal it"])
         .expect_none_of(SILENCE);
     Ok(())
 }
@@ -45,7 +45,7 @@ async fn a_locked_namespace_is_not_reported_as_a_timeout_on_openbao() -> lab::Re
     vault.admin().write("sys/namespaces/api-lock/lock/team", json!({})).await?;
     let printed = check(&config.with("namespace", "team")).await?;
     printed
-        .expect(1, &["FAIL no token", "has locked or sealed this namespace"])
+        .expect(2, &["FAIL no token", "has locked or sealed this namespace"])
         .expect_none_of(SILENCE);
     Ok(())
 }

@@ -5,28 +5,31 @@ use lab::{Machine, Site};
 use super::{MANIFEST, READY, encrypt, install, wait_for};
 use crate::DAEMON;
 
-/// Each of these commands changes a private copy of /etc/kubernetes so that `enable` must refuse with these words.
-const OBSTACLES: [(&str, &str); 4] = [
-    ("cp kube-apiserver.yaml kube-apiserver.yaml.bak", "kube-apiserver.yaml.bak also defines"),
+/// Each of these commands changes a private copy of /etc/kubernetes so that `enable` must refuse with this exit
+/// code and these words.
+const OBSTACLES: [(&str, i32, &str); 4] = [
+    ("cp kube-apiserver.yaml kube-apiserver.yaml.bak", 1, "kube-apiserver.yaml.bak also defines"),
     (
         "sed -i 's/^  securityContext:/&\\n    runAsUser: 998/' kube-apiserver.yaml",
+        1,
         "runs as user 998",
     ),
-    ("rm kube-apiserver.yaml ../admin.conf", "is not a kubeadm static pod"),
+    ("rm kube-apiserver.yaml ../admin.conf", 1, "is not a kubeadm static pod"),
     (
         "sed -i 's/--allow-privileged=true/--v=1/' kube-apiserver.yaml",
+        2,
         "not started from kubeadm's manifest",
     ),
 ];
 
 async fn the_preview_names_obstacles(node: &Machine) -> lab::Result {
-    for (change, cause) in OBSTACLES {
+    for (change, expected_code, cause) in OBSTACLES {
         let script = format!(
             "rm -rf /tmp/copy && cp -a /etc/kubernetes /tmp/copy && cd /tmp/copy/manifests && {change}
              unshare --mount sh -c 'mount --bind /tmp/copy /etc/kubernetes && vault-kms-proxy enable'"
         );
         let (code, text) = node.exit_code(&script).await?;
-        assert!(code == 1 && text.contains(cause), "{text}");
+        assert!(code == expected_code && text.contains(cause), "{text}");
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::DAEMON;
 use crate::apiserver::backdate;
 
 /// Waits until the daemon reports exactly these kinds of drift, and `status` contains `words`.
-async fn expect_reported(bed: &Testbed, kinds: &[&str], words: &str) -> lab::Result {
+pub(super) async fn expect_reported(bed: &Testbed, kinds: &[&str], words: &str) -> lab::Result {
     let metrics = bed.daemon.metrics().await?;
     let series = metrics.lines().filter(|line| line.starts_with("vault_kms_proxy_drift{"));
     let active = series.filter(|line| line.ends_with(" 1"));
@@ -136,8 +136,15 @@ async fn different_files_are_reported(bed: &Testbed) -> lab::Result {
     let other = encryption_config("secrets: V2, V1, PLAIN, AES", bed.daemon.socket());
     bed.kubernetes.configure(1, &other).await?;
     backdate(&bed.kubernetes.encryption_file(0), Duration::from_secs(3_600))?;
-    assert_eq!(run(reencrypt(bed).arg("--wait=0s")).await?.0, 1);
-    expect_reported(bed, &["files_differ"], "on node-1 has loaded a different").await
+    let (code, text) = run(reencrypt(bed).arg("--wait=0s")).await?;
+    assert!(code == 2 && text.contains("Run `vault-kms-proxy enable --apply`"), "{text}");
+    // This run has not scanned all of etcd, so the drift from the previous scan remains.
+    expect_reported(
+        bed,
+        &["files_differ", "unreadable_objects"],
+        "on node-1 has loaded a different",
+    )
+    .await
 }
 
 async fn a_replaced_file_is_reported(bed: &Testbed) -> lab::Result {

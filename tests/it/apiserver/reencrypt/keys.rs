@@ -1,10 +1,12 @@
 //! Keys that were lost, or replaced by another one.
 
 use lab::apiserver::sample;
-use lab::{Testbed, WAIT_TIMEOUT, eventually};
+use lab::{Daemon, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
+use crate::DAEMON;
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
@@ -98,4 +100,74 @@ async fn a_lost_version_number_is_used_again(bed: &Testbed) -> lab::Result {
     bed.configure(&all("V2, V1, PLAIN")).await?;
     assert_unreadable(bed).await?;
     rewrite_all(bed).await
+}
+
+/// Returns `reencrypt` on a node whose kubeadm manifest has lost the encryption flags, or has them.
+/// The daemon's admin address is unknown to it.
+fn reencrypt_on_kubeadm_node(bed: &Testbed, has_flags: bool) -> Command {
+    let flag = if has_flags { ", --encryption-provider-config=/a" } else { "" };
+    let manifest = format!("spec: {{containers: [command: [kube-apiserver{flag}]]}}");
+    let script = r#"mount -t tmpfs tmpfs /etc && mkdir -p /etc/kubernetes/manifests &&
+        echo "$0" >/etc/kubernetes/manifests/kube-apiserver.yaml && exec "$@""#;
+    let inner = reencrypt(bed).into_std();
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script, &manifest]);
+    command.arg(inner.get_program()).args(inner.get_args());
+    command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.env("VAULT_KMS_PROXY_ADMIN__LISTEN", "off");
+    command
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn neither_an_unknown_fact_nor_drift_stops_the_rescue() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 1, &all("V2, V1, PLAIN")).await?;
+        bed.create(OBJECTS).await?;
+        let flags = "apiServer: {extraArgs: {encryption-provider-config: /a}}";
+        let config_map = json!({
+            "metadata": { "name": "kubeadm-config" },
+            "data": { "ClusterConfiguration": flags },
+        });
+        bed.kubernetes
+            .call(0, "POST", "/api/v1/namespaces/kube-system/configmaps", &config_map)
+            .await?;
+        let before = bed.read(OBJECTS).await?;
+        for (has_flags, expected_code) in [(true, 0), (false, 2)] {
+            lose_the_key(&bed).await?;
+            let (code, text) = run(&mut reencrypt_on_kubeadm_node(&bed, has_flags)).await?;
+            assert_eq!(code, expected_code, "{text}");
+            assert_eq!(bed.read(OBJECTS).await?, before);
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn objects_move_to_an_older_version_only_on_request() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let mut bed = Testbed::start(DAEMON, 1, &all("V2, PLAIN")).await?;
+        rotate(&bed).await?;
+        bed.create(OBJECTS).await?;
+
+        // Without its state, a daemon with a longer delay encrypts with the first version again.
+        let config =
+            bed.bao.config(&["kube"]).await?.with("rotation", json!({ "activationDelay": "1h" }));
+        bed.daemon.stop().await?;
+        let daemon =
+            Daemon::builder(DAEMON).config(&config).socket(bed.daemon.socket()).start().await?;
+        let _owner_of_the_socket_directory = std::mem::replace(&mut bed.daemon, daemon);
+        bed.daemon.wait_readyz("kube:v1:", WAIT_TIMEOUT).await?;
+        bed.kubernetes.reload_encryption_config().await?;
+
+        let before = bed.stored().await?;
+        let (code, text) = run(&mut reencrypt(&bed)).await?;
+        assert!(code == 2 && bed.stored().await? == before, "{text}");
+        let (code, text) = run(reencrypt(&bed).arg("--allow-older-version")).await?;
+        assert!(code == 0 && bed.outdated().await?.len() == before.len(), "{text}");
+        Ok(())
+    })
+    .await
 }

@@ -34,7 +34,7 @@ async fn a_different_configuration_is_detected(bed: &Testbed) -> lab::Result {
     // It can read everything, and writes plain text.
     configure(bed, 1, &all("PLAIN, V2")).await?;
     let (code, text) = run(reencrypt(bed).arg("--wait=1s")).await?;
-    assert!(code == 1 && bed.stored().await? == before, "{text}");
+    assert!(code == 2 && bed.stored().await? == before, "{text}");
     assert!(text.contains("on node-1 has not loaded the new EncryptionConfiguration"), "{text}");
     bed.configure(&all("V2, PLAIN")).await?;
     rewrite_all(bed).await
@@ -45,7 +45,7 @@ async fn an_old_key_is_detected(bed: &Testbed) -> lab::Result {
     eventually("a kube-apiserver still uses the old key", WAIT_TIMEOUT, || async {
         bed.rotate().await?;
         let (code, text) = run(reencrypt(bed).arg("--wait=0s")).await?;
-        assert!(code == 1 || bed.outdated().await?.is_empty(), "{text}");
+        assert!(code == 2 || bed.outdated().await?.is_empty(), "{text}");
         Ok(text.contains(" is not using kube:v").then_some(()))
     })
     .await?;
@@ -81,7 +81,7 @@ async fn reencrypt_waits_for_a_frozen_kube_apiserver() -> lab::Result {
         rotate(&bed).await?;
         bed.kubernetes.signal(1, lab::Signal::STOP)?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 1 && text.contains("on node-1 is not responding"), "{text}");
+        assert!(code == 2 && text.contains("on node-1 is not responding"), "{text}");
 
         // After three minutes, it has no key that it could use.
         expire_lease(&bed, "node-1").await?;
@@ -107,7 +107,7 @@ async fn another_kube_apiserver_takes_over(bed: &Testbed) -> lab::Result {
         Ok(())
     };
     let ((code, text), ()) = tokio::try_join!(run(&mut command), kill)?;
-    assert_eq!((code, bed.outdated().await?), (1, Vec::new()), "{text}");
+    assert_eq!((code, bed.outdated().await?), (2, Vec::new()), "{text}");
     assert!(text.contains("on node-1 is not responding"), "{text}");
     bed.kubernetes.restart(1, &[]).await
 }

@@ -166,6 +166,9 @@ async fn remove_node(site: &Site, node: &Machine, first: &Machine) -> lab::Resul
     assert_eq!(token.request("GET", "kms/keys/prod-1", &Value::Null).await?.status, 403);
 
     assert!(!etcdctl(first, "member list").await?.contains(node.name()));
+    // Instead of waiting three minutes for the Lease of its kube-apiserver to expire.
+    let selector = format!("kubernetes.io/hostname={}", node.name());
+    wait_for(first, &format!("kubectl -n kube-system delete lease --selector {selector}")).await?;
     wait_for_all(first, &block(NODES, heading, "vault-kms-proxy")?).await
 }
 

@@ -1,0 +1,65 @@
+//! An admission webhook that never responds.
+
+use lab::{Testbed, WAIT_TIMEOUT, eventually};
+use serde_json::json;
+
+use super::{SECRETS, reencrypt, rotate, run};
+use crate::DAEMON;
+
+/// The number of requests that kube-apiserver has rejected because of a webhook.
+async fn count_rejections(bed: &Testbed) -> lab::Result<u32> {
+    let metrics = bed.kubernetes.get(0, "/metrics").await?;
+    let lines = metrics.as_str().unwrap().lines();
+    let series =
+        lines.filter(|line| line.starts_with("apiserver_admission_webhook_rejection_count{"));
+    Ok(series.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()).sum())
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn a_hanging_webhook_is_named_and_ends_the_pass() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 1, "secrets: V2, PLAIN").await?;
+        bed.create(4 * 32).await?;
+        let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let configuration = json!({
+            "metadata": { "name": "hanging" },
+            "webhooks": [{
+                "name": "hanging.example.com",
+                "admissionReviewVersions": ["v1"],
+                "sideEffects": "None",
+                "timeoutSeconds": 1,
+                "clientConfig": { "url": format!("https://{}", silent.local_addr()?) },
+                "rules": [{
+                    "apiGroups": [""],
+                    "apiVersions": ["v1"],
+                    "operations": ["UPDATE"],
+                    "resources": ["secrets"],
+                }],
+            }],
+        });
+        let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+        bed.kubernetes.call(0, "POST", path, &configuration).await?;
+        eventually("the webhook is called", WAIT_TIMEOUT, || async {
+            let path = format!("{SECRETS}/object-00000?dryRun=All");
+            let (code, _) = bed.kubernetes.send(0, "PATCH", &path, &json!({})).await?;
+            Ok((code == 500).then_some(()))
+        })
+        .await?;
+
+        rotate(&bed).await?;
+        let before = count_rejections(&bed).await?;
+        let (code, text) = run(&mut reencrypt(&bed)).await?;
+        let calls = count_rejections(&bed).await? - before;
+        // Eight failures end the pass, while up to seven more requests are in flight.
+        assert!((8..=15).contains(&calls), "{calls} calls: {text}");
+        let first_line = text.lines().next().unwrap();
+        assert!(code == 2 && first_line.contains("hanging.example.com"), "{text}");
+
+        let mut preview = bed.command("disable");
+        let (_, text) = run(preview.arg("--file").arg(bed.kubernetes.encryption_file(0))).await?;
+        assert!(text.contains("change them: hanging.example.com (mutating)."), "{text}");
+        Ok(())
+    })
+    .await
+}
