@@ -38,6 +38,9 @@ pub(super) struct Reserve {
     /// The share of the quota by which the database file must still be able to grow.
     growth_percent: u64,
     writes_per_object: u64,
+    /// The space to allow for compacting a large object, as a multiple of its size. Up to five
+    /// times was measured. A small reserve cannot absorb an underestimate.
+    copies_per_object: u64,
 }
 
 // === impl Uncompacted ===
@@ -69,11 +72,11 @@ impl Uncompacted {
 impl Reserve {
     /// The reserve has to last until the next compaction, while other clients keep writing.
     pub(super) const ROUTINE: Self =
-        Self { unused_percent: 25, growth_percent: 5, writes_per_object: 1 };
+        Self { unused_percent: 25, growth_percent: 5, writes_per_object: 1, copies_per_object: 4 };
 
     /// A rescue may use most of the routine reserve, because waiting could lose the objects.
     pub(super) const RESCUE: Self =
-        Self { unused_percent: 5, growth_percent: 1, writes_per_object: 2 };
+        Self { unused_percent: 5, growth_percent: 1, writes_per_object: 2, copies_per_object: 6 };
 
     /// The number of bytes that re-encrypting an object of this size adds to the database.
     pub(super) fn bytes_written(self, size: u64) -> u64 {
@@ -91,7 +94,7 @@ impl Reserve {
         let quota = database.quota.unwrap_or(DEFAULT_QUOTA);
         let limit = |reserved_percent| quota - quota / 100 * reserved_percent;
         let copied_by_compaction = |size: &u64| {
-            if *size > quota / SMALL_VALUES_PER_QUOTA { VALUES_PER_NODE * size } else { 0 }
+            if *size > quota / SMALL_VALUES_PER_QUOTA { self.copies_per_object * size } else { 0 }
         };
 
         let mut in_use =
