@@ -107,7 +107,8 @@ impl Generation {
                     Some(previous) if previous.settings.epoch == kek_settings.epoch => {
                         previous.to_stored()
                     }
-                    _ => stored_state.entry(kek_settings),
+                    Some(previous) => previous.pass_on_records(stored_state.entry(kek_settings)),
+                    None => stored_state.entry(kek_settings),
                 };
                 let transit = Arc::new(HttpTransitKey::new(Arc::clone(cluster), kek_settings));
                 let kek = Kek::new(

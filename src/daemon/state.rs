@@ -82,13 +82,15 @@ impl StoredState {
         Self { format: FORMAT_VERSION, machine, keks: Vec::new() }
     }
 
-    /// Returns the entry for `kek`, or an empty entry if `kek` has not been recorded. An entry
-    /// matches only if it has the same `epoch` setting as `kek`, because the operator changes the
-    /// epoch to accept a replaced Transit key.
+    /// Returns the entry for `kek`, or an empty entry if `kek` has not been recorded. The history
+    /// applies only under the same `epoch` setting, because the operator changes the epoch to
+    /// accept a replaced Transit key.
     pub(super) fn entry(&self, kek: &KekSettings) -> StoredKek {
-        let matches_kek =
-            |entry: &&StoredKek| entry.name == kek.name.as_str() && entry.epoch == kek.epoch;
-        self.keks.iter().find(matches_kek).cloned().unwrap_or_default()
+        match self.keks.iter().find(|entry| entry.name == kek.name.as_str()) {
+            Some(entry) if entry.epoch == kek.epoch => entry.clone(),
+            Some(entry) => entry.for_new_epoch(),
+            None => StoredKek::default(),
+        }
     }
 
     /// Updates the entries from the running KEKs. To avoid needless writes, an entry's

@@ -212,7 +212,7 @@ impl Kek {
             name: self.name().to_string(),
             epoch: self.settings.epoch.clone(),
             record: state.history.to_record(),
-            sealed_keys: state.local_keys.to_stored(state.history.record.active),
+            sealed_keys: self.records_with_key_ids(&state),
         }
     }
 

@@ -125,7 +125,7 @@ pub(super) enum Verdict {
 }
 
 /// A local key's entry in the state file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKey {
     pub(super) version: Option<KeyVersion>,
     /// The number of the Transit key version, if `version` is `None`.
@@ -136,6 +136,13 @@ pub struct StoredKey {
     /// The reason that the local key was erased, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     erased: Option<String>,
+    /// The key_id under the settings with which the record was sealed. Objects in etcd have this
+    /// one, even if a later change of the settings has changed the KEK's key_ids.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) key_id: Option<String>,
+    /// Whether the KEK's `epoch` setting has changed since the record was sealed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_from_other_epoch: bool,
 }
 
 /// The plaintext of [`StoredKey::sealed`].
@@ -220,7 +227,7 @@ impl LocalKeys {
                     version: entry.version,
                     number,
                     sealed,
-                    erased: None,
+                    ..StoredKey::default()
                 });
             }
         }
@@ -310,7 +317,13 @@ impl LocalKeys {
 
     /// Returns the sealed records that are kept only because each may be the last copy of its key.
     pub(super) fn unused_records(&self) -> impl Iterator<Item = &StoredKey> {
-        self.missing.iter().filter(|missing| self.protection.is_none() || missing.version.is_none())
+        self.missing.iter().filter(|missing| {
+            self.protection.is_none() || missing.version.is_none() || missing.is_from_other_epoch
+        })
+    }
+
+    pub(super) fn missing(&self) -> &[StoredKey] {
+        &self.missing
     }
 
     pub(super) fn remove_records(&mut self, records: &[StoredKey]) {
@@ -483,13 +496,21 @@ impl LocalKeys {
             if entry.version.is_some() {
                 let placeholder = StoredKey {
                     version: entry.version,
-                    number: None,
-                    sealed: None,
                     erased: Some(reason),
+                    ..StoredKey::default()
                 };
                 self.missing.push(placeholder);
             }
         }
+    }
+}
+
+// === impl StoredKey ===
+
+impl StoredKey {
+    /// Returns the copy that a KEK with a new epoch keeps, or `None` for a mere placeholder.
+    pub(super) fn for_new_epoch(&self) -> Option<Self> {
+        self.sealed.is_some().then(|| Self { is_from_other_epoch: true, ..self.clone() })
     }
 }
 

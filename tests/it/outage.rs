@@ -338,6 +338,50 @@ async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Res
     Ok(())
 }
 
+#[tokio::test]
+async fn a_new_epoch_keeps_the_last_copy_of_a_key() -> lab::Result {
+    let directory = tempfile::tempdir()?;
+    let mut it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    // A version is identified by its number and the second in which it was created.
+    let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let created = second();
+    lab::eventually("the next second", WAIT_TIMEOUT, || async {
+        Ok((second() > created).then_some(()))
+    })
+    .await?;
+    it.bao.admin().delete_key(KEY).await?;
+    it.bao.admin().create_key(KEY).await?;
+
+    let new_epoch = it.config.clone().with("keyNames", json!([{ "name": KEY, "epoch": "2" }]));
+    let line = it.daemon.reload(&new_epoch, "Reload").await?;
+    assert!(line.contains(RELOAD_FAILED) && line.contains(&it.made.key_id), "{line}");
+
+    let advice = format!("add {} to `retired`", it.made.key_id);
+    assert_eq!(it.daemon.stop().await?, 0);
+    it.daemon = Daemon::start(DAEMON, &new_epoch).await?;
+    it.reported(&advice).await?;
+    assert_eq!(it.daemon.stop().await?, 0);
+
+    it.daemon = Daemon::start(DAEMON, &new_epoch).await?;
+    it.reported(&advice).await?;
+    it.daemon.reload(&it.config, RELOAD_SUCCEEDED).await?;
+    assert_eq!(it.decrypt().await?, SEED);
+    Ok(())
+}
+
+/// As during the recovery of a key version from an old snapshot.
+#[tokio::test]
+async fn a_new_epoch_can_select_another_key_while_vault_has_the_first() -> lab::Result {
+    let bao = DevNode::start().await?;
+    bao.create_keys(&[KEY, "recovered"]).await?;
+    let (config, _) = protect(bao.admin(), bao.config(&[KEY]).await?, "1h").await?;
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
+
+    let key_names = json!([{ "name": KEY, "transitKey": "recovered", "epoch": "recovery" }]);
+    daemon.reload(config.with("keyNames", key_names), RELOAD_SUCCEEDED).await.map(drop)
+}
+
 /// An attacker puts back an old state file, and edits it so that the daemon can never verify that
 /// Vault has the same key.
 #[tokio::test]

@@ -8,11 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use tokio::time::sleep;
 
 use super::{
-    Kek, RETRY_DELAY, SELF_TEST_TIMEOUT, State, has_time_to_retry, record_associated_data,
+    Kek, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, has_time_to_retry,
+    record_associated_data,
 };
 use crate::clock::{Deadline, UnixSeconds};
 use crate::keyring::local_key::LocalKey;
@@ -49,11 +50,6 @@ impl Kek {
         retired: &[String],
         deadline: Deadline,
     ) -> Result<(), LastCopyError> {
-        // With a new epoch, the operator accepts the loss of every version of the old key.
-        if next.settings.epoch != self.settings.epoch {
-            return Ok(());
-        }
-
         let next_associated_data = record_associated_data(&next.settings);
         let entries = self.state.lock().local_keys.discarded_by(protection, &next_associated_data);
         let checks = entries.iter().map(|entry| async move {
@@ -62,7 +58,12 @@ impl Kek {
             if self.is_local_key_retired(version, retired) {
                 return None;
             }
-            let error = next.fetch_local_key(entry, deadline).await.err()?;
+            let mut fetches = vec![Box::pin(next.fetch_local_key(entry, deadline))];
+            // A new epoch may deliberately select another Transit key, while this one is intact.
+            if next.settings.epoch != self.settings.epoch {
+                fetches.push(Box::pin(self.fetch_local_key(entry, deadline)));
+            }
+            let error = select_ok(fetches).await.err()?;
             Some((self.local_key_id(version), error))
         });
 
@@ -72,6 +73,14 @@ impl Kek {
             Some(source) => Err(LastCopyError { key_ids, source }),
             None => Ok(()),
         }
+    }
+
+    /// Returns `next`, the state of a KEK with a new epoch, with only those sealed records that
+    /// this KEK could not open. [`Self::check_no_local_key_is_lost`] covers the others.
+    pub fn pass_on_records(&self, next: StoredKek) -> StoredKek {
+        let state = self.state.lock();
+        let records = state.local_keys.missing().iter().filter_map(StoredKey::for_new_epoch);
+        StoredKek { sealed_keys: records.collect(), ..next }
     }
 
     /// Asks Vault to decrypt the local key in `entry`. Retries until Vault gives a conclusive
@@ -117,6 +126,19 @@ impl Kek {
 // === impl Kek: restarts ===
 
 impl Kek {
+    /// Returns the entries for the state file.
+    pub(super) fn records_with_key_ids(&self, state: &State) -> Vec<StoredKey> {
+        let mut records = state.local_keys.to_stored(state.history.record.active);
+        for record in &mut records {
+            record.key_id = Some(self.record_key_id(state, record));
+        }
+        records
+    }
+
+    fn record_key_id(&self, state: &State, record: &StoredKey) -> String {
+        record.key_id.clone().unwrap_or_else(|| self.local_key_id(state.version_of(record)))
+    }
+
     /// Removes the unused sealed records whose versions are retired, or still exist in Vault.
     /// `is_metadata_current` is whether a trusted Vault node has just listed the versions.
     pub(super) fn release_unused_records(&self, state: &mut State, is_metadata_current: bool) {
@@ -127,32 +149,47 @@ impl Kek {
             let is_listed =
                 key.is_some_and(|key| key.versions.get(&version.number) == Some(&version.created));
             // After a loss, a number alone does not identify a version, because Vault reuses it.
-            let is_identified = record.version.is_some() || history.record.fault.is_none();
-            (is_listed && is_identified) || self.is_local_key_retired(version, &state.retired)
+            let is_identified = record.version.is_some()
+                || (history.record.fault.is_none() && !record.is_from_other_epoch);
+            let is_retired = state.retired.contains(&self.record_key_id(state, record))
+                || (!record.is_from_other_epoch
+                    && self.is_local_key_retired(version, &state.retired));
+            (is_listed && is_identified) || is_retired
         };
         let released: Vec<_> =
             state.local_keys.unused_records().filter(is_released).cloned().collect();
         state.local_keys.remove_records(&released);
     }
 
-    /// Returns a warning if sealed records remain although outage protection is disabled.
+    /// Returns a warning if sealed records remain that this configuration cannot use.
     pub(super) fn unused_records_finding(&self, state: &State) -> Option<Finding> {
         let records = state.local_keys.unused_records();
         let key_ids: BTreeSet<_> =
-            records.map(|record| self.local_key_id(state.version_of(record))).collect();
+            records.map(|record| self.record_key_id(state, record)).collect();
         // The first metadata fetch normally releases all records.
         if key_ids.is_empty() || self.refresh_progress.borrow().finished == 0 {
             return None;
         }
 
+        let switch = if state.local_keys.protection.is_some() { "on" } else { "off" };
         let text = format!(
-            "turned off, but state.json contains local keys that Vault may not be able to supply \
-             again. The daemon keeps them without using them. To decrypt with them, restore the \
-             `outage` setting and reload the daemon. If no object or backup needs them, add {} to \
-             `retired`",
+            "turned {switch}, but state.json contains local keys that Vault may not be able to \
+             supply again. The daemon keeps them without using them. To decrypt with them, undo \
+             the change to `outage` or `keyNames`, and reload the daemon. If no object or backup \
+             needs them, add {} to `retired`",
             Vec::from_iter(key_ids).join(", ")
         );
         Some(Finding::new(format!("outage protection {}", self.name()), Level::Warning, text))
+    }
+}
+
+// === impl StoredKek ===
+
+impl StoredKek {
+    /// Returns what a restart with a new epoch keeps: the sealed records, but not the history.
+    pub fn for_new_epoch(&self) -> Self {
+        let records = self.sealed_keys.iter().filter_map(StoredKey::for_new_epoch);
+        Self { sealed_keys: records.collect(), ..Self::default() }
     }
 }
 

@@ -263,6 +263,12 @@ impl Kek {
 
         self.update_outage_metrics(&state, seal_key, lifetime);
         let (level, text) = self.describe_protection(&state, seal_key, active, lifetime);
+        if level == Level::Ok
+            && state.local_keys.unused_records().any(|record| record.is_from_other_epoch)
+            && let Some(warning) = self.unused_records_finding(&state)
+        {
+            return Some(warning);
+        }
         Some(Finding::new(format!("outage protection {}", self.name()), level, text))
     }
 

@@ -57,10 +57,7 @@ async fn a_lost_key_does_not_block_other_reloads() {
     let harness = start_protected().await;
     harness.fake_vault(0).key = None;
     let raise_max_age: Change = |settings| settings.outage.as_mut().unwrap().max_age *= 2;
-    let new_epoch: Change =
-        |settings| Arc::make_mut(&mut settings.keks[0]).epoch = Some("2".into());
     assert!(accepts_reload(&harness, raise_max_age, &[]).await);
-    assert!(accepts_reload(&harness, new_epoch, &[]).await);
 }
 
 #[tokio::test(start_paused = true)]
