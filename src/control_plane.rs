@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use self::daemon::DaemonError;
+use self::discovery::Api;
 use self::expected::ExpectationError;
 use self::kubeconfig::KubeconfigError;
 use self::kubernetes::{ApiError, Kubernetes};
@@ -125,6 +126,17 @@ impl Clients {
         let kubeconfig = location.kubeconfig.as_deref();
         let kubernetes = Kubernetes::try_new(kubeconfig, node.apiserver_address())?;
         Ok(Self { kubernetes, etcd: location.etcd.client(node)? })
+    }
+
+    /// Whether the scanned etcd cluster stores the resource. This is tested by listing the resource
+    /// through kube-apiserver. The `resourceVersion` of the response is the revision of the etcd
+    /// cluster that served it. If that is the scanned etcd cluster, the value lies between the
+    /// revisions that etcd reports before and after the request.
+    pub(crate) async fn is_stored_here(&self, api: &Api) -> Result<bool, Error> {
+        let mut etcd = self.etcd.clone();
+        let before = etcd.header().await?.revision;
+        let listed = self.kubernetes.try_each(async |client| client.revision(api).await).await?;
+        Ok((before..=etcd.header().await?.revision).contains(&listed))
     }
 }
 

@@ -144,10 +144,10 @@ impl Run<'_> {
         };
 
         if !file.references_daemon(&node.socket) {
-            return Ok(self.check_for_unreadable_objects(node, &file).await?);
+            return Ok(self.skip_if_readable(node, &file, SkipReason::NotEnabled).await?);
         }
         if uses_only_kms_v1(&file, node) {
-            return Ok(Outcome::Skipped(SkipReason::KmsV1));
+            return Ok(self.skip_if_readable(node, &file, SkipReason::KmsV1).await?);
         }
         self.mark_scans_expected();
 
@@ -174,7 +174,7 @@ impl Run<'_> {
         // Neither drift nor an unknown fact may cost the objects whose key is lost.
         let has_tried_rescue = match &result {
             Ok(outcome) => matches!(outcome, Outcome::Finished { .. }),
-            Err(error) => error.is_disagreement(),
+            Err(error) => error.needs_attention(),
         };
         if !has_tried_rescue {
             self.rescue(node).await;
@@ -183,17 +183,22 @@ impl Run<'_> {
     }
 
     /// Runs [`Engine::rescue`], and reports its error.
-    async fn rescue(&self, node: &Node) {
+    async fn rescue(&mut self, node: &Node) {
         let Options { settings, location, resources, limits, .. } = self.options;
         let engine = Engine { node, settings, limits, progress: self.progress };
         let attempt = async {
             let job = Job { resources, ..Job::default() };
             engine.rescue(&mut Clients::try_new(location, node)?, &job).await
         };
-        if let Err(error) = Box::pin(attempt).await {
-            self.progress.report(format_args!(
+        match Box::pin(attempt).await {
+            Ok(()) => self.report.is_etcd_full = false,
+            Err(error @ engine::Error::NoRoomForRescue) => {
+                self.report.is_etcd_full = true;
+                self.progress.report(error);
+            }
+            Err(error) => self.progress.report(format_args!(
                 "Warning: cannot check whether objects need a lost key: {error}"
-            ));
+            )),
         }
     }
 
@@ -239,22 +244,23 @@ impl Run<'_> {
         Ok(Outcome::Finished { drift, result: Box::new(result) })
     }
 
-    /// Checks for objects that were left unreadable because the EncryptionConfiguration no longer
-    /// references the daemon. This only applies if an earlier run has left a report.
-    async fn check_for_unreadable_objects(
+    /// Skips the run, unless objects were left unreadable because the EncryptionConfiguration has
+    /// lost the daemon's KMS v2 provider. That is only checked if an earlier run has left a report.
+    async fn skip_if_readable(
         &self,
         node: &Node,
         file: &ConfigFile,
+        reason: SkipReason,
     ) -> Result<Outcome, control_plane::Error> {
         if self.report.expected_since.is_none() {
-            return Ok(Outcome::Skipped(SkipReason::NotEnabled));
+            return Ok(Outcome::Skipped(reason));
         }
         let mut etcd = self.options.location.etcd.client(node)?;
         let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
         let (objects, _) = scan::scan(&mut etcd, &empty_inventory).await?;
         let drift = ClusterFacts::default().check(node, file, Some(&objects));
         if drift.found.is_empty() {
-            return Ok(Outcome::Skipped(SkipReason::NotEnabled));
+            return Ok(Outcome::Skipped(reason));
         }
 
         // The path of the EncryptionConfiguration comes from kube-apiserver's flags, which may be
@@ -281,7 +287,7 @@ impl Run<'_> {
     /// Waits for a pending version of the primary KEK to become active, which happens
     /// `rotation.activationDelay` after a rotation. Returns immediately if the remaining delay
     /// exceeds [`Limits::wait`]. Objects whose key is lost are rescued in the meantime.
-    async fn wait_for_rotation(&self, node: &Node) {
+    async fn wait_for_rotation(&mut self, node: &Node) {
         let status = daemon::status(self.options.settings).await;
         let primary_kek = status.and_then(|status| status.keks.into_iter().next());
         let Some(next) = primary_kek.and_then(|kek| kek.next_version) else { return };
@@ -307,6 +313,7 @@ impl Run<'_> {
             Ok(Outcome::Blocked(drift)) => drift.record(report, now),
             Ok(Outcome::Finished { result, drift }) => {
                 drift.record(report, now);
+                report.is_etcd_full = result.is_etcd_full;
                 let mut scan = result.completed_scan(now);
                 if result.scope != Scope::Everything {
                     // For resources that this scan skipped, carry over the previous result.
@@ -325,6 +332,7 @@ impl Run<'_> {
                     report.baseline = next_baseline(result, previous_baseline, now);
                 }
             }
+            Err(engine::Error::NoRoomForRescue) => report.is_etcd_full = true,
             Err(error) => report.error = Some(error.to_string()),
         }
         self.save_report();

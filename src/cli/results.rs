@@ -40,7 +40,7 @@ pub(super) fn verdict_exit_code(verdict: Verdict) -> ExitCode {
 }
 
 pub(super) fn error_exit_code(error: &engine::Error) -> ExitCode {
-    if error.is_disagreement() { ExitCode::from(EXIT_NEEDS_ATTENTION) } else { ExitCode::FAILURE }
+    if error.needs_attention() { ExitCode::from(EXIT_NEEDS_ATTENTION) } else { ExitCode::FAILURE }
 }
 
 pub(super) fn drift_exit_code(drift: &DriftCheck) -> ExitCode {

@@ -16,7 +16,7 @@ use crate::config::settings::Settings;
 use crate::control_plane::apiservers::ApiServers;
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
 use crate::control_plane::dek_verification::{self, Verdict, Verification};
-use crate::control_plane::discovery::{Api, Discovery, UnknownResource};
+use crate::control_plane::discovery::{Discovery, UnknownResource};
 use crate::control_plane::expected::{ExpectationError, Expected};
 use crate::control_plane::inventory::{Inventory, Kek};
 use crate::control_plane::kubernetes::ApiError;
@@ -118,8 +118,6 @@ pub(crate) struct Outcome {
     pub(crate) failures: BTreeMap<String, Failure>,
     /// Whether re-encryption stopped because etcd had no room.
     pub(crate) is_etcd_full: bool,
-    /// Whether Events are in a separate etcd cluster, and therefore missing from [`Self::objects`].
-    pub(crate) are_events_elsewhere: bool,
     /// What could not be checked, each with the reason.
     pub(crate) untested: Vec<String>,
     /// Whether the run encrypted objects that were stored unencrypted.
@@ -160,6 +158,8 @@ pub(crate) enum Error {
          key: {0}. Run `vault-kms-proxy status`"
     )]
     UnverifiedKey(String),
+    #[error("{ETCD_FULL_MESSAGE}")]
+    NoRoomForRescue,
 }
 
 /// What this node's EncryptionConfiguration and daemon currently require.
@@ -321,7 +321,6 @@ impl<'a> Run<'a> {
                 problems: observation.problems,
                 failures: pass.failures,
                 is_etcd_full: pass.is_etcd_full,
-                are_events_elsewhere: self.are_events_elsewhere,
                 untested,
                 found_unencrypted,
                 stopped_nodes: stopped.map(|absent| absent.name).collect(),
@@ -390,6 +389,11 @@ impl<'a> Run<'a> {
 
     /// See [`Engine::rescue`].
     async fn rescue(&mut self) -> Result<(), Error> {
+        // A neighbor's objects would all appear to be lost. If the check fails, continue.
+        if matches!(self.is_own_prefix().await, Ok(false)) {
+            return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone()));
+        }
+
         let Engine { limits, progress, .. } = self.engine;
         let start = Instant::now();
         loop {
@@ -416,11 +420,8 @@ impl<'a> Run<'a> {
             for (key, failure) in &pass.failures {
                 progress.report(format_args!("{key}: {failure}"));
             }
-            if pass.is_etcd_full {
-                progress.report(ETCD_FULL_MESSAGE);
-            }
             progress.report(LOST_KEY_ADVICE);
-            return Ok(());
+            return if pass.is_etcd_full { Err(Error::NoRoomForRescue) } else { Ok(()) };
         }
     }
 
@@ -519,7 +520,8 @@ impl<'a> Run<'a> {
         let apis = self.discovery.apis.iter();
         let included =
             apis.filter(|api| api.stored_names.iter().any(|name| expected.includes(name)));
-        let checks = included.map(async |api| (api.name.clone(), self.is_stored_here(api).await));
+        let checks =
+            included.map(async |api| (api.name.clone(), self.clients.is_stored_here(api).await));
         let results: Vec<_> = stream::iter(checks).buffered(CONCURRENCY as usize).collect().await;
         let mut missing_resources = Vec::new();
         let mut untested = Vec::new();
@@ -568,18 +570,6 @@ impl<'a> Run<'a> {
             (before.mod_revision..=after.mod_revision).contains(&served)
         }))
     }
-
-    /// Whether the scanned etcd cluster stores the resource. This is tested by listing the resource
-    /// through kube-apiserver. The `resourceVersion` of the response is the revision of the etcd
-    /// cluster that served it. If that is the scanned etcd cluster, the value lies between the
-    /// revisions that etcd reports before and after the request.
-    async fn is_stored_here(&self, api: &Api) -> Result<bool, Error> {
-        let mut etcd = self.clients.etcd.clone();
-        let before = etcd.header().await?.revision;
-        let listed =
-            self.clients.kubernetes.try_each(async |client| client.revision(api).await).await?;
-        Ok((before..=etcd.header().await?.revision).contains(&listed))
-    }
 }
 
 fn join_problems(problems: &[Problem]) -> String {
@@ -609,21 +599,17 @@ impl Outcome {
             category.kek != Kek::None && category.key_id.as_ref() != Some(&self.expected.key_id)
         });
         let all_on_current_key = self.is_complete() && on_old_key.objects == 0;
-        CompletedScan {
-            time,
-            stale_objects: self.stale_objects(),
-            all_on_current_key,
-            is_etcd_full: self.is_etcd_full,
-        }
+        CompletedScan { time, stale_objects: self.stale_objects(), all_on_current_key }
     }
 }
 
 // === impl Error ===
 
 impl Error {
-    /// Whether the kube-apiservers were observed to use different files or keys.
-    pub(crate) fn is_disagreement(&self) -> bool {
-        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_))
+    /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
+    /// engine tries the rescue before it returns such an error.
+    pub(crate) fn needs_attention(&self) -> bool {
+        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue)
     }
 
     /// Builds the error for `problems` that did not clear in time.

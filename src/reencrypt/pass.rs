@@ -11,15 +11,16 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
+use std::ops::RangeBounds;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
-use super::engine::{CONCURRENCY, Engine, Error, POLL_INTERVAL, REPORT_INTERVAL};
+use super::engine::{CONCURRENCY, Engine, Error, LOST_KEY_ADVICE, POLL_INTERVAL, REPORT_INTERVAL};
 use super::permissions::{BackwardMove, Permissions};
-use super::space::{DEFAULT_QUOTA, Reserve, Uncompacted};
+use super::space::{ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
 use crate::control_plane::daemon::{self, DecryptOutcome, Plugin};
 use crate::control_plane::dek_verification::{self, Verdict};
 use crate::control_plane::discovery::Discovery;
@@ -31,10 +32,14 @@ use crate::control_plane::{drift, resource};
 use crate::encryption_config::SECRETS;
 use crate::etcd::{DatabaseSize, Entry, Etcd, EtcdError};
 
-/// After this many failed objects in a row, a pass skips the rest of their resource. If
-/// kube-apiserver denied the writes, it skips only the rest of their namespace, so that the policy
-/// of one namespace cannot keep all later ones on an old key.
+/// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
+/// policy or webhook of one namespace cannot keep all later ones on an old key. After this many
+/// failed namespaces in a row, it skips the rest of the resource.
 const MAX_CONSECUTIVE_FAILURES: u32 = 8;
+
+/// A rescue saves the objects below this size in bytes first, because etcd may have no room for the
+/// others.
+const LARGE_OBJECT: usize = 64 << 10;
 
 /// Re-encrypts objects through the kube-apiservers.
 pub(super) struct Reencrypter<'a> {
@@ -60,14 +65,24 @@ pub(super) struct Pass {
     pub(super) is_etcd_full: bool,
     /// The kube-apiservers to skip for the rest of the pass, as a map from address to failure.
     unusable_servers: BTreeMap<String, Failure>,
-    /// The number of objects of the current resource that have failed since the last success.
-    consecutive_failures: u32,
-    /// Like [`Self::consecutive_failures`], for denied writes, by [`Target::collection`].
-    consecutive_denials: BTreeMap<String, u32>,
-    /// The last sizes that etcd reported, plus the writes since then.
-    estimated_sizes: Vec<DatabaseSize>,
+    /// The number of objects that have failed since the last success, by [`Target::collection`].
+    consecutive_failures: BTreeMap<String, u32>,
+    resource: ResourceState,
+    /// The last sizes that etcd reported.
+    reported_sizes: Vec<DatabaseSize>,
     uncompacted: Uncompacted,
     has_warned_about_quota: bool,
+}
+
+/// The state of a pass within the current resource.
+#[derive(Debug, Default)]
+struct ResourceState {
+    reencrypted: u64,
+    /// The value of [`Self::reencrypted`] in the last progress message.
+    reported: u64,
+    /// The number of namespaces that have failed since the last success. Denied writes do not
+    /// count, because they fail quickly.
+    failed_namespaces: u32,
 }
 
 /// Why an object was not re-encrypted.
@@ -101,6 +116,14 @@ enum Mode {
     Rescue,
 }
 
+/// The categories whose key did not pass a test.
+#[derive(Default)]
+struct OldKeys {
+    lost: BTreeSet<Category>,
+    /// The test was inconclusive.
+    untested: BTreeSet<Category>,
+}
+
 /// An object to re-encrypt.
 struct Target<'a> {
     entry: &'a Entry,
@@ -114,8 +137,11 @@ struct Target<'a> {
 impl Reencrypter<'_> {
     /// Re-encrypts all `stale` objects.
     pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
-        let lost = self.find_lost(stale).await?;
+        let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
         self.reencrypt_categories(&lost, Mode::Rescue).await?;
+        if self.pass.borrow().is_etcd_full {
+            self.engine.progress.report(LOST_KEY_ADVICE);
+        }
 
         let categories = stale.sorted().into_iter().map(|(category, _)| category.clone());
         let readable = categories.filter(|category| !lost.contains(category)).collect();
@@ -123,24 +149,53 @@ impl Reencrypter<'_> {
         Ok(self.pass.into_inner())
     }
 
-    /// Re-encrypts only those `stale` objects whose key is lost.
+    /// Re-encrypts only those `stale` objects whose key is lost or unreachable.
     pub(super) async fn rescue(self, stale: &Inventory) -> Result<Pass, Error> {
-        self.reencrypt_categories(&self.find_lost(stale).await?, Mode::Rescue).await?;
+        let OldKeys { lost, untested } = self.test_old_keys(stale).await?;
+        self.reencrypt_categories(&lost, Mode::Rescue).await?;
+
+        if !untested.is_empty() {
+            let objects = stale.filtered(|category| untested.contains(category));
+            // The key may come back, so the usual precautions apply.
+            self.reencrypt_categories(&self.find_unreachable(&objects).await?, Mode::Routine)
+                .await?;
+        }
         Ok(self.pass.into_inner())
     }
 
-    async fn find_lost(&self, stale: &Inventory) -> Result<BTreeSet<Category>, Error> {
+    async fn test_old_keys(&self, stale: &Inventory) -> Result<OldKeys, Error> {
         let socket = &self.engine.node.socket;
         let own =
             stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
-        let verdicts = dek_verification::test_keys(&own, &Plugin::connect(socket).await?).await;
-        if verdicts.iter().any(|(_, verdict)| *verdict == Verdict::NotTested) {
+        let plugin = Plugin::connect(socket).await?;
+        let mut keys = OldKeys::default();
+        for (category, verdict) in dek_verification::test_keys(&own, &plugin).await {
+            match verdict {
+                Verdict::Decryptable => continue,
+                Verdict::Undecryptable => keys.lost.insert(category.clone()),
+                Verdict::NotTested => keys.untested.insert(category.clone()),
+            };
+        }
+        if !keys.untested.is_empty() {
             self.engine
                 .progress
                 .report("Warning: cannot tell whether Vault still has all old keys");
         }
-        let lost = verdicts.into_iter().filter(|(_, verdict)| *verdict == Verdict::Undecryptable);
-        Ok(lost.map(|(category, _)| category.clone()).collect())
+        Ok(keys)
+    }
+
+    /// Returns the categories whose key remains unusable while the current key works. Such a key
+    /// may be gone for good, along with its policy or its Vault cluster.
+    async fn find_unreachable(&self, objects: &Inventory) -> Result<BTreeSet<Category>, Error> {
+        let plugin = Plugin::connect(&self.engine.node.socket).await?;
+        if !matches!(plugin.test_current_key().await, DecryptOutcome::Decrypted) {
+            return Ok(BTreeSet::new());
+        }
+        // The first test may have coincided with a leader election.
+        let verdicts = dek_verification::test_keys(objects, &plugin).await;
+        let unreachable =
+            verdicts.into_iter().filter(|(_, verdict)| *verdict != Verdict::Decryptable);
+        Ok(unreachable.map(|(category, _)| category.clone()).collect())
     }
 
     async fn reencrypt_categories(
@@ -153,23 +208,33 @@ impl Reencrypter<'_> {
         // Time or space may run out, so begin with Secrets, and end with Events, which expire.
         resources.sort_by_key(|resource| (*resource != SECRETS, *resource == "events"));
         for resource in resources {
-            self.pass.borrow_mut().consecutive_failures = 0;
-            self.reencrypt_resource(resource, categories, mode).await?;
+            self.pass.borrow_mut().resource = ResourceState::default();
+            match mode {
+                Mode::Routine => self.reencrypt_resource(resource, categories, .., mode).await?,
+                Mode::Rescue => {
+                    self.reencrypt_resource(resource, categories, ..LARGE_OBJECT, mode).await?;
+                    self.reencrypt_resource(resource, categories, LARGE_OBJECT.., mode).await?;
+                }
+            }
+            self.report_count(resource);
+            if self.pass.borrow().resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES {
+                self.engine.progress.report(format_args!(
+                    "Stopped re-encrypting {resource} after repeated failures"
+                ));
+            }
         }
         Ok(())
     }
 
-    /// Re-encrypts the objects of `resource` that are in one of the `categories`, one page at a
-    /// time.
+    /// Re-encrypts the objects of `resource` that are in one of the `categories` and have one of the
+    /// `sizes`, one page at a time.
     async fn reencrypt_resource(
         &self,
         resource: &str,
         categories: &BTreeSet<Category>,
+        sizes: impl RangeBounds<usize>,
         mode: Mode,
     ) -> Result<(), Error> {
-        let verb =
-            if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
-        let initial_count = self.pass.borrow().reencrypted;
         let mut last_report = Instant::now();
         let mut etcd = self.etcd.clone();
         let mut pages = Pages::new(&self.directory(resource));
@@ -184,6 +249,9 @@ impl Reencrypter<'_> {
                     if !self.expected.is_stale(&category) {
                         self.pass.borrow_mut().uncompacted.add(entry);
                     }
+                    continue;
+                }
+                if !sizes.contains(&entry.value.len()) {
                     continue;
                 }
                 match self.object_path(entry, &category, mode) {
@@ -202,27 +270,31 @@ impl Reencrypter<'_> {
                 remaining = rest;
             }
 
-            let count = self.pass.borrow().reencrypted - initial_count;
-            if count > 0
-                && (!page.more || self.must_stop() || last_report.elapsed() >= REPORT_INTERVAL)
-            {
+            if last_report.elapsed() >= REPORT_INTERVAL {
                 last_report = Instant::now();
-                self.engine
-                    .progress
-                    .report(format_args!("{verb} {resource}: {}", HumanCount(count)));
+                self.report_count(resource);
             }
-        }
-        if self.pass.borrow().consecutive_failures >= MAX_CONSECUTIVE_FAILURES {
-            self.engine
-                .progress
-                .report(format_args!("Stopped re-encrypting {resource} after repeated failures"));
         }
         Ok(())
     }
 
+    /// Reports how many objects of the current resource were written, if that number has changed.
+    fn report_count(&self, resource: &str) {
+        let state = &mut self.pass.borrow_mut().resource;
+        if state.reported == state.reencrypted {
+            return;
+        }
+        state.reported = state.reencrypted;
+        let verb =
+            if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
+        self.engine
+            .progress
+            .report(format_args!("{verb} {resource}: {}", HumanCount(state.reencrypted)));
+    }
+
     fn must_stop(&self) -> bool {
         let pass = self.pass.borrow();
-        pass.is_etcd_full || pass.consecutive_failures >= MAX_CONSECUTIVE_FAILURES
+        pass.is_etcd_full || pass.resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES
     }
 
     /// Returns the URL path of an object, provided that the object may be rewritten.
@@ -278,13 +350,13 @@ impl Reencrypter<'_> {
                 self.pass.borrow_mut().count_consecutive(target, &result);
             }
             match result {
-                Ok(()) => self.pass.borrow_mut().reencrypted += 1,
+                Ok(()) => self.pass.borrow_mut().count_success(),
                 Err(failure) => self.record_failure(target.entry, failure, mode),
             }
         };
         stream::iter(batch)
             .take_while(|_| ready(!self.must_stop()))
-            .filter(|target| ready(!self.pass.borrow().is_denied(target)))
+            .filter(|target| ready(!self.pass.borrow().is_skipped(target)))
             .for_each_concurrent(CONCURRENCY as usize, &reencrypt)
             .await;
     }
@@ -367,16 +439,9 @@ impl Reencrypter<'_> {
         let start = Instant::now();
         let mut next_report = start;
         loop {
-            let mut databases = self.database_sizes(mode).await?;
+            let databases = self.database_sizes(mode).await?;
             let count = self.count_objects_that_fit(&sizes, reserve, &databases).await?;
             if count > 0 {
-                let written: u64 =
-                    sizes[..count].iter().map(|size| reserve.bytes_written(*size)).sum();
-                for database in &mut databases {
-                    database.file += written;
-                    database.in_use += written;
-                }
-                self.pass.borrow_mut().estimated_sizes = databases;
                 return Ok(count);
             }
             if start.elapsed() >= timeout {
@@ -420,10 +485,7 @@ impl Reencrypter<'_> {
         }
         let mut databases = match self.etcd.database_sizes().await {
             Err(_) if mode == Mode::Rescue => {
-                self.warn_about_quota(
-                    "cannot read the size of etcd's database. Continuing, because a key is lost",
-                );
-                return Ok(self.pass.borrow().estimated_sizes.clone());
+                return Ok(self.estimate_sizes());
             }
             result => result?,
         };
@@ -437,7 +499,25 @@ impl Reencrypter<'_> {
                 ));
             }
         }
+        self.pass.borrow_mut().reported_sizes.clone_from(&databases);
         Ok(databases)
+    }
+
+    /// Stands in for sizes that cannot be read, because that must not stop a rescue.
+    fn estimate_sizes(&self) -> Vec<DatabaseSize> {
+        let mut earlier = self.pass.borrow().reported_sizes.clone();
+        if earlier.is_empty() {
+            let quota = self.engine.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
+            self.warn_about_quota(&format!(
+                "cannot read the size of etcd's database. Continuing because a key is lost, and \
+                 assuming that {ASSUMED_PERCENT_IN_USE}% of {} (--etcd-quota) is in use",
+                HumanBytes(quota)
+            ));
+            let in_use = quota / 100 * ASSUMED_PERCENT_IN_USE;
+            earlier.push(DatabaseSize { file: in_use, in_use, quota: Some(quota) });
+        }
+        let uncompacted = &self.pass.borrow().uncompacted;
+        earlier.into_iter().map(|database| uncompacted.added_to(database)).collect()
     }
 
     fn warn_about_quota(&self, warning: &str) {
@@ -450,24 +530,27 @@ impl Reencrypter<'_> {
 // === impl Pass ===
 
 impl Pass {
+    fn count_success(&mut self) {
+        self.reencrypted += 1;
+        self.resource.reencrypted += 1;
+    }
+
     /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies.
     fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) {
-        match result {
-            Ok(()) => {
-                self.consecutive_failures = 0;
-                self.consecutive_denials.remove(target.collection());
-            }
-            Err(Failure::Rejected { error, .. })
-                if error.status.is_some_and(|status| status.is_client_error()) =>
-            {
-                *self.consecutive_denials.entry(target.collection().to_owned()).or_default() += 1;
-            }
-            Err(_) => self.consecutive_failures += 1,
+        let Err(failure) = result else {
+            self.resource.failed_namespaces = 0;
+            self.consecutive_failures.remove(target.collection());
+            return;
+        };
+        let failures = self.consecutive_failures.entry(target.collection().to_owned()).or_default();
+        *failures += 1;
+        if *failures == 1 && !failure.is_denial() {
+            self.resource.failed_namespaces += 1;
         }
     }
 
-    fn is_denied(&self, target: &Target<'_>) -> bool {
-        self.consecutive_denials.get(target.collection()) >= Some(&MAX_CONSECUTIVE_FAILURES)
+    fn is_skipped(&self, target: &Target<'_>) -> bool {
+        self.consecutive_failures.get(target.collection()) >= Some(&MAX_CONSECUTIVE_FAILURES)
     }
 }
 
@@ -481,6 +564,13 @@ impl Target<'_> {
 }
 
 // === impl Failure ===
+
+impl Failure {
+    fn is_denial(&self) -> bool {
+        let Self::Rejected { error, .. } = self else { return false };
+        error.status.is_some_and(|status| status.is_client_error())
+    }
+}
 
 impl From<EtcdError> for Failure {
     fn from(error: EtcdError) -> Self {

@@ -15,6 +15,9 @@ use crate::etcd::{DatabaseSize, Entry, Etcd, EtcdError, Revision};
 /// The default of etcd's `--quota-backend-bytes`.
 pub(super) const DEFAULT_QUOTA: u64 = 2 << 30;
 
+/// The share of the quota that a rescue assumes to be in use if etcd has never reported its size.
+pub(super) const ASSUMED_PERCENT_IN_USE: u64 = 75;
+
 /// An allowance for the key and the metadata of a revision, in bytes.
 const REVISION_OVERHEAD: u64 = 512;
 
@@ -50,6 +53,13 @@ impl Uncompacted {
         self.0.insert(entry.mod_revision, entry.value.len() as u64);
     }
 
+    /// Estimates the size of a database from an `earlier` size, as if a rescue had written all
+    /// these objects since then.
+    pub(super) fn added_to(&self, earlier: DatabaseSize) -> DatabaseSize {
+        let written: u64 = self.0.values().map(|size| Reserve::RESCUE.bytes_written(*size)).sum();
+        DatabaseSize { file: earlier.file + written, in_use: earlier.in_use + written, ..earlier }
+    }
+
     /// Removes the objects whose previous revision is gone. etcd does not report how far it has
     /// compacted, so this is a binary search.
     pub(super) async fn remove_compacted(&mut self, etcd: &mut Etcd) -> Result<(), EtcdError> {
@@ -79,7 +89,7 @@ impl Reserve {
         Self { unused_percent: 5, growth_percent: 1, writes_per_object: 2, copies_per_object: 6 };
 
     /// The number of bytes that re-encrypting an object of this size adds to the database.
-    pub(super) fn bytes_written(self, size: u64) -> u64 {
+    fn bytes_written(self, size: u64) -> u64 {
         self.writes_per_object * (size + REVISION_OVERHEAD)
     }
 

@@ -298,7 +298,7 @@ impl<'a> Rollout<'a> {
         unchanged_since: Instant,
         last_step_at: Instant,
     ) -> bool {
-        if matches!(blocker, Blocker::ProviderInUse(_) | Blocker::EventsNotScanned) {
+        if matches!(blocker, Blocker::ProviderInUse(_) | Blocker::NotScanned(_)) {
             return true; // waiting would only repeat the re-encryption
         }
         let wait = self.options.limits.wait;
@@ -396,7 +396,7 @@ impl<'a> Rollout<'a> {
         let proposed_step = view.next_step();
         let mut conditions = self.gather_conditions(&proposed_step).await;
         conditions.other_lease_holder = lease_holder.filter(|_| !holds_lease);
-        conditions.removal_blocker = self.check_removal(&proposed_step)?;
+        conditions.removal_blocker = Box::pin(self.check_removal(&proposed_step)).await?;
         let blocker = guards::find_blocker(&proposed_step, &view, &conditions);
         let step = blocker.map_or(proposed_step, Step::Blocked);
 
@@ -413,7 +413,7 @@ impl<'a> Rollout<'a> {
 
     /// If `step` removes a provider, checks that the next file can still read every
     /// object. This covers all of etcd, whichever resources were re-encrypted.
-    fn check_removal(&self, step: &Step) -> Result<Option<Blocker>, Error> {
+    async fn check_removal(&self, step: &Step) -> Result<Option<Blocker>, Error> {
         let next_text = match *step {
             Step::AdvanceTo(stage) if stage > WRITE_STAGE => self.plan.text_at(stage),
             Step::RemoveTemporaryIdentity => {
@@ -430,9 +430,18 @@ impl<'a> Rollout<'a> {
         if !unreadable.is_empty() {
             return Ok(Some(Blocker::ProviderInUse(unreadable)));
         }
-        let affects_events = current.entry("events") != next.entry("events");
-        Ok((affects_events && scan.result.are_events_elsewhere)
-            .then_some(Blocker::EventsNotScanned))
+
+        // The scan has missed any resource that `--etcd-servers-overrides` stores elsewhere.
+        let mut elsewhere = Vec::new();
+        for api in self.clients.kubernetes.discover().await?.apis {
+            // The second API for Events uses the storage of the first.
+            let is_affected = api.name != "events.events.k8s.io"
+                && current.entry(&api.name) != next.entry(&api.name);
+            if is_affected && !self.clients.is_stored_here(&api).await? {
+                elsewhere.push(api.name);
+            }
+        }
+        Ok((!elsewhere.is_empty()).then_some(Blocker::NotScanned(elsewhere)))
     }
 
     /// Gathers the facts that the guards need to check `step`.
@@ -658,7 +667,10 @@ impl<'a> Rollout<'a> {
             let now = node_time();
             report = ScanReport { baseline: None, ..ScanReport::read(state_dir) };
             drift.record(&mut report, now);
-            report.last_scan = result.map(|result| result.completed_scan(now)).or(report.last_scan);
+            if let Some(result) = result {
+                report.last_scan = Some(result.completed_scan(now));
+                report.is_etcd_full = result.is_etcd_full;
+            }
         }
 
         if let Err(error) = report.write(state_dir) {

@@ -98,8 +98,8 @@ pub(crate) enum Blocker {
     Undecryptable,
     /// The next file would remove a provider that these objects need, or might need.
     ProviderInUse(Vec<Unreadable>),
-    /// The next file would remove a provider of Events, which are in an etcd that was not scanned.
-    EventsNotScanned,
+    /// The next file would remove a provider of these resources, which are in another etcd cluster.
+    NotScanned(Vec<String>),
     /// The local kube-apiserver lacks the encryption flags, and this command cannot add them.
     NoFlags,
     /// The running kube-apiserver was not started from kubeadm's manifest.
@@ -266,7 +266,7 @@ impl Blocker {
                 | Self::FileNotInUse
                 | Self::Undecryptable
                 | Self::ProviderInUse(_)
-                | Self::EventsNotScanned
+                | Self::NotScanned(_)
                 | Self::NoFlags
                 | Self::NotFromManifest
                 | Self::SocketNotMounted
@@ -315,11 +315,13 @@ impl fmt::Display for Blocker {
                  etcd",
                 objects.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
             ),
-            Self::EventsNotScanned => write!(
+            Self::NotScanned(resources) => write!(
                 f,
-                "no provider was removed, because the Events in the separate etcd cluster may \
-                 still need it. When they have expired (--event-ttl, one hour by default), \
-                 generate the next file with --print, and install it on every node"
+                "no provider was removed, because objects in a separate etcd cluster may still \
+                 need it: {}. Write them again with kubectl, or wait until Events have expired \
+                 (--event-ttl, one hour by default). Then generate the next file with --print, and \
+                 install it on every node",
+                resources.join(", ")
             ),
             Self::FileNotInUse => write!(
                 f,

@@ -37,7 +37,7 @@ pub(crate) const SUBJECT: &str = "encryption";
 /// leaves room for one failed hourly run, or for a run that is still in progress.
 const SCAN_OVERDUE_AFTER: Duration = Duration::from_secs(2 * 3_600);
 
-/// The explanation of [`CompletedScan::is_etcd_full`].
+/// The explanation of [`ScanReport::is_etcd_full`].
 pub(crate) const ETCD_FULL_MESSAGE: &str = "Re-encryption stopped because etcd is close to its \
     quota. Run `etcdctl defrag` on one member at a time. If that does not help, check that \
     etcd is being compacted, and delete unused objects or raise etcd's --quota-backend-bytes.";
@@ -55,6 +55,8 @@ pub(crate) struct ScanReport {
     pub(crate) drift: Vec<ReportedDrift>,
     /// Why the last run failed.
     pub(crate) error: Option<String>,
+    /// Whether the last re-encryption stopped because etcd had no room.
+    pub(crate) is_etcd_full: bool,
     /// The most recent scan that completed.
     pub(crate) last_scan: Option<CompletedScan>,
     /// Allows the next run to skip the full scan. Set only if the last scan was clean.
@@ -72,9 +74,6 @@ pub(crate) struct CompletedScan {
     /// Whether every object encrypted by the daemon uses the current key. Resources that the run
     /// could not re-encrypt are also taken into account.
     pub(crate) all_on_current_key: bool,
-    /// Whether re-encryption stopped because etcd had no room.
-    #[serde(default)]
-    pub(crate) is_etcd_full: bool,
 }
 
 /// The conditions under which a full scan was clean. As long as they still hold, the next run scans
@@ -191,7 +190,7 @@ impl ScanReport {
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
         let mut sentences: Vec<_> =
             self.current_drift(now).into_iter().map(|drift| drift.message).collect();
-        if self.last_scan.is_some_and(|scan| scan.is_etcd_full) {
+        if self.is_etcd_full {
             sentences.push(ETCD_FULL_MESSAGE.to_owned());
         }
         let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
@@ -226,7 +225,9 @@ impl ScanReport {
         let scan = self.last_scan;
         set(Metric::ScanTime, scan.map_or(f64::NAN, |scan| scan.time.0 as f64), &[]);
         set(Metric::StaleObjects, scan.map_or(f64::NAN, |scan| scan.stale_objects as f64), &[]);
-        set(Metric::EtcdFull, scan.map_or(f64::NAN, |scan| f64::from(scan.is_etcd_full)), &[]);
+        // A rescue can run out of room before any scan has completed.
+        let is_known = scan.is_some() || self.is_etcd_full;
+        set(Metric::EtcdFull, if is_known { f64::from(self.is_etcd_full) } else { f64::NAN }, &[]);
 
         let current_drift = self.current_drift(now);
         for kind in DriftKind::iter() {
@@ -325,12 +326,7 @@ mod tests {
         let failed = ScanReport { error: Some("etcd is down".into()), ..running };
         assert!(failed.current_drift(started)[0].message.contains("etcd is down"));
 
-        let scan = CompletedScan {
-            time: started,
-            stale_objects: 0,
-            all_on_current_key: true,
-            is_etcd_full: false,
-        };
+        let scan = CompletedScan { time: started, stale_objects: 0, all_on_current_key: true };
         let scanned = ScanReport { last_scan: Some(scan), ..failed };
         assert_eq!(scanned.finding(started), None);
         assert!(

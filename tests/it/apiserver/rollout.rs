@@ -282,7 +282,7 @@ async fn resources_can_be_added_with_events_in_a_separate_etcd() -> lab::Result 
         let removal = "enable --apply --remove-identity";
         let ((code, text), _) = tokio::try_join!(run(&bed, 0, removal), run(&bed, 1, removal))?;
         assert!(
-            code == 2 && text.contains("no provider was removed, because the Events"),
+            code == 2 && text.contains("in a separate etcd cluster may still need it: events."),
             "{text}"
         );
         Ok(())

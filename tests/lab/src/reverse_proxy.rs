@@ -30,6 +30,7 @@ impl ReverseProxy {
             let config = format!(
                 "daemon off;
                  master_process off;
+                 user root; # In a user namespace, no other user can own the temporary paths.
                  pid nginx.pid;
                  events {{}}
                  http {{

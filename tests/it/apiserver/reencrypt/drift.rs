@@ -91,6 +91,9 @@ async fn the_timer_reports_drift_only_where_it_can_scan() -> lab::Result {
         different_files_are_reported(&bed).await?;
         a_replaced_file_is_reported(&bed).await?;
 
+        bed.configure("secrets: V1, V2, PLAIN").await?;
+        bed.etcd.client().delete("/registry/secrets/default/plain").await?;
+        bed.reencrypt_objects(OBJECTS).await?;
         bed.configure("secrets: V1, PLAIN").await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert!(code == 3 && text.contains("KMS v1"), "{text}");
@@ -148,7 +151,11 @@ async fn different_files_are_reported(bed: &Testbed) -> lab::Result {
 }
 
 async fn a_replaced_file_is_reported(bed: &Testbed) -> lab::Result {
-    bed.configure("secrets: PLAIN").await?;
-    assert_eq!(run(&mut reencrypt(bed)).await?.0, 2);
-    expect_reported(bed, &["unreadable_objects"], "keep all other providers").await
+    for entries in ["secrets: PLAIN", "secrets: V1, PLAIN"] {
+        bed.configure(entries).await?;
+        let (code, text) = run(&mut reencrypt(bed)).await?;
+        assert_eq!(code, 2, "{text}");
+        expect_reported(bed, &["unreadable_objects"], "keep all other providers").await?;
+    }
+    Ok(())
 }

@@ -104,7 +104,7 @@ async fn a_lost_version_number_is_used_again(bed: &Testbed) -> lab::Result {
 
 /// Returns `reencrypt` on a node whose kubeadm manifest has lost the encryption flags, or has them.
 /// The daemon's admin address is unknown to it.
-fn reencrypt_on_kubeadm_node(bed: &Testbed, has_flags: bool) -> Command {
+pub(super) fn reencrypt_on_kubeadm_node(bed: &Testbed, has_flags: bool) -> Command {
     let flag = if has_flags { ", --encryption-provider-config=/a" } else { "" };
     let manifest = format!("spec: {{containers: [command: [kube-apiserver{flag}]]}}");
     let script = r#"mount -t tmpfs tmpfs /etc && mkdir -p /etc/kubernetes/manifests &&
@@ -167,6 +167,34 @@ async fn objects_move_to_an_older_version_only_on_request() -> lab::Result {
         assert!(code == 2 && bed.stored().await? == before, "{text}");
         let (code, text) = run(reencrypt(&bed).arg("--allow-older-version")).await?;
         assert!(code == 0 && bed.outdated().await?.len() == before.len(), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+/// A denial does not prove that the key is lost, but the cache has the only readable copy.
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn objects_are_rescued_from_a_key_that_vault_denies() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let mut bed = Testbed::start(DAEMON, 1, &all("V2, PLAIN")).await?;
+        bed.create(OBJECTS).await?;
+        let before = bed.read(OBJECTS).await?;
+
+        bed.bao.admin().create_key("new").await?;
+        let config = bed.bao.config(&["new"]).await?.with("keyNames", json!(["new", "kube"]));
+        bed.daemon.stop().await?;
+        let daemon =
+            Daemon::builder(DAEMON).config(&config).socket(bed.daemon.socket()).start().await?;
+        let _owner_of_the_socket_directory = std::mem::replace(&mut bed.daemon, daemon);
+        bed.daemon.wait_readyz("new:v1:", WAIT_TIMEOUT).await?;
+        bed.kubernetes.reload_encryption_config().await?;
+        assert_unreadable(&bed).await?;
+
+        let has_flags = false;
+        let (code, text) = run(&mut reencrypt_on_kubeadm_node(&bed, has_flags)).await?;
+        assert!(code == 2 && text.contains("Re-encrypted secrets: 10"), "{text}");
+        assert_eq!(bed.read(OBJECTS).await?, before);
         Ok(())
     })
     .await

@@ -56,6 +56,7 @@ async fn the_commands_see_only_their_own_prefix() -> lab::Result {
         // A scan of the neighbor would show that nothing needs this cluster's provider.
         let (code, text) = run(reencrypt(&bed).arg("--etcd-prefix=/other")).await?;
         assert!(code == 1 && text.contains("not those of this Kubernetes cluster"), "{text}");
+        assert!(!text.contains("/other/secrets/"), "the neighbor's Secret is not lost: {text}");
 
         limit_the_role(&bed.etcd).await?;
         rotate(&bed).await?;

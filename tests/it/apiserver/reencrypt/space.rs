@@ -1,22 +1,32 @@
 //! Re-encryption when etcd's quota cannot hold both the old and the new revision of every object.
 
-use lab::{Etcd, EtcdOptions, Testbed, WAIT_TIMEOUT, eventually};
+use lab::{Etcd, EtcdOptions, ReverseProxy, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use super::drift::expect_reported;
+use super::keys::reencrypt_on_kubeadm_node;
 use super::{SECRETS, reencrypt, rotate, run};
 use crate::DAEMON;
 
 const QUOTA: u64 = 56 << 20;
 
+async fn create_secret(bed: &Testbed, name: &str, bytes: usize) -> lab::Result {
+    let secret = json!({ "metadata": { "name": name }, "stringData": { "a": "x".repeat(bytes) } });
+    bed.kubernetes.call(0, "POST", SECRETS, &secret).await.map(drop)
+}
+
+/// Leaves the only readable copy of each Secret in kube-apiserver's cache.
+async fn lose_first_version(bed: &Testbed) -> lab::Result {
+    bed.rotate().await?;
+    bed.bao.admin().set_min_decryption_version("kube", 2).await?;
+    bed.kubernetes.reload_encryption_config().await
+}
+
 /// Fills half of the quota with Secrets that need to be re-encrypted.
 async fn fill_and_rotate(bed: &Testbed) -> lab::Result {
     for n in 0..300 {
-        let text = "x".repeat(100_000);
         // As in a real cluster, the order of the names differs from the order in etcd's file.
-        let metadata = json!({ "name": format!("large-{:03}", n * 113 % 300) });
-        let secret = json!({ "kind": "Secret", "metadata": metadata, "stringData": { "a": text } });
-        bed.kubernetes.call(0, "POST", SECRETS, &secret).await?;
+        create_secret(bed, &format!("large-{:03}", n * 113 % 300), 100_000).await?;
     }
     rotate(bed).await
 }
@@ -80,6 +90,65 @@ async fn room_is_left_for_other_clients_and_for_the_compaction() -> lab::Result 
         })
         .await?;
         assert!((file_size as u64) < QUOTA, "{file_size}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn a_rescue_saves_what_fits_and_reports_the_rest_despite_drift() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 1, "secrets: V2, PLAIN").await?;
+        create_secret(&bed, "large", 900_000).await?;
+        create_secret(&bed, "small", 1_000).await?;
+        lose_first_version(&bed).await?;
+
+        let has_flags = false;
+        let mut command = reencrypt_on_kubeadm_node(&bed, has_flags);
+        let (code, text) = run(command.args(["--wait=1s", "--etcd-quota=8000000"])).await?;
+        let mut outdated = bed.outdated().await?;
+        outdated.retain(|key| key.starts_with("/registry/secrets/"));
+        assert_eq!(outdated, ["/registry/secrets/default/large"], "{text}");
+        assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
+        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
+        expect_reported(&bed, &["manifest_lost_flags"], "etcd is close to its quota").await?;
+
+        let (code, text) = run(&mut reencrypt(&bed)).await?;
+        assert_eq!(code, 0, "{text}");
+        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 0\n"));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd, nginx and user namespaces"]
+async fn a_rescue_is_limited_even_if_the_size_of_etcd_is_unknown() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let quota = 16 << 20;
+        let etcd = Etcd::start_with_quota(quota).await?;
+        let bed = Testbed::start_on(etcd, DAEMON, 1, "secrets: V2, PLAIN").await?;
+        for n in 0..80 {
+            create_secret(&bed, &format!("large-{n}"), 100_000).await?;
+        }
+        lose_first_version(&bed).await?;
+
+        // The proxy passes on only etcd's key-value service.
+        let address = format!("127.0.0.1:{}", lab::free_port()?);
+        let upstream = bed.etcd.endpoint().replace("http", "grpc");
+        let directives = format!(
+            "listen {address} http2; location /etcdserverpb.KV/ {{ grpc_pass {upstream}; }}"
+        );
+        let _proxy = ReverseProxy::nginx("http://127.0.0.1:1", &directives).await?;
+
+        let mut command = reencrypt(&bed);
+        command.args([format!("--endpoints=http://{address}"), format!("--etcd-quota={quota}")]);
+        let (code, text) = run(command.arg("--wait=1s")).await?;
+        assert!(text.contains("cannot read the size of etcd's database"), "{text}");
+        assert_eq!(bed.etcd.client().status().await?.errors, Vec::<String>::new());
+        assert!(text.contains("Re-encrypted secrets: "), "{text}");
+        assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
         Ok(())
     })
     .await

@@ -17,10 +17,12 @@ async fn count_rejections(bed: &Testbed) -> lab::Result<u32> {
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
-async fn a_hanging_webhook_is_named_and_ends_the_pass() -> lab::Result {
+async fn a_hanging_webhook_is_named_and_blocks_only_its_namespace() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 1, "secrets: V2, PLAIN").await?;
         bed.create(4 * 32).await?;
+        let secret = json!({ "metadata": { "name": "later" } });
+        bed.kubernetes.call(0, "POST", "/api/v1/namespaces/kube-system/secrets", &secret).await?;
         let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
         let configuration = json!({
             "metadata": { "name": "hanging" },
@@ -30,6 +32,9 @@ async fn a_hanging_webhook_is_named_and_ends_the_pass() -> lab::Result {
                 "sideEffects": "None",
                 "timeoutSeconds": 1,
                 "clientConfig": { "url": format!("https://{}", silent.local_addr()?) },
+                "namespaceSelector": {
+                    "matchLabels": { "kubernetes.io/metadata.name": "default" },
+                },
                 "rules": [{
                     "apiGroups": [""],
                     "apiVersions": ["v1"],
@@ -51,8 +56,11 @@ async fn a_hanging_webhook_is_named_and_ends_the_pass() -> lab::Result {
         let before = count_rejections(&bed).await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         let calls = count_rejections(&bed).await? - before;
-        // Eight failures end the pass, while up to seven more requests are in flight.
-        assert!((8..=15).contains(&calls), "{calls} calls: {text}");
+        let later = "/registry/secrets/kube-system/later".to_owned();
+        assert!(!bed.outdated().await?.contains(&later), "{text}");
+        // A pass skips the namespace after eight failures, while up to seven more requests are in
+        // flight. The first pass has made progress, so there is a second one.
+        assert!((2 * 8..=2 * 15).contains(&calls), "{calls} calls: {text}");
         let first_line = text.lines().next().unwrap();
         assert!(code == 2 && first_line.contains("hanging.example.com"), "{text}");
 

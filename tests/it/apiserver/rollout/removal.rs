@@ -1,6 +1,6 @@
 //! A provider is removed only when no object in etcd needs it.
 
-use lab::{Testbed, WAIT_TIMEOUT, eventually};
+use lab::{Etcd, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 
 use super::{ENABLE, add_unencrypted_secret, file, run};
@@ -78,6 +78,33 @@ async fn disable_keeps_the_provider_of_an_unserved_resource() -> lab::Result {
         let (code, text) = run(&bed, 0, "disable --apply").await?;
         assert!(code == 0 && !file(&bed)?.contains("vault-v2"), "{text}");
         bed.kubernetes.get(0, &format!("{WIDGETS}/object-00002")).await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn a_repair_keeps_the_provider_of_a_resource_in_another_etcd() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let second = Etcd::start().await?;
+        let flag =
+            format!("--etcd-servers-overrides=apps/controllerrevisions#{}", second.endpoint());
+        let entries = "secrets, '*.apps': V2";
+        let bed =
+            Testbed::start_with_flags(Etcd::start().await?, DAEMON, 1, entries, &[&flag]).await?;
+        add_unencrypted_secret(&bed, "plain").await?;
+        let revision = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ControllerRevision",
+            "metadata": { "name": "a", "namespace": "default", "uid": "1" },
+        });
+        let key = "/registry/controllerrevisions/default/a".to_owned();
+        second.client().put_all(&[(key, revision.to_string().into())]).await?;
+
+        let (code, text) = run(&bed, 0, ENABLE).await?;
+        bed.kubernetes.get(0, "/apis/apps/v1/namespaces/default/controllerrevisions/a").await?;
+        assert!(code == 2 && text.contains("need it: controllerrevisions.apps."), "{text}");
+        Ok(())
     })
     .await
 }

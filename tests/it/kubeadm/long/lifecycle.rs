@@ -223,7 +223,6 @@ async fn disable_encryption(node: &Machine) -> lab::Result {
     assert!(code != 0 && refusal.contains(reason) && UNINSTALL.contains(reason), "{refusal}");
 
     node.run(&block(UNINSTALL, heading, "(umask")?).await?;
-    // The preview exits with 2 until the removed node has been gone for three minutes.
     let preview = block(UNINSTALL, heading, "vault-kms-proxy")?;
     wait_for(node, &format!("{preview}\n[ $? = 3 ]")).await?;
     let output = node.run(&block(UNINSTALL, heading, "vault-kms-proxy disable --apply")?).await?;

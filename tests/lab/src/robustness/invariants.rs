@@ -124,8 +124,11 @@ fn refute_success(output: &Output, state: &State) -> Option<String> {
                 Some(version) => any("needs that version", &|object| {
                     object.key_id.as_ref().is_some_and(|id| id.starts_with(&format!("{version}:")))
                 }),
-                None if line.has("--verify") => None,
-                None => unreadable().or_else(stale),
+                None => unreadable().or_else(stale).or_else(|| {
+                    any("was not encrypted by the daemon", &|object| {
+                        object.resource == SECRETS && object.key_id.is_none()
+                    })
+                }),
             };
             unmet.or_else(|| unverified().filter(|_| line.has("--verify")))
         }
