@@ -191,7 +191,8 @@ impl Run<'_> {
             engine.rescue(&mut Clients::try_new(location, node)?, &job).await
         };
         match Box::pin(attempt).await {
-            Ok(()) => self.report.is_etcd_full = false,
+            // This does not show that etcd has room, so only a complete run clears that state.
+            Ok(()) => {}
             Err(error @ engine::Error::NoRoomForRescue) => {
                 self.report.is_etcd_full = true;
                 self.progress.report(error);

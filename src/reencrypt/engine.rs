@@ -46,8 +46,8 @@ const KINE_WARNING: &str = "\
 
 /// What to do about objects that a rescue has not saved.
 pub(crate) const LOST_KEY_ADVICE: &str = "\
-    Some objects still need a lost key. Do not restart kube-apiserver, because its cache may hold \
-    the only readable copy. See docs/incidents/lost-key.md.";
+    Some objects still need a lost or unreachable key. Do not restart kube-apiserver, because its \
+    cache may hold the only readable copy. See docs/incidents/lost-key.md.";
 
 /// Rate, time and space limits for re-encryption.
 #[derive(Clone, Copy, Debug)]

@@ -347,7 +347,13 @@ impl Reencrypter<'_> {
             let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
             // A rescue tries every object, because a cache may have only some of them.
             if mode == Mode::Routine {
-                self.pass.borrow_mut().count_consecutive(target, &result);
+                let failures = self.pass.borrow_mut().count_consecutive(target, &result);
+                if failures == MAX_CONSECUTIVE_FAILURES {
+                    self.engine.progress.report(format_args!(
+                        "Skipping the rest of {} after repeated failures",
+                        target.collection()
+                    ));
+                }
             }
             match result {
                 Ok(()) => self.pass.borrow_mut().count_success(),
@@ -535,18 +541,20 @@ impl Pass {
         self.resource.reencrypted += 1;
     }
 
-    /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies.
-    fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) {
+    /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies, and returns the count for
+    /// the target's namespace.
+    fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) -> u32 {
         let Err(failure) = result else {
             self.resource.failed_namespaces = 0;
             self.consecutive_failures.remove(target.collection());
-            return;
+            return 0;
         };
         let failures = self.consecutive_failures.entry(target.collection().to_owned()).or_default();
         *failures += 1;
         if *failures == 1 && !failure.is_denial() {
             self.resource.failed_namespaces += 1;
         }
+        *failures
     }
 
     fn is_skipped(&self, target: &Target<'_>) -> bool {

@@ -1,7 +1,7 @@
 //! Keys that were lost, or replaced by another one.
 
 use lab::apiserver::sample;
-use lab::{Daemon, Testbed, WAIT_TIMEOUT, eventually};
+use lab::{Config, Daemon, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -144,6 +144,17 @@ async fn neither_an_unknown_fact_nor_drift_stops_the_rescue() -> lab::Result {
     .await
 }
 
+/// Starts a daemon without any state on the same socket, and makes kube-apiserver use its `key_id`.
+/// Returns the old daemon, which must be kept because it owns the directory of the socket.
+async fn replace_daemon(bed: &mut Testbed, config: &Config, key_id: &str) -> lab::Result<Daemon> {
+    bed.daemon.stop().await?;
+    let daemon = Daemon::builder(DAEMON).config(config).socket(bed.daemon.socket()).start().await?;
+    let old_daemon = std::mem::replace(&mut bed.daemon, daemon);
+    bed.daemon.wait_readyz(key_id, WAIT_TIMEOUT).await?;
+    bed.kubernetes.reload_encryption_config().await?;
+    Ok(old_daemon)
+}
+
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn objects_move_to_an_older_version_only_on_request() -> lab::Result {
@@ -155,12 +166,7 @@ async fn objects_move_to_an_older_version_only_on_request() -> lab::Result {
         // Without its state, a daemon with a longer delay encrypts with the first version again.
         let config =
             bed.bao.config(&["kube"]).await?.with("rotation", json!({ "activationDelay": "1h" }));
-        bed.daemon.stop().await?;
-        let daemon =
-            Daemon::builder(DAEMON).config(&config).socket(bed.daemon.socket()).start().await?;
-        let _owner_of_the_socket_directory = std::mem::replace(&mut bed.daemon, daemon);
-        bed.daemon.wait_readyz("kube:v1:", WAIT_TIMEOUT).await?;
-        bed.kubernetes.reload_encryption_config().await?;
+        let _old_daemon = replace_daemon(&mut bed, &config, "kube:v1:").await?;
 
         let before = bed.stored().await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;
@@ -183,12 +189,7 @@ async fn objects_are_rescued_from_a_key_that_vault_denies() -> lab::Result {
 
         bed.bao.admin().create_key("new").await?;
         let config = bed.bao.config(&["new"]).await?.with("keyNames", json!(["new", "kube"]));
-        bed.daemon.stop().await?;
-        let daemon =
-            Daemon::builder(DAEMON).config(&config).socket(bed.daemon.socket()).start().await?;
-        let _owner_of_the_socket_directory = std::mem::replace(&mut bed.daemon, daemon);
-        bed.daemon.wait_readyz("new:v1:", WAIT_TIMEOUT).await?;
-        bed.kubernetes.reload_encryption_config().await?;
+        let _old_daemon = replace_daemon(&mut bed, &config, "new:v1:").await?;
         assert_unreadable(&bed).await?;
 
         let has_flags = false;

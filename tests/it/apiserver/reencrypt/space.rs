@@ -77,6 +77,12 @@ async fn room_is_left_for_other_clients_and_for_the_compaction() -> lab::Result 
         expect_reported(&bed, &[], "etcd is close to its quota. Run `etcdctl defrag`").await?;
         assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
 
+        // Drift stops this run before it measures etcd, so the alert must continue.
+        let has_flags = false;
+        let (code, text) = run(&mut reencrypt_on_kubeadm_node(&bed, has_flags)).await?;
+        assert_eq!(code, 2, "{text}");
+        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
+
         // A rescue may use the reserve.
         bed.bao.admin().set_min_decryption_version("kube", 2).await?;
         bed.kubernetes.reload_encryption_config().await?;
