@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
-use crate::control_plane::dek_verification::{self, Verification};
+use crate::control_plane::dek_verification::{self, OnUndecryptable, Verification};
 use crate::control_plane::drift::{ClusterFacts, Drift};
 use crate::control_plane::expected::{Expected, Storage};
 use crate::control_plane::inventory::{Inventory, ObjectCount};
@@ -34,6 +34,8 @@ pub(crate) struct Options<'a> {
     pub(crate) object: Option<&'a str>,
     /// Ask Vault to decrypt every data encryption key.
     pub(crate) verify: bool,
+    /// Whether the verification looks for every object that cannot be decrypted.
+    pub(crate) on_undecryptable: OnUndecryptable,
     /// Fail if any object depends on one of these (`--require-none-on`). Each is a KEK, a range of
     /// KEK versions, or `identity` (unencrypted).
     pub(crate) require_none_on: &'a [Target],
@@ -133,7 +135,7 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
 
     let verification = if options.verify {
         let plugin = Plugin::connect(&options.socket).await?;
-        Some(dek_verification::verify(&objects, &plugin).await)
+        Some(dek_verification::verify(&objects, &plugin, options.on_undecryptable).await)
     } else {
         None
     };

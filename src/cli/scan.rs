@@ -14,7 +14,7 @@ use super::{
 };
 use crate::config::load;
 use crate::config::settings::socket_path;
-use crate::control_plane::dek_verification::{self, Verdict};
+use crate::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
 use crate::control_plane::inventory::{Category, Inventory, Kek};
 use crate::control_plane::paths::DAEMON_SOCKET;
 use crate::scan::keys::ConfiguredKeys;
@@ -59,6 +59,10 @@ pub(super) struct Scan {
     /// object.
     #[arg(long)]
     verify: bool,
+    /// With --verify, list every object that Vault cannot decrypt, instead of a few examples. With
+    /// KMS v1, each of them causes a failed call, which can trigger alerts.
+    #[arg(long, requires = "verify")]
+    list_undecryptable: bool,
     /// Scan a snapshot created by `etcdctl snapshot save` instead of a running etcd.
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
@@ -92,6 +96,11 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
         snapshot: args.snapshot.as_deref(),
         object: args.object.as_deref(),
         verify: args.verify,
+        on_undecryptable: if args.list_undecryptable {
+            OnUndecryptable::Continue
+        } else {
+            OnUndecryptable::SkipVersion
+        },
         require_none_on: &args.require_none_on,
     };
 
@@ -169,12 +178,18 @@ impl Scan {
                 (None, Some(_)) => "This backup",
                 (None, None) => "Every object",
             };
+            if self.list_undecryptable {
+                out += &verification.undecryptable_objects();
+            }
             let untested = dek_verification::static_key_objects(&report.objects);
             out += &format!(
                 "\n{}{}",
                 verification.details(),
                 verification.conclusion(subject, &untested)
             );
+            if verification.verdict() == Verdict::Undecryptable && !self.list_undecryptable {
+                out += "To list the objects that Vault cannot decrypt, add --list-undecryptable.\n";
+            }
         }
         for requirement in &report.requirements {
             out += &format!("{}\n", requirement.message);

@@ -98,6 +98,7 @@ impl Plugin {
     /// Vault even if outage protection would let it use a local key.
     pub(crate) async fn decrypt(&self, body: Body) -> DecryptOutcome {
         let Body { key_id, ciphertext, annotations } = body;
+        let annotations = annotations.into_iter().collect();
         let message = v2::DecryptRequest { ciphertext, uid: TEST_UID.into(), key_id, annotations };
         let Err(status) = self.v2().decrypt(request(message, VAULT_TIMEOUT)).await else {
             return DecryptOutcome::Decrypted;
@@ -117,6 +118,7 @@ impl Plugin {
         match self.v2().encrypt(request(message, VAULT_TIMEOUT)).await {
             Ok(response) => {
                 let v2::EncryptResponse { ciphertext, key_id, annotations } = response.into_inner();
+                let annotations = annotations.into_iter().collect();
                 self.decrypt(Body { key_id, ciphertext, annotations }).await
             }
             Err(status) => DecryptOutcome::Inconclusive(status.message().to_owned()),

@@ -2,20 +2,31 @@
 //!
 //! With KMS v2, many objects share a DEK. With KMS v1, each object has its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 use indicatif::HumanCount;
 
 use super::daemon::{DecryptOutcome, Plugin};
 use super::inventory::{Category, Inventory, Kek, MAX_EXAMPLES};
+use crate::etcd::value::Body;
 
 /// The maximum number of concurrent requests to the daemon.
 const CONCURRENCY: usize = 16;
 
-/// Once a KEK version has this many failures, the remaining DEKs in the current
-/// [`Category`] of objects are skipped.
-const MAX_FAILURES: usize = 3;
+/// Once this many DEKs of a KEK version could not be tested, its remaining DEKs are skipped. If Vault
+/// is unreachable, every request waits for its full timeout.
+const MAX_INCONCLUSIVE: usize = 3;
+
+/// What [`verify`] does after it has found a DEK that cannot be decrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnUndecryptable {
+    /// Skips the other DEKs of that KEK version, because they cannot change the [`Verdict`].
+    SkipVersion,
+    /// Continues, to find every affected object. The daemon cannot batch DEKs that fail, so with
+    /// KMS v1, this sends Vault at least one request per affected object.
+    Continue,
+}
 
 /// The result of verifying all DEKs that a scan found.
 #[derive(Debug)]
@@ -47,47 +58,55 @@ struct KeyVersionResult {
     undecryptable: Option<String>,
     /// The error for a DEK that could not be tested.
     inconclusive: Option<String>,
-    /// The etcd keys of objects whose DEK cannot be decrypted or could not be tested.
-    examples: Vec<String>,
+    /// The etcd keys of the objects whose DEK cannot be decrypted, by provider and error.
+    undecryptable_objects: BTreeMap<(String, String), BTreeSet<String>>,
+    /// The etcd keys of a few objects in an unknown format. Another plugin may be able to read them.
+    unknown_examples: Vec<String>,
+}
+
+/// An encrypted DEK, and the objects that use it.
+struct Dek<'a> {
+    body: &'a Body,
+    provider: &'a str,
+    etcd_keys: &'a [String],
 }
 
 /// Sends the DEKs in `inventory` to the daemon, which asks Vault to decrypt them.
-pub(crate) async fn verify(inventory: &Inventory, plugin: &Plugin) -> Verification {
-    let mut results = BTreeMap::<(String, Option<u32>), KeyVersionResult>::new();
+pub(crate) async fn verify(
+    inventory: &Inventory,
+    plugin: &Plugin,
+    on_undecryptable: OnUndecryptable,
+) -> Verification {
+    let mut versions = BTreeMap::<_, Vec<_>>::new();
     for (category, count) in inventory.sorted() {
         let kek = match &category.kek {
             Kek::Named(name) => name.clone(),
             Kek::Unnamed | Kek::Unknown => String::new(),
             Kek::None => continue,
         };
-        let result = results.entry((kek.clone(), category.version)).or_default();
-        result.kek = kek;
-        result.version = category.version;
-        *result.objects.entry(category.resource.clone()).or_default() += count.objects;
-        if category.kek == Kek::Unknown {
-            let reason = "the values are corrupt, or were written by an unknown plugin";
-            result.undecryptable = Some(reason.into());
-            result.examples.clone_from(&count.examples);
-        }
-
-        let requests =
-            count.deks.values().map(async |(key, body)| (key, plugin.decrypt(body.clone()).await));
-        let mut outcomes = stream::iter(requests).buffer_unordered(CONCURRENCY);
-        while let Some((key, outcome)) = outcomes.next().await {
-            result.tested += 1;
-            match outcome {
-                DecryptOutcome::Decrypted => continue,
-                DecryptOutcome::Undecryptable(reason) => result.undecryptable = Some(reason),
-                DecryptOutcome::Inconclusive(reason) => result.inconclusive = Some(reason),
-            }
-            result.examples.push(key.clone());
-            // Stop early: if Vault is unreachable, every request waits for its full timeout.
-            if result.examples.len() >= MAX_FAILURES {
-                break;
-            }
-        }
+        versions.entry((kek, category.version)).or_default().push((category, count));
     }
-    Verification(results.into_values().collect())
+
+    let mut results = Vec::new();
+    for ((kek, version), categories) in versions {
+        let mut result = KeyVersionResult { kek, version, ..KeyVersionResult::default() };
+        let mut deks = Vec::new();
+        for (category, count) in categories {
+            *result.objects.entry(category.resource.clone()).or_default() += count.objects;
+            if category.kek == Kek::Unknown {
+                let reason = "the values are corrupt, or were written by an unknown plugin";
+                result.undecryptable = Some(reason.into());
+                result.unknown_examples.extend_from_slice(&count.examples);
+            } else {
+                for (body, etcd_keys) in &count.deks {
+                    deks.push(Dek { body, provider: &category.provider, etcd_keys });
+                }
+            }
+        }
+        result.test(deks, plugin, on_undecryptable).await;
+        results.push(result);
+    }
+    Verification(results)
 }
 
 /// Tests whether Vault still has the key of each category, with a few of its DEKs. One decryptable
@@ -98,7 +117,7 @@ pub(crate) async fn test_keys<'a>(
 ) -> Vec<(&'a Category, Verdict)> {
     let tests = inventory.sorted().into_iter().map(async |(category, count)| {
         let mut verdict = Verdict::NotTested;
-        for (_, body) in count.deks.values().take(MAX_EXAMPLES) {
+        for body in count.deks.keys().take(MAX_EXAMPLES) {
             match plugin.decrypt(body.clone()).await {
                 DecryptOutcome::Decrypted => return (category, Verdict::Decryptable),
                 DecryptOutcome::Undecryptable(_) => verdict = Verdict::Undecryptable,
@@ -138,7 +157,23 @@ impl Verification {
         }
     }
 
-    /// One line for each KEK version, followed by examples of the objects that failed.
+    /// Lists the objects whose DEK cannot be decrypted, grouped by KEK version, provider and error.
+    /// An operator may delete these objects, so the list omits those that could not be tested, and
+    /// those in an unknown format. It is complete only with [`OnUndecryptable::Continue`].
+    pub(crate) fn undecryptable_objects(&self) -> String {
+        let mut text = String::new();
+        for version in &self.0 {
+            for ((provider, reason), etcd_keys) in &version.undecryptable_objects {
+                let key = version.key_label();
+                text +=
+                    &format!("\nUndecryptable objects ({key}, provider {provider}): {reason}\n");
+                text.extend(etcd_keys.iter().map(|etcd_key| format!("  {etcd_key}\n")));
+            }
+        }
+        text
+    }
+
+    /// One line for each KEK version, followed by examples of the objects that cannot be decrypted.
     pub(crate) fn details(&self) -> String {
         let mut text = String::new();
         for version in &self.0 {
@@ -154,8 +189,14 @@ impl Verification {
                 (None, None) => format!("Vault decrypted all {} DEKs", version.tested),
             };
             text += &format!("{}  {}  {result}\n", version.key_label(), counts.join(", "));
-            if !version.examples.is_empty() {
-                text += &format!("  such as {}\n", version.examples.join(", "));
+            let undecryptable = version.undecryptable_objects.values().flatten();
+            let failed = version.unknown_examples.iter().chain(undecryptable);
+            let examples: Vec<_> = failed.take(MAX_EXAMPLES).map(String::as_str).collect();
+            if !examples.is_empty() {
+                text += &format!("  such as {}\n", examples.join(", "));
+            }
+            if let (Some(_), Some(reason)) = (&version.undecryptable, &version.inconclusive) {
+                text += &format!("  other objects could not be tested: {reason}\n");
             }
         }
         text
@@ -209,6 +250,40 @@ impl Verification {
 // === impl KeyVersionResult ===
 
 impl KeyVersionResult {
+    /// Tests the DEKs of this version.
+    async fn test(
+        &mut self,
+        deks: Vec<Dek<'_>>,
+        plugin: &Plugin,
+        on_undecryptable: OnUndecryptable,
+    ) {
+        let mut outcomes = stream::iter(deks)
+            .map(async |dek| (plugin.decrypt(dek.body.clone()).await, dek))
+            .buffer_unordered(CONCURRENCY);
+        let mut inconclusive = 0;
+        while let Some((outcome, dek)) = outcomes.next().await {
+            self.tested += 1;
+            match outcome {
+                DecryptOutcome::Decrypted => {}
+                DecryptOutcome::Undecryptable(reason) => {
+                    self.undecryptable = Some(reason.clone());
+                    let group = self.undecryptable_objects.entry((dek.provider.to_owned(), reason));
+                    group.or_default().extend(dek.etcd_keys.iter().cloned());
+                    if on_undecryptable == OnUndecryptable::SkipVersion {
+                        break;
+                    }
+                }
+                DecryptOutcome::Inconclusive(reason) => {
+                    self.inconclusive = Some(reason);
+                    inconclusive += 1;
+                    if inconclusive == MAX_INCONCLUSIVE {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
     /// The KEK's name for messages.
     fn key_name(&self) -> &str {
         if self.kek.is_empty() { "an unnamed key" } else { &self.kek }

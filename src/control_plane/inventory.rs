@@ -61,11 +61,11 @@ pub(crate) struct ObjectCount {
     pub(crate) objects: u64,
     /// The etcd keys of the first few objects.
     pub(crate) examples: Vec<String>,
-    /// The distinct encrypted DEKs, indexed by ciphertext. Each value holds the etcd key of one
-    /// object that uses the DEK, and the input for a KMS Decrypt call.
+    /// The distinct encrypted DEKs, each with the etcd keys of the objects that use it.
     ///
-    /// Has only the first few, unless the inventory collects all (see [`Inventory::collect_deks`]).
-    pub(crate) deks: HashMap<Vec<u8>, (String, Body)>,
+    /// Has only the first few DEKs and no etcd keys, unless the inventory collects all (see
+    /// [`Inventory::collect_deks`]).
+    pub(crate) deks: HashMap<Body, Vec<String>>,
 }
 
 /// The number of objects in each category.
@@ -117,8 +117,10 @@ impl Inventory {
             && let Value::Kms(Kms { body: Some(body), .. }) =
                 Value::parse(value, &self.known_prefixes)
         {
-            let object = || (key.clone(), body.clone());
-            count.deks.entry(body.ciphertext.clone()).or_insert_with(object);
+            let objects = count.deks.entry(body).or_default();
+            if self.collects_deks {
+                objects.push(key.clone());
+            }
         }
         if count.examples.len() < MAX_EXAMPLES {
             count.examples.push(key);

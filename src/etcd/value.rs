@@ -10,7 +10,7 @@
 //! | `k8s:enc:aescbc:v1:<key>:` and similar | object; its key is in the EncryptionConfiguration |
 //! | none | an object in protobuf (`k8s` and a zero byte) or JSON, unencrypted |
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use prost::Message as _;
 
@@ -57,7 +57,7 @@ pub struct Kms<'a> {
 
 /// The input that a KMS plugin needs to decrypt the DEK. With KMS v2, these are fields of the
 /// protobuf message `EncryptedObject`.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Body {
     /// The key ID from the plugin. Empty for KMS v1.
     #[prost(string, tag = "2")]
@@ -67,8 +67,8 @@ pub struct Body {
     #[prost(bytes = "vec", tag = "3")]
     pub ciphertext: Vec<u8>,
     /// The annotations from the plugin. Empty for KMS v1.
-    #[prost(map = "string, bytes", tag = "4")]
-    pub annotations: HashMap<String, Vec<u8>>,
+    #[prost(btree_map = "string, bytes", tag = "4")]
+    pub annotations: BTreeMap<String, Vec<u8>>,
 }
 
 /// The version of the API between kube-apiserver and a KMS plugin.

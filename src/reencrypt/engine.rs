@@ -15,7 +15,7 @@ use crate::clock::UnixSeconds;
 use crate::config::settings::Settings;
 use crate::control_plane::apiservers::ApiServers;
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
-use crate::control_plane::dek_verification::{self, Verdict, Verification};
+use crate::control_plane::dek_verification::{self, OnUndecryptable, Verdict, Verification};
 use crate::control_plane::discovery::{Discovery, UnknownResource};
 use crate::control_plane::expected::{ExpectationError, Expected};
 use crate::control_plane::inventory::{Inventory, Kek};
@@ -504,7 +504,7 @@ impl<'a> Run<'a> {
         let verifiable = objects.filtered(|category| {
             expected.includes(&category.resource) && expected.writes_with_daemon(&category.resource)
         });
-        Ok(dek_verification::verify(&verifiable, &plugin).await)
+        Ok(dek_verification::verify(&verifiable, &plugin, OnUndecryptable::SkipVersion).await)
     }
 
     /// Checks that the scanned etcd cluster stores every resource that the run covers, because

@@ -19,7 +19,7 @@ use super::{Error, Options, Outcome, describe, host, kubeadm};
 use crate::clock::node_time;
 use crate::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::control_plane::daemon::{self, Plugin};
-use crate::control_plane::dek_verification::{self, Verdict};
+use crate::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
 use crate::control_plane::drift::{self, ClusterFacts, DriftCheck};
 use crate::control_plane::installer::Installer;
 use crate::control_plane::inventory::Inventory;
@@ -491,7 +491,9 @@ impl<'a> Rollout<'a> {
         });
         if has_no_flags && daemon_objects.count(|_| true).objects > 0 {
             let plugin = Plugin::connect(&self.node.socket).await?;
-            match dek_verification::verify(&daemon_objects, &plugin).await.verdict() {
+            let verification =
+                dek_verification::verify(&daemon_objects, &plugin, OnUndecryptable::SkipVersion);
+            match verification.await.verdict() {
                 Verdict::Decryptable => {}
                 Verdict::Undecryptable => objects.are_undecryptable = true,
                 Verdict::NotTested => return Err(Error::VaultUnavailable),

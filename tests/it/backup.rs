@@ -15,11 +15,39 @@ const KEY: &str = "kube";
 /// The number of objects with KMS v1, and with KMS v2.
 const OBJECTS: usize = 300;
 
+async fn start() -> lab::Result<(DevNode, Etcd, Daemon)> {
+    let (bao, etcd) = (DevNode::start().await?, Etcd::start().await?);
+    bao.admin().mount_transit().await?;
+    bao.admin().create_key_with_backup(KEY).await?;
+    let daemon = Daemon::start(DAEMON, bao.config(&[KEY]).await?).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    Ok((bao, etcd, daemon))
+}
+
+/// Returns the etcd keys and values of Secrets. Those with KMS v2 share one DEK.
+async fn encrypt_objects(daemon: &Daemon, namespace: &str) -> lab::Result<Vec<(String, Vec<u8>)>> {
+    let directory = format!("/registry/secrets/{namespace}");
+    let mut values = Vec::new();
+    let shared = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+    for n in 0..OBJECTS {
+        let value = sample::v2(&[1; 100], &shared.key_id, shared.ciphertext.clone());
+        values.push((format!("{directory}/v2-{n:04}"), value));
+        let own = String::from_utf8(daemon.kms().v1().encrypt(&[8; 32]).await?)?;
+        values.push((format!("{directory}/v1-{n:04}"), sample::v1("vault", &own)));
+    }
+    Ok(values)
+}
+
 /// Lets the daemon verify the snapshot. Returns the exit code and the output.
 async fn verify(daemon: &Daemon, snapshot: &Path, more: &[&str]) -> lab::Result<(i32, String)> {
     let mut command = cli(["scan", "--verify", "--snapshot"]);
     command.arg(snapshot).arg("--socket").arg(daemon.socket()).args(more);
     Ok(command.run().await?.code_and_text())
+}
+
+async fn count_failed_calls(daemon: &Daemon) -> lab::Result<usize> {
+    let calls = |labels| daemon.metric("vault_kms_proxy_call_duration_seconds_count", labels);
+    Ok((calls("").await? - calls(r#"code="Ok""#).await?) as usize)
 }
 
 /// Does what `etcdctl snapshot save` does: copies the database, and appends its hash.
@@ -43,26 +71,14 @@ fn copy(etcd: &Etcd, file: &Path) -> lab::Result {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
-    let (bao, etcd) = (DevNode::start().await?, Etcd::start().await?);
+    let (bao, etcd, daemon) = start().await?;
     let admin = bao.admin();
-    admin.mount_transit().await?;
-    admin.create_key_with_backup(KEY).await?;
-    let daemon = Daemon::start(DAEMON, bao.config(&[KEY]).await?).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
     let snapshot = etcd.directory().join("backup.db");
     copy(&etcd, &snapshot)?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
     assert!(code == 1 && text.contains("contains no objects"), "{text}");
 
-    let mut values = Vec::new();
-    let shared = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-    for n in 0..OBJECTS {
-        let value = sample::v2(&[1; 100], &shared.key_id, shared.ciphertext.clone());
-        values.push((format!("/registry/secrets/default/v2-{n:04}"), value));
-        let own = String::from_utf8(daemon.kms().v1().encrypt(&[8; 32]).await?)?;
-        values.push((format!("/registry/secrets/default/v1-{n:04}"), sample::v1("vault", &own)));
-    }
-    etcd.client().put_all(&values).await?;
+    etcd.client().put_all(&encrypt_objects(&daemon, "default").await?).await?;
     // Old revisions and deleted keys are still in the database.
     let gone = ("/registry/secrets/default/gone".to_owned(), sample::v1("vault", "lost:v9:AAAA"));
     etcd.client().put_all(std::slice::from_ref(&gone)).await?;
@@ -120,5 +136,60 @@ async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     std::fs::write(&snapshot, [&changed, &hash[..]].concat())?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
     assert!(code == 1 && text.contains("its page size is invalid"), "{text}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn scan_lists_exactly_the_objects_that_vault_cannot_decrypt() -> lab::Result {
+    let (bao, etcd, daemon) = start().await?;
+    let mut values = encrypt_objects(&daemon, "lost").await?;
+    let mut lost: Vec<_> = values.iter().map(|(key, _)| format!("  {key}")).collect();
+    lost.sort();
+    bao.admin().rotate(KEY).await?;
+    daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    values.extend(encrypt_objects(&daemon, "intact").await?);
+    let foreign = sample::v2(&[1; 100], "other-plugin", vec![0xff; 60]);
+    values.push(("/registry/secrets/foreign/a".to_owned(), foreign));
+    etcd.client().put_all(&values).await?;
+    let snapshot = etcd.directory().join("backup.db");
+    save(&etcd, &snapshot).await?;
+    bao.admin().set_min_decryption_version(KEY, 2).await?;
+
+    let (code, text) = verify(&daemon, &snapshot, &[]).await?;
+    assert!(code == 2 && text.contains("add --list-undecryptable"), "{text}");
+    assert!(count_failed_calls(&daemon).await? < OBJECTS, "only the list needs every DEK");
+
+    let (code, text) = verify(&daemon, &snapshot, &["--list-undecryptable"]).await?;
+    let listed: Vec<_> = text.lines().filter(|line| line.starts_with("  /")).collect();
+    assert!(code == 2 && listed == lost, "{text}");
+    let heading = text.lines().find(|line| line.starts_with("Undecryptable objects")).unwrap();
+    assert!(heading.contains("(kube v1, provider vault)"), "{heading}");
+    assert!(heading.contains("below min_decryption_version"), "{heading}");
+    Ok(())
+}
+
+/// Each request waits for its timeout, and a wildcard covers dozens of resources.
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn scan_does_not_test_every_resource_while_vault_is_down() -> lab::Result {
+    const RESOURCES: usize = 30;
+    let (bao, etcd, daemon) = start().await?;
+    let dek = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+    let value = sample::v2(&[1; 100], &dek.key_id, dek.ciphertext);
+    let resources = (1..RESOURCES).map(|n| format!("kind{n}")).chain(["secrets".to_owned()]);
+    let values: Vec<_> =
+        resources.map(|name| (format!("/registry/{name}/default/a"), value.clone())).collect();
+    etcd.client().put_all(&values).await?;
+    let snapshot = etcd.directory().join("backup.db");
+    save(&etcd, &snapshot).await?;
+    bao.kill();
+
+    let (code, text) = verify(&daemon, &snapshot, &[]).await?;
+
+    assert!(code == 1 && text.contains("could not be tested"), "{text}");
+    let calls = count_failed_calls(&daemon).await?;
+    assert!((1..RESOURCES).contains(&calls), "{calls} calls");
+    assert!(!text.contains("/default/a"), "an untested object is named: {text}");
     Ok(())
 }

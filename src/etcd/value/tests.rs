@@ -78,7 +78,7 @@ fn parses_static_key_unencrypted_and_unknown_values() {
 fn recognizes_the_key_in_the_ciphertexts_of_other_plugins() {
     // Returns the KEK name and version. The annotation always has the value `kube`.
     let origin_of = |ciphertext: &str, key_id: &str, annotation: &str| {
-        let annotations = HashMap::from([(annotation.to_owned(), b"kube".to_vec())]);
+        let annotations = BTreeMap::from([(annotation.to_owned(), b"kube".to_vec())]);
         let body =
             Some(Body { key_id: key_id.to_owned(), ciphertext: ciphertext.into(), annotations });
         let kms = Kms { provider: "p", api: Api::V2, body };

@@ -45,8 +45,8 @@ async fn an_undecryptable_object_is_removed(bed: &Testbed) -> lab::Result {
         Ok((code == 500 && text.to_string().contains("informer-sync")).then_some(()))
     })
     .await?;
-    let (code, text) = run(bed.command("scan").arg("--verify")).await?;
-    assert!(code == 2 && text.contains(&format!("  such as {key}\n")), "{text}");
+    let (code, text) = run(bed.command("scan").args(["--verify", "--list-undecryptable"])).await?;
+    assert!(code == 2 && text.contains(&format!("\n  {key}\n")), "{text}");
     bed.etcd.client().delete(key).await?;
     eventually("the restarted kube-apiserver is ready", WAIT_TIMEOUT, || async {
         bed.kubernetes.get(1, "/readyz").await.map(Some)

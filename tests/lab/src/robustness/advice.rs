@@ -84,14 +84,9 @@ pub(super) fn rollback(preview: &Output) -> Option<Run> {
     quoted_command(message, preview.node)
 }
 
-/// Returns the etcd keys that `scan --verify` names as undecryptable.
+/// Returns the etcd keys that `scan --list-undecryptable` lists.
 pub(super) fn undecryptable_objects(scan: &Output) -> Vec<&str> {
-    let pairs = scan.text.lines().zip(scan.text.lines().skip(1));
-    pairs
-        .filter(|(verdict, _)| verdict.contains("cannot be decrypted"))
-        .filter_map(|(_, examples)| examples.strip_prefix("  such as "))
-        .flat_map(|examples| examples.split(", "))
-        .collect()
+    scan.text.lines().filter(|line| line.starts_with("  /")).map(str::trim_start).collect()
 }
 
 /// Whether the line begins with the elapsed time. Such a line may be outdated when the command ends.

@@ -115,20 +115,17 @@ async fn delete_unrecoverable_objects(sequence: &mut Sequence) -> Result {
     if can_rescue || sequence.state.find(|object| object.is_key_lost).is_none() {
         return Ok(());
     }
-    while let Some(lost) = sequence.state.find(|object| object.is_key_lost).map(str::to_owned) {
-        let scan = sequence.command(&Run::new("scan --verify", &[0]), SHORT_WAIT).await?;
-        let named = advice::undecryptable_objects(&scan[0]);
-        if named.is_empty() {
-            fail!("`scan --verify` does not name {lost}, which is unrecoverable");
-        }
-        for key in named {
-            let object = sequence.state.objects.get(key).filter(|object| object.is_key_lost);
-            let path =
-                &object.context(format!("`scan --verify` names {key}, which is not lost"))?.path;
-            sequence.clients.forget(path);
-            sequence.site.etcd.client().delete(key).await?;
-        }
-        sequence.observe().await?;
+    let run = Run::new("scan --verify --list-undecryptable", &[0]);
+    let scan = sequence.command(&run, SHORT_WAIT).await?;
+    for key in advice::undecryptable_objects(&scan[0]) {
+        let object = sequence.state.objects.get(key).filter(|object| object.is_key_lost);
+        let object = object.context(format!("`scan --verify` names {key}, which is not lost"))?;
+        sequence.clients.forget(&object.path);
+        sequence.site.etcd.client().delete(key).await?;
+    }
+    sequence.observe().await?;
+    if let Some(lost) = sequence.state.find(|object| object.is_key_lost) {
+        fail!("`scan --verify` does not name {lost}, which is unrecoverable");
     }
     sequence.statistics.record("advice: delete unrecoverable objects", true);
     sequence.clients.create_fixtures(&sequence.site).await?;
