@@ -87,8 +87,8 @@ struct SharedArgs {
     /// contacting any server. The output may contain static encryption keys.
     #[arg(long, conflicts_with = "apply")]
     print: bool,
-    /// Resource to encrypt or decrypt. Other resources in the same EncryptionConfiguration entry
-    /// are included.
+    /// Resource to encrypt or decrypt. Other resources that the same EncryptionConfiguration entry
+    /// lists by name are included.
     #[arg(long, value_name = "RESOURCE", default_value = "secrets")]
     resource: String,
     /// Remove other KMS providers once no object needs them, so that you can stop their plugins.

@@ -46,6 +46,10 @@ const NODES: [usize; 2] = [0, 1];
 /// The timeout for a whole sequence. Every step has a shorter one.
 const SEQUENCE_TIMEOUT: Duration = Duration::from_secs(1_800);
 
+/// The environment variable that gives etcd and kube-apiserver a soft memory limit. Without it, a
+/// sequence that fills etcd takes over 5 GiB, and several of those at once stall the machine.
+const MEMORY_LIMIT: (&str, &str) = ("GOMEMLIMIT", "1GiB");
+
 /// Implements `lab robustness`. Starts sequences with the seeds `seed`, `seed + 1`, and so on for the
 /// duration `time`, `jobs` at a time. If `time` is zero, only the first sequence runs.
 ///
@@ -102,6 +106,9 @@ pub async fn run_sequence(daemon: &Path, seed: u64) -> Result {
     let mut failures = sequence.violations;
     failures.extend(result.err().map(|error| error.to_string()));
     if !failures.is_empty() {
+        for node in NODES {
+            println!("kube-apiserver on node-{node}:\n{}", sequence.site.kubernetes.log(node));
+        }
         fail!("seed {seed}:\n  {}", failures.join("\n  "));
     }
     Ok(())
@@ -128,6 +135,6 @@ async fn run_child(daemon: PathBuf, seed: u64) -> Result<(u64, bool, String)> {
 fn child_command(daemon: &Path, seed: u64) -> Result<Command> {
     let arguments = ["robustness", "--minutes=0", &format!("--seed={seed}")];
     let mut command = network::command_in_namespace(Environment::KubeApiserver, arguments)?;
-    command.arg("--daemon").arg(daemon);
+    command.arg("--daemon").arg(daemon).envs([MEMORY_LIMIT]);
     Ok(command)
 }

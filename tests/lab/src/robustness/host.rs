@@ -144,7 +144,7 @@ impl Host {
         let words: Vec<String> =
             serde_json::from_value(pod["spec"]["containers"][0]["command"].take())?;
         let mut command = self.command("env");
-        command.args(words);
+        command.args(words).envs([super::MEMORY_LIMIT]);
         Ok(command)
     }
 

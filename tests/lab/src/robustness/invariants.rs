@@ -150,7 +150,13 @@ fn refute_success(output: &Output, state: &State) -> Option<String> {
             }
             unreadable().or_else(|| {
                 any("is stale", &|object| {
-                    node.share_entry(selected, object.resource) && state.is_stale(node, object)
+                    if object.resource == selected {
+                        return !state.is_current(node, object);
+                    }
+                    // Only a rollout for Secrets includes what the entry's wildcard matches.
+                    node.share_entry(selected, object.resource)
+                        && (selected == SECRETS || node.names(object.resource))
+                        && state.is_stale(node, object)
                 })
             })
         }

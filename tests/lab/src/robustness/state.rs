@@ -142,8 +142,7 @@ impl State {
     /// Whether `object` should be re-encrypted, according to the file on `node`. As documented,
     /// unencrypted objects other than Secrets are left alone if only a wildcard covers them.
     pub(super) fn is_stale(&self, node: &NodeState, object: &Object) -> bool {
-        let is_named =
-            object.resource == SECRETS || node.entry_with(object.resource.name).is_some();
+        let is_named = object.resource == SECRETS || node.names(object.resource);
         (is_named || object.is_encrypted()) && !self.is_current(node, object)
     }
 
@@ -208,7 +207,12 @@ impl NodeState {
         self.has_provider_of(object) && !object.is_key_lost
     }
 
-    /// Whether a rollout for `selected` includes `other`, because one entry covers both.
+    /// Whether the file lists `resource` by name, and not only through a wildcard.
+    pub(super) fn names(&self, resource: Resource) -> bool {
+        self.entry_with(resource.name).is_some()
+    }
+
+    /// Whether one entry covers both resources.
     pub(super) fn share_entry(&self, selected: Resource, other: Resource) -> bool {
         selected == other
             || self.entry(selected).is_some_and(|entry| Some(entry) == self.entry(other))
