@@ -31,7 +31,8 @@ addr:
   - https://vault-1.example:8200
   - https://vault-2.example:8200
 
-# Authentication. Configure exactly one auth method. Files are reread at each login.
+# Authentication. Configure exactly one auth method. Files are reread at each login. To log in with
+# a changed file immediately, reload the daemon.
 roleID: 5a3d7a2c-0f6b-4b8e-9f0e-0c5f1c1f7d11 # or roleIDFile
 secretIDFile: /etc/vault-kms-proxy/secret-id # mode 0640, readable by the group vault-kms-proxy
 #tokenFile: /run/vault-agent/token           # a token that another program renews
@@ -65,7 +66,7 @@ namespace: platform
 # clientCert and clientKey may refer to the same file.
 vaultCACert: /etc/vault-kms-proxy/ca.pem
 clientCert: /etc/vault-kms-proxy/client.pem
-clientKey: /etc/vault-kms-proxy/client-key.pem # mode 0640
+clientKey: /etc/vault-kms-proxy/client-key.pem # mode 0640, readable by the group vault-kms-proxy
 
 # The name in Vault's TLS certificate, if it differs from the host in `addr`.
 tlsServerName: vault.example
@@ -88,11 +89,11 @@ socket:
   sharedDirectory: false              # true allows a directory with mode 0777, such as an emptyDir
 
 # `refresh` is how often the daemon checks for new key versions. `activationDelay` is how old a
-# version must be before it is used for encryption. If `activationDelay` is longer than `refresh`,
-# all control plane nodes switch at the same time, based on Vault's clock.
+# version must be before it is used for encryption (at most 30d). If it is at least 1.5 times
+# `refresh`, all control plane nodes switch at the same time, based on Vault's clock.
 rotation:
-  refresh: 20s
-  activationDelay: 60s
+  refresh: 60s
+  activationDelay: 120s
 
 # The format of new ciphertexts: `named` writes `<name>:vN:…`, and `vault` writes `vault:vN:…`. Use
 # `vault` if other KMS plugins must be able to read the ciphertexts.
@@ -111,7 +112,7 @@ status:
 
 # Outage protection keeps kube-apiserver working while Vault is unavailable. The daemon derives a
 # local key from each Transit key version, and uses it to encrypt and decrypt. Enable this only
-# after every control plane node runs vault-kms-proxy 0.3 or later, because earlier versions cannot
+# after every control plane node runs vault-kms-proxy, because other KMS plugins cannot
 # decrypt the resulting ciphertexts. See docs/concepts/security-model.md for the trade-offs.
 outage:
   enabled: false
@@ -120,10 +121,9 @@ outage:
   # How often the daemon verifies each local key by asking Vault to decrypt the key's encrypted
   # copy.
   testInterval: 60s
-  # The seal key is unrelated to Vault's seal. It is a 32-byte key that encrypts the local keys on
-  # disk, so that they survive a reboot. Without this file, outage protection still works, but does
-  # not survive a reboot.
-  sealKeyFile: /run/vault-kms-proxy-seal/key
+  # A file with the 32-byte key that encrypts the local keys on disk. The package provides it.
+  # Without this file, a restart of the daemon during an outage ends outage protection.
+  stateKeyFile: /run/vault-kms-proxy-state-key/key
 
 # Where to serve /livez, /readyz, /metrics, /statusz and /configz: an address, a list of addresses,
 # or `off`. /statusz and /configz are served only over a loopback address.

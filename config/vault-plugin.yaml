@@ -1,4 +1,4 @@
-# A minimal configuration. `vault.sh setup` prints one for your cluster. See reference.yaml for all
+# A minimal configuration. `vault.sh setup` writes one for your cluster. See reference.yaml for all
 # settings.
 
 # The Transit keys. The first key is used to encrypt, and any of them can decrypt.
@@ -6,11 +6,12 @@ keyNames: [prod-1]
 transitPath: kms                            # the Transit mount path; vault.sh creates this mount
 addr: [https://vault.example:8200]          # every Vault node, or the load balancer
 #vaultCACert: /etc/vault-kms-proxy/ca.pem   # if a private CA signed Vault's certificate
-# Log in with a certificate that kubeadm issues only to this cluster's control plane nodes.
-clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
-clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
-auth: { cert: { mount: kms-prod-1 } }       # the auth mount that vault.sh creates for this cluster
+auth:
+  appRole:
+    mount: kms-prod-1                       # the auth mount that vault.sh creates for this cluster
+    roleID: prod-1
+    secretIDFile: /etc/vault-kms-proxy/secret-id
 # Outage protection keeps Secrets usable while Vault is down. See docs/concepts/security-model.md for the
-# trade-offs. Keep it disabled as long as any node in this cluster runs another KMS plugin or an
-# older vault-kms-proxy, because those cannot decrypt Secrets that are written with it enabled.
+# trade-offs. Keep it disabled as long as any node in this cluster runs another KMS plugin, because
+# that plugin cannot decrypt Secrets that are written with it enabled.
 outage: { enabled: true }

@@ -22,6 +22,7 @@ pub mod check;
 mod control_plane;
 pub mod oracle_compat;
 pub mod package;
+mod persist_state_key;
 pub mod probe;
 mod reencrypt;
 mod results;
@@ -57,8 +58,7 @@ const WORKER_THREADS: usize = 4;
     // A `help` subcommand would duplicate --help, and the top-level help must fit in 24 lines.
     disable_help_subcommand = true,
     after_help = "Examples:\n  \
-        vault-kms-proxy check --online\n  \
-        vault-kms-proxy enable\n\
+        vault-kms-proxy check --online\n\
         Also accepts the flags of Oracle's plugin: -socketFile PATH -vaultConfig FILE\n\
         Exit codes: 0 success, 1 error, 2 problem found, 3 nothing done, 64 bad usage.\n\
         The pages that messages refer to are in /usr/share/doc/vault-kms-proxy."
@@ -79,6 +79,7 @@ enum Command {
     Disable(rollout::Disable),
     Scan(scan::Scan),
     Reencrypt(reencrypt::Reencrypt),
+    PersistStateKey(persist_state_key::PersistStateKey),
     #[command(subcommand, hide = true)]
     Package(package::Package),
     /// Generate a shell completion script.
@@ -129,6 +130,7 @@ fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
         Command::Disable(disable) => rollout::disable(&disable),
         Command::Scan(scan) => scan::run(&scan),
         Command::Reencrypt(reencrypt) => reencrypt::run(&reencrypt),
+        Command::PersistStateKey(_) => persist_state_key::run(),
         Command::Package(package) => package::run(package),
         Command::Completion { shell } => {
             let mut script = Vec::new();
@@ -231,6 +233,9 @@ fn environment() -> Vec<(String, String)> {
 
 /// Creates a runtime and runs `future` to completion. Every command except `serve` calls this once.
 fn block_on<T>(future: impl Future<Output = T>) -> Result<T, ExitCode> {
+    // A core dump of a command could contain Secrets from etcd, and the key of the admin kubeconfig.
+    rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)
+        .map_err(|error| fail(&format_args!("cannot disable core dumps: {error}")))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .enable_all()

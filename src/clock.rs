@@ -88,6 +88,11 @@ impl Deadline {
 // === impl UnixSeconds ===
 
 impl UnixSeconds {
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
+    pub fn since(self, earlier: Self) -> Duration {
+        Duration::from_secs(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))
+    }
+
     /// Adds `duration`, rounded down to whole seconds.
     pub fn plus(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)))

@@ -22,10 +22,3 @@ pub use load::{FileFormat, Flags, LoadedConfig, Sources, load};
 pub use merged::Locations;
 pub use redacted::RedactedConfig;
 pub use settings::Settings;
-
-/// The client certificate that kube-apiserver presents to etcd. `kubeadm init` and `kubeadm join`
-/// create it. The daemon can be configured to log in to Vault with this certificate.
-pub(crate) const KUBEADM_CERTIFICATE: &str = "/etc/kubernetes/pki/apiserver-etcd-client.crt";
-
-/// The private key for [`KUBEADM_CERTIFICATE`].
-pub(crate) const KUBEADM_KEY: &str = "/etc/kubernetes/pki/apiserver-etcd-client.key";

@@ -22,7 +22,6 @@ use crate::task::OwnedTask;
 use crate::telemetry::Telemetry;
 
 mod admin;
-pub(crate) mod before_kubeadm;
 mod findings;
 mod generation;
 mod notify;

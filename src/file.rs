@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::fs::{OFlags, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
-pub(crate) use self::trusted::{is_protected, resolve_trusted};
+pub(crate) use self::trusted::resolve_trusted;
 
 mod trusted;
 

@@ -15,7 +15,7 @@
 //! | [`rotation`] | Selects the key version that encrypts |
 //! | [`outage`] | Tracks the local keys and decides when each may be used |
 //! | `local_key` | Derives local keys, and encrypts and decrypts with them |
-//! | `seal_key` | Reads the key that encrypts the saved local keys (unrelated to Vault's seal) |
+//! | `state_key` | Reads the key that encrypts the saved local keys |
 //! | `recent_calls` | Reports a finding when at least half of the recent calls have failed |
 //! | `envelope` | Parses and encodes ciphertexts |
 //! | `key_id` | Computes the key_id that identifies a key version in KMS v2 |
@@ -58,7 +58,7 @@ pub(crate) mod local_key;
 pub mod outage;
 pub(crate) mod recent_calls;
 pub mod rotation;
-pub(crate) mod seal_key;
+pub(crate) mod state_key;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +69,10 @@ pub const KEK_ANNOTATION: &str = "kek.vault-kms-proxy.io";
 /// decrypted. These requests do not come from kube-apiserver, so the daemon does not report their
 /// failures in its findings.
 pub(crate) const TEST_UID: &str = "vault-kms-proxy-test";
+
+/// The `uid` of an Encrypt request that first runs a self-test. If Vault no longer allows the active
+/// version to encrypt, the self-test activates a newer version, or fails.
+pub(crate) const SELF_TEST_UID: &str = "vault-kms-proxy-self-test";
 
 /// The `healthz` value that kube-apiserver treats as healthy.
 const HEALTHZ_OK: &str = "ok";

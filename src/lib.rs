@@ -13,9 +13,9 @@
 //! - *Outage protection* is an optional feature that keeps encryption and decryption working while
 //!   Vault is unavailable. The daemon uses Vault to derive a *local key* from each KEK, and then
 //!   encrypts and decrypts with that key in memory.
-//! - The *seal key* encrypts the local keys that the daemon saves to disk so that they survive a
-//!   reboot. Each control plane node has its own seal key, usually protected by the node's TPM. The
-//!   seal key is unrelated to Vault's seal and unseal keys.
+//! - The *state key* encrypts the local keys that the daemon saves to disk so that they survive a
+//!   restart. Each control plane node has its own state key. It lasts until the next reboot, unless
+//!   the operator stores it with the node's TPM.
 //! - A *rollout* is the process of turning encryption on or off on all control plane nodes. The
 //!   operator runs the `enable` or `disable` command on each node.
 //! - *Drift* is a mismatch between the control plane and the encryption that the operator set up,

@@ -224,6 +224,9 @@ impl Run<'_> {
         }
 
         check_selection(clients, node, file, job.resources).await?;
+        // After an emergency rotation, the daemon may still report the leaked version. A failure
+        // must not prevent a rescue, so it is reported at the end.
+        let self_test = daemon::run_self_test(&node.socket).await;
         self.wait_for_rotation(node).await;
         let result = match engine.run(clients, job).await {
             // Report this as drift, whose messages name the repair.
@@ -241,6 +244,11 @@ impl Run<'_> {
             check_drift(clients, node, &node.require_file()?, Some(&result.objects)).await;
         if job.resources.is_empty() {
             drift.untested.extend(describe_kms_v1_entries(file, node));
+        }
+        if let Err(error) = self_test {
+            drift
+                .untested
+                .push(format!("whether Vault allows the current key to encrypt: {error}"));
         }
         Ok(Outcome::Finished { drift, result: Box::new(result) })
     }

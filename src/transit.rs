@@ -15,8 +15,10 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 
 use crate::clock::{Deadline, UnixSeconds};
+use crate::config::settings::{KekSettings, KeyringSettings};
 use crate::secret::Plaintext;
-use crate::vault::{AttemptError, CallError, CallErrorKind, Fault};
+use crate::vault::request::{encode_path, encode_segment};
+use crate::vault::{AttemptError, Call, CallError, CallErrorKind, Fault, Verb};
 
 pub use crate::vault::{Node, Refusal};
 pub use http_key::HttpTransitKey;
@@ -103,6 +105,9 @@ pub struct KeyMetadata {
     /// Versions below this number cannot encrypt. 0 means no limit.
     #[serde(default)]
     pub min_encryption_version: u32,
+    /// The interval at which Vault rotates the key, in seconds. 0 means never.
+    #[serde(default)]
+    pub auto_rotate_period: u64,
     /// The key's type, such as `aes256-gcm96`.
     #[serde(default, rename = "type")]
     pub key_type: String,
@@ -153,6 +158,33 @@ pub enum TransitCause {
         /// The Vault endpoint that responded.
         address: String,
     },
+}
+
+/// Returns the URL path of `operation` on the Transit key of `kek`.
+fn key_path(kek: &KekSettings, operation: &str) -> String {
+    format!("/v1/{}/{operation}/{}", encode_path(&kek.mount), encode_segment(&kek.transit_key))
+}
+
+/// Builds one request for each operation that the daemon needs on the Transit key of `kek`. The
+/// requests have no payload, so they only show whether a token's policies allow the operation.
+pub(crate) fn access_tests(
+    kek: &KekSettings,
+    keyring: &KeyringSettings,
+    deadline: Deadline,
+) -> Vec<Call> {
+    let mut operations = vec![(Verb::Decrypt, "decrypt"), (Verb::ReadKey, "keys")];
+    if keyring.outage.is_some() || kek.name == keyring.keks[0].name {
+        operations.push((Verb::Encrypt, "encrypt"));
+    }
+    if keyring.outage.is_some() {
+        operations.push((Verb::Hmac, "hmac"));
+    }
+    let build = |(verb, operation)| Call {
+        namespace: kek.namespace.clone(),
+        body: (verb != Verb::ReadKey).then(|| "{}".into()),
+        ..Call::new(verb, key_path(kek, operation), deadline)
+    };
+    operations.into_iter().map(build).collect()
 }
 
 /// Replaces the placeholder for the key's path in the commands that `cause` suggests, so that the

@@ -167,6 +167,19 @@ impl Cluster {
         self.tokens.get_accepted(deadline).await.map(drop)
     }
 
+    /// Ends the delay after a rejected login, and logs in again if a credential file has changed.
+    /// The new token takes over only if it may send each of `requests` that the current token may
+    /// send. Otherwise, [`Self::findings`] reports why. The requests must have no payload.
+    pub async fn reload_credentials(&self, requests: &[Call], deadline: Deadline) {
+        self.tokens.reload(requests, deadline).await;
+    }
+
+    /// Whether the token's policies allow `request`, which must have no payload. `None` if there is
+    /// no token, or if Vault gave no clear response.
+    pub async fn is_allowed(&self, request: &Call) -> Option<bool> {
+        self.tokens.is_allowed(self.token_state().token()?, request).await
+    }
+
     /// Builds a `lookup-self` request for the current token, so that the caller can send it to a
     /// specific endpoint. Returns `None` if there is no token.
     pub(crate) fn token_lookup(&self) -> Option<Call> {

@@ -125,19 +125,18 @@ groups:
             why, run `vault-kms-proxy status` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyoutageprotectionnotready
 
-      # The seal key encrypts the keys that outage protection stores on disk. It is unrelated to
-      # Vault's seal.
-      - alert: VaultKmsProxySealKeyLost
-        expr: max by (job, instance) (vault_kms_proxy_outage_seal_key_lost) == 1
+      # The state key encrypts the keys that outage protection stores on disk.
+      - alert: VaultKmsProxyStateKeyLost
+        expr: max by (job, instance) (vault_kms_proxy_outage_state_key_lost) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: Outage protection will not survive a reboot.
           description: >-
-            {{ $labels.instance }} cannot use its seal key. If the node reboots while Vault is down, kube-apiserver
+            {{ $labels.instance }} cannot use its state key. If the node reboots while Vault is down, kube-apiserver
             cannot start there. Run `vault-kms-proxy status` on the node to see the cause.
-          runbook_url: docs/incidents/runbook.md#vaultkmsproxysealkeylost
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxystatekeylost
 
       - alert: VaultKmsProxyKeyLost
         expr: vault_kms_proxy_kek_lost == 1
@@ -176,6 +175,20 @@ groups:
             The nodes in job {{ $labels.job }} are encrypting with {{ $value }} different keys or key versions.
             After a rotation, all nodes normally switch at the same time.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxykeysdiffer
+
+      # The metric allows for `rotation.activationDelay`, and is 0 for a key without an
+      # `auto_rotate_period`. Vault checks only once an hour whether a key is due.
+      - alert: VaultKmsProxyRotationOverdue
+        expr: vault_kms_proxy_kek_rotation_overdue_seconds > 0
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: A scheduled key rotation is overdue.
+          description: >-
+            {{ $labels.instance }} should have switched to a new version of key {{ $labels.kek }}
+            {{ $value | humanizeDuration }} ago.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxyrotationoverdue
 
       # Drift is a change to the control plane that conflicts with the encryption that you enabled,
       # such as a kube-apiserver that has lost --encryption-provider-config. A systemd timer on each

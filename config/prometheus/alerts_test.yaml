@@ -255,24 +255,24 @@ tests:
                 `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxyoutageprotectionnotready
 
-  - name: one node's TPM can no longer decrypt the seal key
+  - name: one node's TPM can no longer decrypt the state key
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_outage_seal_key_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
+      - series: 'vault_kms_proxy_outage_state_key_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
         values: 1x40
-      - series: 'vault_kms_proxy_outage_seal_key_lost{job="vault-kms-proxy", instance="b", kek="kube"}'
+      - series: 'vault_kms_proxy_outage_state_key_lost{job="vault-kms-proxy", instance="b", kek="kube"}'
         values: 1x4 0x36
     alert_rule_test:
-      - alertname: VaultKmsProxySealKeyLost
+      - alertname: VaultKmsProxyStateKeyLost
         eval_time: 6m
         exp_alerts:
           - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
             exp_annotations:
               summary: Outage protection will not survive a reboot.
               description: >-
-                a cannot use its seal key. If the node reboots while Vault is down, kube-apiserver cannot start
+                a cannot use its state key. If the node reboots while Vault is down, kube-apiserver cannot start
                 there. Run `vault-kms-proxy status` on the node to see the cause.
-              runbook_url: docs/incidents/runbook.md#vaultkmsproxysealkeylost
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxystatekeylost
 
   - name: Vault lost a key version
     interval: 15s
@@ -481,6 +481,24 @@ tests:
                 On a, TLS connections to Vault cluster default are failing, or the certificate files have
                 changed and cannot be used.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxycertificaterejected
+
+  - name: one key is not rotated, one is rotated an hour late, and one has no schedule
+    interval: 1m
+    input_series:
+      - { series: 'vault_kms_proxy_kek_rotation_overdue_seconds{instance="a", kek="stuck"}', values: 0+60x180 }
+      - { series: 'vault_kms_proxy_kek_rotation_overdue_seconds{instance="a", kek="late"}', values: 0+60x65 0x115 }
+      - { series: 'vault_kms_proxy_kek_rotation_overdue_seconds{instance="a", kek="manual"}', values: 0x180 }
+    alert_rule_test:
+      - alertname: VaultKmsProxyRotationOverdue
+        eval_time: 65m
+      - alertname: VaultKmsProxyRotationOverdue
+        eval_time: 3h
+        exp_alerts:
+          - exp_labels: { instance: a, kek: stuck, severity: warning }
+            exp_annotations:
+              summary: A scheduled key rotation is overdue.
+              description: a should have switched to a new version of key stuck 3h 0m 0s ago.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyrotationoverdue
 
   - name: one call panicked
     interval: 15s

@@ -1,25 +1,25 @@
 # Sets up Vault for one Kubernetes cluster, in the same way as vault.sh. See
 # docs/get-started/prepare-vault.md.
+#
+# The module issues no secret ID, so that the state never contains one. Use `vault.sh issue` and
+# `vault.sh revoke`, which rely on the names of the auth mount and the role.
 
 locals {
-  # The daemon cannot renew its token during a Vault outage, so the token period (in seconds) must
-  # be longer than the longest expected outage.
-  token_period = 86400
-  description  = "vault-kms-proxy on the cluster ${var.cluster}"
+  name      = "kms-${var.cluster}"
+  role_name = "control-plane"
+  keys      = concat([{ mount = var.transit_mount, name = var.cluster }], var.additional_keys)
 
   # Do not grant `create` on encrypt, or Vault would silently replace a deleted key with a new one.
   #
   # Treat access to `hmac` like access to `decrypt`. The daemon uses `hmac` to derive the local key,
   # which can encrypt and decrypt data while Vault is down.
-  #
-  # The managed-by comment makes vault.sh refuse changes that the next `terraform apply` would undo.
-  key_rules = <<-END
-    # managed-by: terraform
-    path "${var.transit_mount}/encrypt/${var.cluster}" { capabilities = ["update"] }
-    path "${var.transit_mount}/decrypt/${var.cluster}" { capabilities = ["update"] }
-    path "${var.transit_mount}/hmac/${var.cluster}" { capabilities = ["update"] }
-    path "${var.transit_mount}/keys/${var.cluster}" { capabilities = ["read"] }
+  key_rules = [for key in local.keys : <<-END
+    path "${key.mount}/encrypt/${key.name}" { capabilities = ["update"] }
+    path "${key.mount}/decrypt/${key.name}" { capabilities = ["update"] }
+    path "${key.mount}/hmac/${key.name}" { capabilities = ["update"] }
+    path "${key.mount}/keys/${key.name}" { capabilities = ["read"] }
   END
+  ]
 }
 
 resource "vault_transit_secret_backend_key" "kek" {
@@ -41,4 +41,51 @@ resource "vault_transit_secret_backend_key" "kek" {
       allow_plaintext_backup,
     ]
   }
+}
+
+# The managed-by comment makes `vault.sh setup` refuse changes that the next apply would undo.
+#
+# The lookup requires the secret ID. It tells the daemon the name of its credential, and whether its
+# next login would succeed.
+resource "vault_policy" "cluster" {
+  name   = local.name
+  policy = <<-END
+    # managed-by: terraform
+    ${chomp(join("", local.key_rules))}
+    path "auth/${local.name}/role/${local.role_name}/secret-id/lookup" { capabilities = ["update"] }
+  END
+}
+
+resource "vault_auth_backend" "approle" {
+  type        = "approle"
+  path        = local.name
+  description = "vault-kms-proxy on the cluster ${var.cluster}"
+}
+
+# By default, Vault locks a role after five failed logins, so one node with a revoked credential could
+# lock out all the others. The lockout protects nothing here: a secret ID is a random UUID.
+# vault_auth_backend does not have this setting.
+resource "vault_generic_endpoint" "disable_lockout" {
+  path           = "sys/auth/${vault_auth_backend.approle.path}/tune"
+  data_json      = jsonencode({ user_lockout_config = { lockout_disable = true } })
+  disable_read   = true
+  disable_delete = true
+
+  lifecycle {
+    replace_triggered_by = [vault_auth_backend.approle.accessor]
+  }
+}
+
+resource "vault_approle_auth_backend_role" "control_plane" {
+  backend               = vault_auth_backend.approle.path
+  role_name             = local.role_name
+  role_id               = var.cluster
+  secret_id_bound_cidrs = var.bound_cidrs
+  token_bound_cidrs     = var.bound_cidrs
+  token_policies        = [vault_policy.cluster.name]
+  # The daemon cannot renew its token during a Vault outage, and a token is only certain to outlast a
+  # third of its period (in seconds).
+  token_period = 86400
+  # Batch tokens cannot be revoked.
+  token_type = "service"
 }

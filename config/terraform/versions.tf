@@ -6,10 +6,5 @@ terraform {
       source  = "hashicorp/vault"
       version = "~> 5.9"
     }
-    # Used only to parse certificates.
-    tls = {
-      source  = "hashicorp/tls"
-      version = "~> 4.3"
-    }
   }
 }

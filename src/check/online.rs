@@ -123,6 +123,9 @@ impl ClusterChecker<'_> {
     async fn check_token(&mut self) {
         self.wait_for_secret_id_lookup().await;
         let state = self.cluster.token_state();
+        if let Some(name) = state.credential_name() {
+            self.report.ok(format_args!("logged in with the credential {name}"));
+        }
         if let Some(warning) = state.next_login_warning() {
             self.report.warn(format_args!(
                 "{warning}; the daemon logs in each time it starts, and so does this check"
@@ -145,8 +148,8 @@ impl ClusterChecker<'_> {
         }
         let Some(ttl) = lease.ttl else {
             return self.report.warn(format_args!(
-                "{method}: the token never expires, so it may be a root token. Use one of the \
-                 auth methods that vault.sh sets up"
+                "{method}: the token never expires, so it may be a root token. Use the AppRole \
+                 that vault.sh sets up"
             ));
         };
 

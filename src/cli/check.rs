@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_NEEDS_ATTENTION, EXIT_USAGE, block_on, config_sources, print, usage_error};
+use super::{EXIT_NEEDS_ATTENTION, block_on, config_sources, print, usage_error};
 use crate::check::{self, Report, running};
-use crate::config::diagnostics::{Location, Problem, REMOVED_SETTING};
+use crate::config::diagnostics::{Location, Problem};
 use crate::config::load::{self, FileFormat, LoadedConfig};
 use crate::control_plane::paths::DAEMON_USER;
 use crate::file::User;
@@ -156,10 +156,6 @@ impl Check {
             ));
         }
 
-        // The daemon only warns about a setting that is no longer supported, but `check` fails.
-        if loaded.warnings.iter().any(|warning| warning.message == REMOVED_SETTING) {
-            return Err(ExitCode::from(EXIT_USAGE));
-        }
         if self.file_only {
             return Ok(());
         }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{config_sources, fail, print_error, usage_error};
+use super::{config_sources, fail, usage_error};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
 use crate::daemon::process::Signals;
-use crate::daemon::{self, FileWatch, before_kubeadm};
+use crate::daemon::{self, FileWatch};
 use crate::server::socket_activation;
 use crate::{telemetry, vault};
 
@@ -89,18 +89,7 @@ pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
 
     // Start watching the configuration file before reading it, so that no change is missed.
     let watch = sources.file.clone().map(FileWatch::start);
-    let loaded = match load::load(&sources) {
-        Ok(loaded) => loaded,
-        // The configuration is valid, except that kubeadm has not created the client certificate
-        // yet. Wait for the certificate, and then exit so that systemd starts the daemon again.
-        // That restart relies on socket activation, so `inherited.kms` must be set.
-        Err(_) if inherited.kms.is_some() && load::load_before_kubeadm(&sources).is_ok() => {
-            print_error(before_kubeadm::WAITING_MESSAGE);
-            runtime.block_on(before_kubeadm::wait_for_certificate(signals));
-            return Ok(ExitCode::SUCCESS);
-        }
-        Err(problems) => return Err(usage_error(problems)),
-    };
+    let loaded = load::load(&sources).map_err(usage_error)?;
 
     let code = runtime.block_on(async {
         let settings = &loaded.settings;

@@ -42,10 +42,6 @@ const MAX_WIDTH: usize = 100;
 const UNREACHABLE_ADVICE: &str = "See `systemctl status vault-kms-proxy` and `journalctl -u \
     vault-kms-proxy`. If the daemon uses a different admin address, pass --running URL.";
 
-/// Explains why the daemon is unreachable on a node that has not joined a cluster yet.
-const WAITING_FOR_KUBEADM: &str = "The daemon cannot serve until `kubeadm init` or `kubeadm \
-    join` has created its client certificate.\n";
-
 /// Show the running daemon's health, and how to fix any problems.
 ///
 /// Lists any problems first, followed by the KMS v2 Status that kube-apiserver sees, each key, and
@@ -76,11 +72,7 @@ pub struct Status {
 pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
     let (url, file) = args.locate_daemon();
     let status = block_on(fetch_status(&url, args.wait))?.map_err(|error| {
-        let mut message = format!("cannot reach the daemon at {url}: {error}\n");
-        if args.is_waiting_for_kubeadm() {
-            message += WAITING_FOR_KUBEADM;
-        }
-        fail(&(message + UNREACHABLE_ADVICE))
+        fail(&format_args!("cannot reach the daemon at {url}: {error}\n{UNREACHABLE_ADVICE}"))
     })?;
 
     if let (Some(actual_file), Some(file)) = (&status.file, &file)
@@ -125,15 +117,6 @@ async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError>
 // === impl Status ===
 
 impl Status {
-    /// Returns whether the configuration is invalid only because kubeadm has not created the
-    /// daemon's client certificate yet.
-    fn is_waiting_for_kubeadm(&self) -> bool {
-        let sources = config_sources(self.config.clone());
-        self.running.is_none()
-            && load::load(&sources).is_err()
-            && load::load_before_kubeadm(&sources).is_ok()
-    }
-
     /// Returns the daemon's admin URL and the configuration file that it is expected to use. An
     /// invalid configuration only causes a warning, because the daemon may still be running with an
     /// earlier, valid configuration.
@@ -217,7 +200,7 @@ fn write_overview(out: &mut String, status: &DaemonStatus) {
 }
 
 fn write_keks(out: &mut String, keks: &[KekStatus]) {
-    let header = ["KEK", "VERSION", "KEY_ID", "LAST SUCCESS", "NOTE"];
+    let header = ["KEK", "VERSION", "AGE", "KEY_ID", "LAST SUCCESS", "NOTE"];
     let rows: Vec<_> = keks.iter().map(kek_row).collect();
     out.push('\n');
     out.push_str(&truncate_lines(&format_table(header, &[], &rows)));
@@ -237,28 +220,47 @@ fn write_cluster(out: &mut String, cluster: &ClusterStatus) {
             format!("token valid for {}", human_duration(Duration::from_secs(ttl)))
         }
     };
+    let credential =
+        cluster.credential.as_ref().map(|name| format!("; credential {name}")).unwrap_or_default();
     let next_login =
         cluster.next_login.as_ref().map(|text| format!("; {text}")).unwrap_or_default();
-    let _ = writeln!(out, "\nCluster {}: {token}{next_login}", cluster.name);
+    let _ = writeln!(out, "\nCluster {}: {token}{credential}{next_login}", cluster.name);
 
     let header = ["ENDPOINT", "ROLE", "CIRCUIT", "LATENCY", "REQUESTS", "LAST ERROR"];
     let rows: Vec<_> = cluster.endpoints.iter().map(endpoint_row).collect();
     out.push_str(&truncate_lines(&format_table(header, &[3, 4], &rows)));
 }
 
-fn kek_row(kek: &KekStatus) -> [String; 5] {
+fn kek_row(kek: &KekStatus) -> [String; 6] {
     let dash = || "-".to_owned();
     let describe_next = |NextVersion { version, seconds }: &NextVersion| {
-        format!("v{version} exists, encrypts in {}", human_duration(Duration::from_secs(*seconds)))
+        format!("v{version} exists, encrypts in {}", short_duration(*seconds))
     };
     [
         kek.name.clone(),
         kek.version.map_or_else(dash, |version| format!("v{version}")),
+        kek.version_age_seconds.map_or_else(dash, short_duration),
         kek.key_id.clone().unwrap_or_else(dash),
         kek.last_success_seconds
             .map_or_else(dash, |ago| format!("{} ago", human_duration(Duration::from_secs(ago)))),
         kek.problem.clone().or(kek.next_version.as_ref().map(describe_next)).unwrap_or_else(dash),
     ]
+}
+
+/// Formats a duration with a single unit, rounded down, so that it fits in a table.
+fn short_duration(seconds: u64) -> String {
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+    if days > 3 {
+        format!("{days}d")
+    } else if hours > 3 {
+        format!("{hours}h")
+    } else if minutes > 3 {
+        format!("{minutes}m")
+    } else {
+        format!("{seconds}s")
+    }
 }
 
 fn endpoint_row(endpoint: &EndpointStatus) -> [String; 6] {
@@ -341,6 +343,7 @@ mod tests {
             keks: vec![KekStatus {
                 name: "kube".to_owned(),
                 version: Some(1),
+                version_age_seconds: Some(93 * 86_400),
                 key_id: Some("kube:v1:f48ffedbca3a1862".to_owned()),
                 last_success_seconds: Some(12),
                 next_version: Some(NextVersion { version: 2, seconds: 35 }),
@@ -350,6 +353,7 @@ mod tests {
                 name: "default".to_owned(),
                 has_token: true,
                 token_ttl_seconds: Some(3_588),
+                credential: None,
                 next_login: Some(
                     "next login not tested: secret ID lookup denied by policy".to_owned(),
                 ),
@@ -370,8 +374,8 @@ KMS v2 Status is ok, but this needs attention:
 vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 1day 1h, generation 2
 KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
 
-KEK   VERSION  KEY_ID                    LAST SUCCESS  NOTE
-kube  v1       kube:v1:f48ffedbca3a1862  12s ago       v2 exists, encrypts in 35s
+KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
+kube  v1       93d  kube:v1:f48ffedbca3a1862  12s ago       v2 exists, encrypts in 35s
 
 Cluster default: token valid for 59m 48s; next login not tested: secret ID lookup denied by policy
 ENDPOINT                                  ROLE     CIRCUIT  LATENCY  REQUESTS  LAST ERROR

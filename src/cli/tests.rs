@@ -68,7 +68,9 @@ fn section(command: &Command) -> String {
 
     let options = command.get_arguments().filter(|option| option.get_id() != "help");
     let rows: Vec<_> = options.map(option_row).collect();
-    blocks.push(format!("| Option | Description |\n|---|---|\n{}", rows.join("\n")));
+    if !rows.is_empty() {
+        blocks.push(format!("| Option | Description |\n|---|---|\n{}", rows.join("\n")));
+    }
 
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     for paragraph in after_help.split_terminator("\n\n") {

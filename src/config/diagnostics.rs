@@ -45,9 +45,6 @@ pub enum Location {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems(pub(super) Vec<Problem>);
 
-/// The warning for a setting that only earlier releases supported.
-pub const REMOVED_SETTING: &str = "this setting was removed and has no effect";
-
 // === impl Problem ===
 
 impl Problem {

@@ -21,7 +21,6 @@ use super::merged::{Field, Locations};
 use super::redacted::RedactedConfig;
 use super::report::{AuthRequirement, FileStatus, Report, inspect_on_disk};
 use super::settings::{self, Settings};
-use super::{KUBEADM_CERTIFICATE, KUBEADM_KEY};
 use crate::file::User;
 
 pub use super::report::FileFormat;
@@ -88,19 +87,6 @@ pub(crate) fn load_for_user(
     sources: &Sources,
 ) -> Result<LoadedConfig, Problems> {
     load_with(sources, Some(&inspect_on_disk), user, AuthRequirement::Required)
-}
-
-/// Like [`load`], but allows [`KUBEADM_CERTIFICATE`] and [`KUBEADM_KEY`] to be missing. They do not
-/// exist until kubeadm has set up the node.
-pub(crate) fn load_before_kubeadm(sources: &Sources) -> Result<LoadedConfig, Problems> {
-    let kubeadm_files = [KUBEADM_CERTIFICATE, KUBEADM_KEY].map(Path::new);
-    let inspect = |path: &Path| match inspect_on_disk(path) {
-        FileStatus::Missing if kubeadm_files.contains(&path) => {
-            FileStatus::Readable { mode: 0o600 }
-        }
-        status => status,
-    };
-    load_with(sources, Some(&inspect), None, AuthRequirement::Required)
 }
 
 /// Like [`load`], but checks neither the configuration file's permissions nor the files that the

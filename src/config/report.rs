@@ -191,11 +191,7 @@ impl Report<'_> {
         let (message, advice) = match inspect(&path) {
             FileStatus::Readable { mode } => {
                 self.check_world_access(&field.path, &path, mode, kind);
-                // For a private key, the caller checks readability instead, because whether the
-                // check applies depends on the auth method.
-                if kind != FileKind::PrivateKey {
-                    self.check_readable(&field.path, &path);
-                }
+                self.check_readable(&field.path, &path);
                 return path;
             }
             FileStatus::Missing if kind == FileKind::LoginSecret => {
@@ -203,10 +199,6 @@ impl Report<'_> {
                 self.warn(&field.path, format!("file {name} does not exist yet"), advice);
                 return path;
             }
-            FileStatus::Missing if path.starts_with("/etc/kubernetes/pki") => (
-                format!("file {name} does not exist"),
-                "kubeadm creates it when this node joins the cluster",
-            ),
             FileStatus::Missing => (format!("file {name} does not exist"), "correct the path"),
             FileStatus::Directory { .. } => {
                 (format!("{name} is a directory, not a file"), "add the file name to the path")

@@ -13,7 +13,7 @@ use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::error_chain::root_cause;
 use crate::etcd::value::Body;
 use crate::file::is_same_file;
-use crate::keyring::TEST_UID;
+use crate::keyring::{SELF_TEST_UID, TEST_UID};
 use crate::proto::{v1beta1, v2};
 
 /// The timeout for the KMS Status and Version calls, and for `/statusz`.
@@ -60,8 +60,7 @@ pub(crate) enum AdminError {
     #[error("{}", root_cause(.0))]
     Request(#[from] reqwest::Error),
     #[error(
-        "HTTP 404; the daemon serves this endpoint only on a loopback address, such as 127.0.0.1; \
-         if an older version of the daemon is still running, restart it"
+        "HTTP 404; the daemon serves this endpoint only on a loopback address, such as 127.0.0.1"
     )]
     NotFound,
     #[error("HTTP {0}")]
@@ -141,6 +140,14 @@ pub(crate) async fn current_key_id(socket: &Path) -> Result<String, DaemonError>
         return Err(DaemonError::Unhealthy(status.healthz));
     }
     Ok(status.key_id)
+}
+
+/// Makes the daemon at `socket` encrypt through Vault, so that it notices immediately if the key's
+/// `min_encryption_version` was raised.
+pub(crate) async fn run_self_test(socket: &Path) -> Result<(), DaemonError> {
+    let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: SELF_TEST_UID.into() };
+    Plugin::connect(socket).await?.v2().encrypt(request(message, VAULT_TIMEOUT)).await?;
+    Ok(())
 }
 
 /// Builds a request that passes its timeout to the plugin, as kube-apiserver does.

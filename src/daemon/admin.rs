@@ -232,6 +232,11 @@ fn update_metrics(shared: &SharedState) -> HashSet<String> {
     let status = shared.status();
     set(Metric::Ready, f64::from(is_ready(&findings)), &[]);
     ScanReport::read(&shared.state_dir).update_metrics(node_time());
+    if let Some(generation) = shared.generation() {
+        for kek in &generation.keyring.keks {
+            kek.update_rotation_metrics();
+        }
+    }
 
     let mut components = HashSet::new();
     for Finding { subject, level, .. } in findings {
@@ -244,8 +249,16 @@ fn update_metrics(shared: &SharedState) -> HashSet<String> {
         set(Metric::KeyInfo, 1.0, &[KeyValue::new("key_id", key_id)]);
     }
     components.extend(status.keks.iter().map(|kek| format!("kek={}", kek.name)));
-    for ClusterStatus { name: cluster, endpoints, .. } in &status.clusters {
+    for ClusterStatus { name: cluster, credential, endpoints, .. } in &status.clusters {
         components.insert(format!("cluster={cluster}"));
+        if let Some(credential) = credential {
+            components.insert(format!("cluster={cluster},credential={credential}"));
+            let labels = [
+                KeyValue::new("cluster", cluster.clone()),
+                KeyValue::new("credential", credential.clone()),
+            ];
+            set(Metric::CredentialInfo, 1.0, &labels);
+        }
         for endpoint in endpoints {
             components.insert(format!("cluster={cluster},endpoint={}", endpoint.name));
         }

@@ -20,7 +20,7 @@ use crate::keyring::kek::{Kek, LastCopyError};
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
 use crate::tls::{LoadedTls, TlsError};
-use crate::transit::HttpTransitKey;
+use crate::transit::{HttpTransitKey, access_tests};
 use crate::vault::{CallError, Cluster};
 
 /// A reload may remove a KEK only if at least this much time has passed since the KEK was last used
@@ -60,6 +60,14 @@ pub(super) enum ReadinessError {
     /// The primary KEK does not work, or a KEK's Transit key was replaced or has lost a version.
     #[error("{error}")]
     Kek { kek: KekName, error: KeyringError },
+}
+
+/// The token of a new generation cannot use a key that the running generation can use.
+#[derive(Debug, thiserror::Error)]
+#[error("cluster {cluster}: the new settings would lose access to {path}")]
+pub(super) struct AccessError {
+    pub(super) cluster: ClusterName,
+    path: String,
 }
 
 // === impl Generation ===
@@ -141,6 +149,58 @@ impl Generation {
     /// Whether this generation uses the same client instance as `cluster`.
     fn contains_cluster(&self, cluster: &Arc<Cluster>) -> bool {
         self.clusters().any(|existing| Arc::ptr_eq(existing, cluster))
+    }
+
+    /// Applies changed credential files to the Vault clients whose settings are the same in `next`.
+    /// This generation was built from `current`. Its KEKs decide what a new token must be allowed
+    /// to do, because they stay in use if the reload is rejected.
+    pub(super) async fn reload_credentials(&self, current: &Settings, next: &Settings) {
+        let deadline = Deadline::after(next.reload.timeout);
+        let keyring = &current.keyring;
+        let reused = self.clusters.values().filter(|(cluster, tls)| {
+            next.clusters.contains(&cluster.settings)
+                && LoadedTls::read(&cluster.settings.tls).is_ok_and(|files| files == *tls)
+        });
+        let reloads = reused.map(|(cluster, _)| async move {
+            let keks = keyring.keks.iter().filter(|kek| kek.cluster == *cluster.name());
+            let requests: Vec<_> =
+                keks.flat_map(|kek| access_tests(kek, keyring, deadline)).collect();
+            cluster.reload_credentials(&requests, deadline).await;
+        });
+        future::join_all(reloads).await;
+    }
+
+    /// Checks that each Vault client that replaces one of `running` can still use its KEKs. This
+    /// generation was built from `settings`.
+    pub(super) async fn check_access(
+        &self,
+        running: &Self,
+        settings: &Settings,
+    ) -> Result<(), AccessError> {
+        let deadline = Deadline::after(settings.reload.timeout);
+        for kek in &settings.keyring.keks {
+            let (new, _) = &self.clusters[&kek.cluster];
+            let Some((old, _)) = running.clusters.get(&kek.cluster) else { continue };
+            if Arc::ptr_eq(old, new) || running.keyring.kek(&kek.name).is_none() {
+                continue;
+            }
+            let has_new_auth = new.settings.auth != old.settings.auth;
+            for request in access_tests(kek, &settings.keyring, deadline) {
+                let loses_access = match new.is_allowed(&request).await {
+                    Some(true) => false,
+                    // Other credentials need proof that the current token is denied too.
+                    Some(false) if has_new_auth && old.token_state().has_token() => {
+                        old.is_allowed(&request).await != Some(false)
+                    }
+                    // A cluster that neither client can reach blocks no reload.
+                    Some(false) | None => old.is_allowed(&request).await == Some(true),
+                };
+                if loses_access {
+                    return Err(AccessError { cluster: kek.cluster.clone(), path: request.path });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Tests the Vault clusters and KEKs that are new or have changed since `running`, and returns
@@ -246,7 +306,7 @@ fn build_clusters(
         let tls = LoadedTls::read(&cluster_settings.tls)
             .map_err(|source| BuildError { cluster: name.clone(), source })?;
         // The settings contain only the paths of files, so compare the contents of the TLS files as
-        // well. Credential files need no comparison, because they are reread on every use.
+        // well. `Generation::reload_credentials` handles changes to credential files.
         let unchanged = running
             .and_then(|running| running.clusters.get(name))
             .filter(|(cluster, files)| cluster.settings == *cluster_settings && *files == tls);

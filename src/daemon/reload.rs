@@ -3,7 +3,8 @@
 //! the configuration.
 //!
 //! A new generation is built and tested alongside the running one. If any step fails, the running
-//! generation is left untouched. A single task performs all reloads, so they never overlap.
+//! generation is left untouched, except that it may have logged in with changed credential files.
+//! A single task performs all reloads, so they never overlap.
 //!
 //! If the primary KEK (the first in `keyNames`) is new or has changed, it must pass a test
 //! encryption before the new generation takes over. This way, a typo cannot break encryption.
@@ -158,10 +159,12 @@ impl Reloader {
         let started_with = &self.shared.started_with;
         reject_if_any(change::rejected_changes(&new, started_with, running_config, &in_use))?;
 
-        if running.is_some() {
+        if let Some(running) = &running {
             tracing::info!(
                 "Testing the new configuration; the current one remains active until it passes."
             );
+            // This comes first, because a new KEK may need the new token.
+            running.reload_credentials(&self.settings, settings).await;
         }
         let number = running.as_ref().map_or(1, |running| running.number + 1);
         let stored_state = self.state_file.contents.lock().clone();
@@ -179,6 +182,14 @@ impl Reloader {
             reject_if_any(errors.iter().map(|error| readiness_problem(&new, error)).collect())?;
             let losses = next.check_local_keys(running, settings).await;
             reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
+            next.check_access(running, settings)
+                .await
+                .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
+        }
+
+        // A KEK that is being removed may have been the reason to keep the previous token.
+        if self.settings.keyring.keks.iter().any(|kek| next.keyring.kek(&kek.name).is_none()) {
+            next.reload_credentials(settings, settings).await;
         }
 
         // This cannot fail, because `load` has already validated the filter.

@@ -63,7 +63,6 @@ pub struct LastReload {
     /// The Unix time at which the reload finished, according to this node's clock.
     pub time: i64,
     /// Why the new configuration was rejected. `None` if the reload succeeded.
-    #[serde(rename = "refused")]
     pub rejection: Option<String>,
 }
 

@@ -39,12 +39,10 @@ pub struct RunningConfig {
     pub started_with: RedactedConfig,
     /// The KEKs that were used for decryption in the last ten minutes, each mapped to the earliest
     /// time at which a reload may remove it.
-    #[serde(default)] // older daemons omit this field
     pub in_use: BTreeMap<String, String>,
     /// The key IDs of Transit key versions that Vault has lost, or has archived even though
     /// kube-apiserver needs them. Versions that the operator has listed in the `retired` setting
     /// are omitted.
-    #[serde(default)]
     pub lost: Vec<String>,
     /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
@@ -60,7 +58,6 @@ pub struct DaemonStatus {
     pub problems: Vec<String>,
     /// Recommended changes. Unlike `problems`, these are only advice, and do not cause calls to
     /// fail.
-    #[serde(default)] // older daemons omit this field
     pub warnings: Vec<String>,
     /// What KMS v2 Status reports to kube-apiserver: `ok`, or a description of the problem.
     pub status: String,
@@ -77,7 +74,6 @@ pub struct DaemonStatus {
     /// The number of the running generation. `None` until the first one is built.
     pub generation: Option<u64>,
     /// Whether a reload is in progress.
-    #[serde(default)]
     pub is_reloading: bool,
     /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
@@ -95,6 +91,8 @@ pub struct KekStatus {
     pub cluster: String,
     /// The key version used for encryption. `None` if no version is usable.
     pub version: Option<u32>,
+    /// The time since Vault created `version`. `None` for a key in an HSM.
+    pub version_age_seconds: Option<u64>,
     /// The key ID of `version`.
     pub key_id: Option<String>,
     /// The time since this KEK last completed an encrypt and decrypt round trip. `None` if it never
@@ -108,11 +106,10 @@ pub struct KekStatus {
     /// The state of outage protection, which uses derived *local keys* to keep working while Vault
     /// is unavailable. `None` if outage protection is disabled or has a problem.
     pub outage: Option<String>,
-    /// Whether the seal key can safely be replaced. The seal key encrypts the copies of the local
-    /// keys that are saved on disk, and is unrelated to Vault's seal. Replacing the seal key makes
-    /// those copies unreadable, which is safe only if Vault can supply every local key again.
-    #[serde(default)]
-    pub can_replace_seal_key: bool,
+    /// Whether the state key can safely be replaced. The state key encrypts the copies of the local
+    /// keys that are saved on disk. Replacing the state key makes those copies unreadable, which is
+    /// safe only if Vault can supply every local key again.
+    pub can_replace_state_key: bool,
     /// A newer version that is waiting to become active after a rotation. `None` if the newest
     /// version is already active.
     pub next_version: Option<NextVersion>,
@@ -137,6 +134,9 @@ pub struct ClusterStatus {
     /// The time until the token expires if it is not renewed. `None` if the token never expires, or
     /// if the time is unknown.
     pub token_ttl_seconds: Option<u64>,
+    /// The name of the AppRole secret ID that the next login would use. `None` if it has no name, or
+    /// if Vault has not confirmed it.
+    pub credential: Option<String>,
     /// A caveat about the next login: why it could not be tested, or how long the AppRole secret ID
     /// remains valid. `None` if the credentials do not expire, or if the daemon does not log in.
     pub next_login: Option<String>,
@@ -249,12 +249,13 @@ fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
         name: kek.name().to_string(),
         cluster: kek.settings.cluster.to_string(),
         version,
+        version_age_seconds: kek.active_version_age().map(|age| age.as_secs()),
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),
         last_success_seconds: kek.time_since_last_success().map(|elapsed| elapsed.as_secs()),
         problem: problem.map(|finding| finding.text.clone()),
         archived: kek.archived_notice(),
         outage: protection.map(|finding| finding.text.clone()),
-        can_replace_seal_key: kek.can_replace_seal_key(),
+        can_replace_state_key: kek.can_replace_state_key(),
         next_version: kek
             .next_version()
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),
@@ -277,6 +278,7 @@ fn cluster_status(cluster: &Cluster) -> ClusterStatus {
         name: cluster.name().to_string(),
         has_token: token.has_token(),
         token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
+        credential: token.credential_name().map(str::to_owned),
         next_login: token.next_login_warning().map(str::to_owned),
         endpoints: resolved.chain(unresolved).collect(),
     }

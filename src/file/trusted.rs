@@ -25,7 +25,6 @@ const KUBERNETES_DIRECTORY: &str = "/etc/kubernetes";
 /// to exist.
 ///
 /// The owner and mode of the path's last component are not checked, except in a sticky directory.
-/// If you rely on the content of that file or directory, also call [`is_protected`].
 ///
 /// # Errors
 /// If another user could redirect the path, or if the path cannot be inspected.
@@ -39,7 +38,7 @@ pub(crate) fn resolve_trusted(path: &Path) -> io::Result<PathBuf> {
 ///
 /// # Errors
 /// If the path cannot be inspected.
-pub(crate) fn is_protected(path: &Path) -> io::Result<bool> {
+fn is_protected(path: &Path) -> io::Result<bool> {
     let metadata = path.metadata()?;
     // With an access control list, the group bits are a mask that limits all named users. A named
     // user can therefore write only if the group write bit is set.

@@ -5,7 +5,7 @@ use crate::transit::{Refusal, TransitError};
 
 /// The warning that accompanies every report of a lost key or key version.
 pub(super) const DO_NOT_RESTART: &str = "Do not restart kube-apiserver, because its cache may hold \
-    the only readable copy of your Secrets.";
+    the only readable copy of your Secrets. Do not reboot a control plane node.";
 
 /// The reason that a request to the keyring failed.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 //! As with Transit's authenticated key types, a ciphertext can be decrypted only by the key that
 //! produced it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -70,6 +70,9 @@ pub(super) struct FakeVault {
     pub(super) encrypt_versions: Vec<Option<u32>>,
     /// The number of decrypt requests.
     pub(super) decrypt_count: usize,
+    /// The times of the requests for each operation. The real client sends simultaneous requests
+    /// for one operation as a single batch, which has one entry in Vault's audit log.
+    pub(super) batches: BTreeSet<(&'static str, Instant)>,
 }
 
 /// Builds a key with `count` versions that were created a day apart, the last one an hour before
@@ -90,6 +93,7 @@ pub(super) fn key_with_versions(
         min_decryption_version: 1,
         min_available_version: 0,
         min_encryption_version: 0,
+        auto_rotate_period: 0,
         key_type: "aes256-gcm96".into(),
         derived: false,
         soft_deleted: false,
@@ -266,6 +270,7 @@ impl FakeTransit {
             request_count: 0,
             encrypt_versions: Vec::new(),
             decrypt_count: 0,
+            batches: BTreeSet::new(),
         };
         Arc::new(Self { created: Instant::now(), vault: Mutex::new(vault) })
     }
@@ -286,6 +291,7 @@ impl FakeTransit {
     /// Simulates one request: applies the latency and any outage, and otherwise calls `handler`.
     async fn respond<R>(
         &self,
+        operation: &'static str,
         node: Node,
         deadline: Deadline,
         handler: impl FnOnce(&mut FakeVault) -> Result<R, Refusal> + Send,
@@ -295,6 +301,7 @@ impl FakeTransit {
             tokio::time::timeout_at(deadline.instant(), tokio::time::sleep(latency)).await;
         let mut vault = self.vault.lock().unwrap();
         vault.request_count += 1;
+        vault.batches.insert((operation, Instant::now()));
         let unavailable = |kind| {
             let cluster = ClusterName::try_new("default").unwrap();
             TransitCause::Unavailable(Arc::new(CallError { cluster, kind, attempts: Vec::new() }))
@@ -327,7 +334,7 @@ impl TransitKey for FakeTransit {
         version: Option<u32>,
         deadline: Deadline,
     ) -> TransitFuture<'a, VaultCiphertext> {
-        Box::pin(self.respond(Node::Any, deadline, move |vault| {
+        Box::pin(self.respond("encrypt", Node::Any, deadline, move |vault| {
             vault.encrypt_versions.push(version);
             if let Some(refusal) = vault.encrypt_error.clone() {
                 return Err(refusal);
@@ -353,7 +360,7 @@ impl TransitKey for FakeTransit {
         node: Node,
         deadline: Deadline,
     ) -> TransitFuture<'a, Plaintext> {
-        Box::pin(self.respond(node, deadline, move |vault| {
+        Box::pin(self.respond("decrypt", node, deadline, move |vault| {
             vault.decrypt_count += 1;
             if let Some(refusal) = vault.decrypt_error.clone() {
                 return Err(refusal);
@@ -385,7 +392,7 @@ impl TransitKey for FakeTransit {
             return Box::pin(async { Err(error) });
         }
         let input = input.to_vec();
-        Box::pin(self.respond(Node::Any, deadline, move |vault| {
+        Box::pin(self.respond("hmac", Node::Any, deadline, move |vault| {
             if let Some(refusal) = vault.hmac_error.clone() {
                 return Err(refusal);
             }
@@ -395,14 +402,16 @@ impl TransitKey for FakeTransit {
     }
 
     fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
-        Box::pin(self.respond(node, deadline, move |vault| match vault.metadata_error.clone() {
-            Some(refusal) => Err(refusal),
-            None => vault.key_at(node).cloned(),
+        Box::pin(self.respond("read", node, deadline, move |vault| {
+            match vault.metadata_error.clone() {
+                Some(refusal) => Err(refusal),
+                None => vault.key_at(node).cloned(),
+            }
         }))
     }
 
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {
-        Box::pin(self.respond(Node::Any, deadline, |vault| {
+        Box::pin(self.respond("capabilities", Node::Any, deadline, |vault| {
             Ok(vault.capabilities.iter().map(|capability| (*capability).to_owned()).collect())
         }))
     }

@@ -54,8 +54,8 @@ pub(super) struct History {
     pub(super) suspected_loss: Option<(Comparison, Instant)>,
 }
 
-/// The form in which a [`History`] is saved in `state.json`. Older releases also read this, so
-/// fields can be added but not changed or removed.
+/// The form in which a [`History`] is saved in `state.json`. It must survive an upgrade and a
+/// downgrade, so fields can be added but not changed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct KeyRecord {
@@ -77,7 +77,6 @@ pub struct KeyRecord {
     /// The ID of the Vault cluster that listed these versions.
     pub cluster_id: Option<String>,
     /// The canary ciphertext (see `History::canary`), indexed by its key version.
-    #[serde(rename = "samples")]
     pub canaries: BTreeMap<u32, String>,
 }
 
@@ -91,7 +90,6 @@ pub enum KeyFault {
         /// The newest version that was lost.
         version: u32,
         /// When the version was created, according to Vault's clock.
-        #[serde(default)] // missing in state files from older releases
         created: UnixSeconds,
         /// When this control plane node detected the loss, according to its own clock.
         noticed: UnixSeconds,

@@ -196,7 +196,7 @@ impl Kek {
         state.local_keys.set_outage_protection(protection, &mut state.history.record.active);
         if protection.is_none() {
             metrics::set(Metric::ProtectedUntil, f64::NAN, &self.metric_labels());
-            metrics::set(Metric::SealKeyLost, f64::NAN, &self.metric_labels());
+            metrics::set(Metric::StateKeyLost, f64::NAN, &self.metric_labels());
         }
     }
 
@@ -224,12 +224,11 @@ impl Kek {
         state.local_keys.restore(stored.sealed_keys, &mut state.history.record.active);
     }
 
-    /// Checks which local keys would survive a reboot, given the `saved` entry that was read back
+    /// Checks which local keys would survive a restart, given the `saved` entry that was read back
     /// from the state file.
     ///
-    /// This also rereads the seal key, which encrypts the saved local keys and is unrelated to
-    /// Vault's seal. If the seal key has changed, the new one is used from now on. Reading the seal
-    /// key file can block.
+    /// This also rereads the state key, which can block. If the state key has changed, the new one
+    /// is used from now on.
     pub fn check_saved(&self, saved: StoredKek) {
         let previous = self.state.lock().local_keys.protection.clone();
         let current =

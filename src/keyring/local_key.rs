@@ -156,29 +156,28 @@ impl LocalKey {
     }
 }
 
-/// Encrypts a state file record with the seal key (see [`super::seal_key`]; it is unrelated to
-/// Vault's seal).
+/// Encrypts a state file record with the state key (see [`super::state_key`]).
 ///
 /// The salt is derived from the record instead of being random. An unchanged record therefore
 /// produces the same ciphertext, and the file is written only when something has changed.
 pub(super) fn seal_record(
-    seal_key: &Plaintext,
+    state_key: &Plaintext,
     associated_data: &str,
     record: &Plaintext,
 ) -> Option<String> {
-    let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, seal_key.expose());
+    let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, state_key.expose());
     let digest = hmac::sign(&hmac_key, &[associated_data.as_bytes(), record.expose()].concat());
-    seal_with_salt(seal_key, digest.as_ref().try_into().ok()?, associated_data.as_bytes(), record)
+    seal_with_salt(state_key, digest.as_ref().try_into().ok()?, associated_data.as_bytes(), record)
 }
 
 /// Decrypts a state file record. Returns `None` if it was modified or was not encrypted with
-/// `seal_key`.
+/// `state_key`.
 pub(super) fn open_record(
-    seal_key: &Plaintext,
+    state_key: &Plaintext,
     associated_data: &str,
     sealed: &str,
 ) -> Option<Plaintext> {
-    open(seal_key, associated_data.as_bytes(), sealed)
+    open(state_key, associated_data.as_bytes(), sealed)
 }
 
 /// Encrypts `plaintext`, and returns the base64 encoding of `salt` followed by the ciphertext.
@@ -303,20 +302,20 @@ mod tests {
     }
 
     #[test]
-    fn sealed_record_requires_its_seal_key() {
-        let seal_key = Plaintext::new(vec![3; 32]);
+    fn sealed_record_requires_its_state_key() {
+        let state_key = Plaintext::new(vec![3; 32]);
         let record = dek_seed();
-        let sealed = seal_record(&seal_key, "kube", &record).unwrap();
-        assert_eq!(seal_record(&seal_key, "kube", &record).as_ref(), Some(&sealed));
-        assert_eq!(open_record(&seal_key, "kube", &sealed), Some(record));
-        assert_eq!(open_record(&seal_key, "other", &sealed), None);
+        let sealed = seal_record(&state_key, "kube", &record).unwrap();
+        assert_eq!(seal_record(&state_key, "kube", &record).as_ref(), Some(&sealed));
+        assert_eq!(open_record(&state_key, "kube", &sealed), Some(record));
+        assert_eq!(open_record(&state_key, "other", &sealed), None);
         assert_eq!(open_record(&Plaintext::new(vec![4; 32]), "kube", &sealed), None);
         for index in 0..sealed.len() {
             let mut changed = sealed.clone().into_bytes();
             changed[index] = if changed[index] == b'A' { b'B' } else { b'A' };
             let changed = String::from_utf8(changed).unwrap();
-            assert_eq!(open_record(&seal_key, "kube", &changed), None, "{index}");
-            assert_eq!(open_record(&seal_key, "kube", &sealed[..index]), None, "{index}");
+            assert_eq!(open_record(&state_key, "kube", &changed), None, "{index}");
+            assert_eq!(open_record(&state_key, "kube", &sealed[..index]), None, "{index}");
         }
     }
 

@@ -22,9 +22,9 @@
 //! ciphertext also embeds its local key, *wrapped* (encrypted) by Vault, so the daemon can decrypt
 //! a ciphertext even if it does not have that local key yet.
 //!
-//! If the control plane node has a *seal key* ([`OutageSettings::seal_key_file`], unrelated to
-//! Vault's seal), the local keys are encrypted with it and saved in the state file, so that they
-//! survive a reboot. A local key that is saved in this way is called a *sealed record*.
+//! If the control plane node has a *state key* ([`OutageSettings::state_key_file`]), the local keys
+//! are encrypted with it and saved in the state file, so that they survive a restart. A local key
+//! that is saved in this way is called a *sealed record*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use super::KeyringError;
 use super::local_key::{self, LocalKey};
 use super::rotation::KeyVersion;
-use super::seal_key::SealKey;
+use super::state_key::StateKey;
 use crate::config::settings::OutageSettings;
 use crate::secret::Plaintext;
 use crate::transit::{Refusal, VaultCiphertext};
@@ -55,11 +55,14 @@ const RETEST_INTERVAL: Duration = Duration::from_secs(10);
 /// rounding up ensures that restarts cannot extend `outage.maxAge`.
 const AGE_STEP_SECONDS: u64 = 60;
 
-/// The outage protection settings, together with the seal key that they refer to.
+/// How long it may take to save a new local key before that is reported as a problem.
+const SAVE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The outage protection settings, together with the state key that they refer to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutageProtection {
     pub(super) settings: OutageSettings,
-    pub(super) seal_key: SealKey,
+    pub(super) state_key: StateKey,
 }
 
 /// The local keys of a KEK.
@@ -80,7 +83,7 @@ pub(super) struct LocalKeys {
     /// Status still reports the key_id of a missing local key, and Vault must not produce
     /// ciphertexts with that key_id. The placeholder therefore prevents a fallback to Vault. If
     /// this process cannot decrypt a sealed record, the placeholder keeps that record in the state
-    /// file, because the next process may have the seal key.
+    /// file, because the next process may have the state key.
     /// While outage protection is disabled, keeping a record is a placeholder's only effect.
     missing: Vec<StoredKey>,
     /// The fingerprints of the local keys that the next process could read from the state file.
@@ -131,8 +134,11 @@ pub struct StoredKey {
     /// The number of the Transit key version, if `version` is `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) number: Option<u32>,
-    /// A [`LocalKeyRecord`], encrypted with the seal key. `None` if there is no seal key.
+    /// A [`LocalKeyRecord`], encrypted with the state key. `None` if there is no state key.
     sealed: Option<String>,
+    /// Identifies the state key that encrypted `sealed`, if that key does not survive a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volatile_key_id: Option<String>,
     /// The reason that the local key was erased, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     erased: Option<String>,
@@ -151,7 +157,6 @@ struct LocalKeyRecord {
     key: String,
     wrapped: String,
     verdict: Verdict,
-    #[serde(rename = "why")]
     last_error: String,
     /// Seconds since Vault last decrypted the key. This is not a timestamp, because the clock may
     /// be wrong after a power failure.
@@ -159,7 +164,6 @@ struct LocalKeyRecord {
     /// An authenticated copy of [`StoredKey::version`]. Without this field and `active`, an
     /// attacker could relabel a stored key to make the daemon encrypt with an old, leaked local
     /// key. They do not prevent the removal of whole records; see docs/concepts/security-model.md.
-    /// Files from release 0.3 have neither field.
     version: Option<KeyVersion>,
     /// The number of the active version (see [`super::rotation`]).
     active: Option<u32>,
@@ -168,10 +172,10 @@ struct LocalKeyRecord {
 // === impl OutageProtection ===
 
 impl OutageProtection {
-    /// Reads the seal key from the file that `settings` specifies.
+    /// Reads the state key from the file that `settings` specifies.
     pub fn new(settings: &OutageSettings) -> Self {
-        let seal_key = SealKey::read(&settings.seal_key_file);
-        Self { settings: settings.clone(), seal_key }
+        let state_key = StateKey::read(&settings.state_key_file);
+        Self { settings: settings.clone(), state_key }
     }
 }
 
@@ -182,7 +186,7 @@ impl LocalKeys {
         Self { protection, associated_data, ..Self::default() }
     }
 
-    /// Applies new settings. A new seal key may decrypt records that the old one could not, which
+    /// Applies new settings. A new state key may decrypt records that the old one could not, which
     /// can update `active` as described in [`LocalKeys::restore`].
     pub(super) fn set_outage_protection(
         &mut self,
@@ -200,11 +204,12 @@ impl LocalKeys {
         }
     }
 
-    fn seal_key(&self) -> Option<&Plaintext> {
-        match &self.protection.as_ref()?.seal_key {
-            SealKey::Present(key) => Some(key),
-            SealKey::Absent(_) | SealKey::Lost(_) => None,
-        }
+    fn state_key(&self) -> Option<&Plaintext> {
+        self.protection.as_ref()?.state_key.key()
+    }
+
+    fn volatile_key_id(&self) -> Option<String> {
+        self.protection.as_ref()?.state_key.volatile_id()
     }
 
     /// Returns the entries for the state file. `active` is the number of the active version.
@@ -213,10 +218,10 @@ impl LocalKeys {
         for entry in self.entries.values() {
             // Do not save a denied local key, because it must not start working again after a
             // restart.
-            let seal_key = self.seal_key().filter(|_| entry.verdict != Verdict::Denied);
-            let sealed = seal_key.and_then(|seal_key| {
+            let state_key = self.state_key().filter(|_| entry.verdict != Verdict::Denied);
+            let sealed = state_key.and_then(|state_key| {
                 local_key::seal_record(
-                    seal_key,
+                    state_key,
                     &self.associated_data,
                     &entry.encode_record(active),
                 )
@@ -227,6 +232,7 @@ impl LocalKeys {
                     version: entry.version,
                     number,
                     sealed,
+                    volatile_key_id: self.volatile_key_id(),
                     ..StoredKey::default()
                 });
             }
@@ -241,7 +247,10 @@ impl LocalKeys {
     /// `active` is raised to that number. The number in the sealed record takes precedence because,
     /// unlike the rest of the file, it is protected against tampering.
     pub(super) fn restore(&mut self, stored_keys: Vec<StoredKey>, active: &mut Option<u32>) {
+        let volatile_key_id = self.volatile_key_id();
         for stored in stored_keys {
+            let stored = stored.discard_if_from_earlier_boot(volatile_key_id.as_deref());
+
             // If the state file could not be read until after startup, this process may have
             // already derived the local key. In that case, ignore the saved copy.
             if stored.version.is_some_and(|version| self.uses_local_key(version)) {
@@ -262,11 +271,11 @@ impl LocalKeys {
     }
 
     /// Decrypts and parses the sealed record of `stored`, or returns `None` if it has no record
-    /// that the seal key can decrypt.
+    /// that the state key can decrypt.
     fn open_record(&self, stored: &StoredKey) -> Option<LocalKeyRecord> {
-        let seal_key = self.seal_key()?;
+        let state_key = self.state_key()?;
         let json =
-            local_key::open_record(seal_key, &self.associated_data, stored.sealed.as_ref()?)?;
+            local_key::open_record(state_key, &self.associated_data, stored.sealed.as_ref()?)?;
         serde_json::from_slice(json.expose()).ok()
     }
 
@@ -283,10 +292,21 @@ impl LocalKeys {
         self.entries.keys().all(|fingerprint| self.saved_fingerprints.contains(fingerprint))
     }
 
+    /// Whether a local key is not saved, although there has been enough time to save it.
+    pub(super) fn is_save_overdue(&self) -> bool {
+        self.entries.iter().any(|(fingerprint, entry)| {
+            !self.saved_fingerprints.contains(fingerprint)
+                && entry.verdict_since.elapsed() >= SAVE_GRACE_PERIOD
+        })
+    }
+
     /// Copies the local keys from before a reload, provided that the Transit key is the same.
     pub(super) fn inherit_from(&mut self, previous: &Self) {
         if self.protection.is_some() && self.associated_data == previous.associated_data {
             self.entries.extend(previous.entries.clone());
+            if self.state_key() == previous.state_key() {
+                self.saved_fingerprints.clone_from(&previous.saved_fingerprints);
+            }
             let entries = &self.entries;
             self.missing.retain(|missing| {
                 missing.version.is_none()
@@ -303,10 +323,10 @@ impl LocalKeys {
         next_associated_data: &str,
     ) -> Vec<LocalKeyEntry> {
         let keeps_keys = self.protection.as_ref().zip(next).is_some_and(|(current, next)| {
-            let loses_seal_key = self.seal_key().is_some()
-                && current.settings.seal_key_file != next.settings.seal_key_file
-                && !matches!(next.seal_key, SealKey::Present(_));
-            self.associated_data == next_associated_data && !loses_seal_key
+            let loses_state_key = self.state_key().is_some()
+                && current.settings.state_key_file != next.settings.state_key_file
+                && next.state_key.key().is_none();
+            self.associated_data == next_associated_data && !loses_state_key
         });
         if keeps_keys {
             return Vec::new();
@@ -508,6 +528,18 @@ impl LocalKeys {
 // === impl StoredKey ===
 
 impl StoredKey {
+    /// Discards the sealed record if its volatile state key has been replaced by another one.
+    /// Nothing can decrypt such a record again, so it must not be kept as the last copy of a key.
+    fn discard_if_from_earlier_boot(self, volatile_key_id: Option<&str>) -> Self {
+        match (self.volatile_key_id.as_deref(), volatile_key_id) {
+            (Some(sealed_with), Some(current)) if sealed_with != current => {
+                let version = self.version.filter(|_| !self.is_from_other_epoch);
+                Self { version, ..Self::default() }
+            }
+            _ => self,
+        }
+    }
+
     /// Returns the copy that a KEK with a new epoch keeps, or `None` for a mere placeholder.
     pub(super) fn for_new_epoch(&self) -> Option<Self> {
         self.sealed.is_some().then(|| Self { is_from_other_epoch: true, ..self.clone() })
@@ -540,8 +572,7 @@ impl LocalKeyEntry {
         } = record;
         let wrapped = VaultCiphertext::parse(&wrapped)?;
         if let Some(version) = version
-            && (wrapped.version() != version.number
-                || sealed_version.is_some_and(|sealed| sealed != version))
+            && (wrapped.version() != version.number || sealed_version != Some(version))
         {
             return None;
         }
@@ -635,7 +666,7 @@ mod tests {
         let settings = OutageSettings {
             max_age: DENIAL_GRACE_PERIOD,
             test_interval: RETEST_INTERVAL,
-            seal_key_file: "/nowhere/seal-key".into(),
+            state_key_file: "/nowhere/state-key".into(),
         };
 
         let mut keys = LocalKeys::new(Some(OutageProtection::new(&settings)), String::new());

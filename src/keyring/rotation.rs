@@ -5,6 +5,8 @@
 //! already been replicated to Vault's standbys. For up to 30 seconds after a KMS v2 Status call,
 //! Encrypt keeps using the version that Status reported.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::clock::UnixSeconds;
@@ -73,6 +75,25 @@ pub(super) fn select_version(
     })
 }
 
+/// Returns the time at which a newer version should replace `active`, or `None` if Vault does not
+/// rotate `key` on a schedule.
+pub(super) fn scheduled_switch(
+    key: &KeyMetadata,
+    active: KeyVersion,
+    activation_delay: Duration,
+) -> Option<UnixSeconds> {
+    if key.auto_rotate_period == 0 || key.is_external() {
+        return None;
+    }
+    // The schedule may have been added to a key that was already older than the period, so a
+    // version that exists gets its full delay.
+    let rotation_time = match key.versions.iter().find(|(number, _)| **number > active.number) {
+        Some((_, created)) => *created,
+        None => active.created.plus(Duration::from_secs(key.auto_rotate_period)),
+    };
+    Some(rotation_time.plus(activation_delay))
+}
+
 /// Returns the versions that are allowed to encrypt, oldest first. The caller must also check
 /// [`unusable_reason`].
 pub(super) fn usable_versions(key: &KeyMetadata) -> Vec<KeyVersion> {
@@ -111,8 +132,6 @@ pub(crate) fn detects_wrong_key(key: &KeyMetadata) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::keyring::fake::key_with_versions;
 

@@ -1,6 +1,6 @@
 //! Tests for the keyring, using fake Transit keys. This file contains the shared helpers.
 //!
-//! See [`crate::keyring`] for the terms finding, outage protection, local key and seal key.
+//! See [`crate::keyring`] for the terms finding, outage protection, local key and state key.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::telemetry::findings::{Finding, Level};
 mod archived_versions;
 mod decrypt;
 mod encrypt;
+mod intervals;
 mod key_loss;
 mod last_copy;
 mod outage;
@@ -43,34 +44,34 @@ fn recreate_key(harness: &Harness) {
     harness.fake_vault(0).key_material = 99;
 }
 
-/// Starts a daemon with outage protection but no seal key, and waits until it has derived its local
+/// Starts a daemon with outage protection but no state key, and waits until it has derived its local
 /// key.
 async fn start_protected() -> Harness {
-    let harness = start_with_seal_key_file(Path::new("/nowhere/seal-key")).await;
+    let harness = start_with_state_key_file(Path::new("/nowhere/state-key")).await;
     assert_eq!(
         outage_finding_text(&harness),
-        "ready, with the local keys of v1; does not survive a reboot"
+        "ready, with the local keys of v1; does not survive a reboot or a restart of the daemon"
     );
     harness
 }
 
-async fn start_with_seal_key_file(seal_key: &Path) -> Harness {
+async fn start_with_state_key_file(state_key: &Path) -> Harness {
     let harness = Harness::start(&["kube"], |settings| {
         settings.outage = Some(OutageSettings {
             max_age: Duration::from_secs(12 * HOUR),
             test_interval: Duration::from_secs(60),
-            seal_key_file: seal_key.to_owned(),
+            state_key_file: state_key.to_owned(),
         });
     });
     harness.wait_seconds(5).await;
     harness
 }
 
-/// Starts a daemon with outage protection and a seal key. Also returns the seal key file.
-async fn start_with_seal_key() -> (Harness, tempfile::TempPath) {
-    let seal_key = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-    std::fs::write(&seal_key, [7; 32]).unwrap();
-    (start_with_seal_key_file(&seal_key).await, seal_key)
+/// Starts a daemon with outage protection and a state key. Also returns the state key file.
+async fn start_with_state_key() -> (Harness, tempfile::TempPath) {
+    let state_key = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    std::fs::write(&state_key, [7; 32]).unwrap();
+    (start_with_state_key_file(&state_key).await, state_key)
 }
 
 /// Returns the text of the outage protection finding.

@@ -339,10 +339,16 @@ impl<'a> Rollout<'a> {
         } else {
             BackupRetention::Delete
         };
-        host::replace_file(path, &text, retention, &self.node.socket)
+        let backup = host::replace_file(path, &text, retention, &self.node.socket)
             .map_err(control_plane::Error::at(path))?;
         host::log_change(&path.to_string_lossy(), &self.file.text, &text);
         self.progress.report(format_args!("Updated {}", path.display()));
+        if let Some(backup) = backup {
+            self.progress.report(format_args!(
+                "Kept the previous file, including any static keys, as {}",
+                backup.display()
+            ));
+        }
 
         self.has_changed_file |= is_generated_file && self.plan.current_stage < WRITE_STAGE;
         self.plan = self.options.request.compute_plan(&text, &self.node)?;

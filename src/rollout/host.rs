@@ -95,8 +95,7 @@ pub(super) fn apiserver_log_tail() -> String {
 pub(super) fn create_parent_directory(file: &Path) -> io::Result<()> {
     file::resolve_trusted(file)?;
     let directory = file.parent().unwrap_or(file);
-    // The directory one level up must be world-readable, because it may be /etc/kubernetes, from
-    // which the daemon reads its client certificate.
+    // The directory one level up may be /etc/kubernetes, so give it the usual mode.
     if let Some(parent) = directory.parent().filter(|parent| !parent.exists()) {
         fs::create_dir_all(parent)?;
         fs::set_permissions(parent, Permissions::from_mode(0o755))?;
@@ -105,7 +104,7 @@ pub(super) fn create_parent_directory(file: &Path) -> io::Result<()> {
 }
 
 /// Replaces the EncryptionConfiguration at `path` with `text`. The old file is first copied to a
-/// backup in the same directory.
+/// backup in the same directory. Returns the path of that backup, if it is kept.
 ///
 /// # Errors
 /// Fails on I/O errors, if the daemon's user can modify the file, or if [`file::resolve_trusted`]
@@ -115,7 +114,7 @@ pub(super) fn replace_file(
     text: &str,
     retention: BackupRetention,
     socket: &Path,
-) -> io::Result<()> {
+) -> io::Result<Option<PathBuf>> {
     if User::find(DAEMON_USER).is_some_and(|user| user.can_change(path)) {
         return Err(io::Error::other(format!(
             "the user {DAEMON_USER} can change this file, so an attacker who controls the daemon \
@@ -145,8 +144,8 @@ pub(super) fn replace_file(
         file::replace(path, text.as_bytes(), access)?;
     }
     match retention {
-        BackupRetention::Keep => Ok(()),
-        BackupRetention::Delete => fs::remove_file(backup),
+        BackupRetention::Keep => Ok(Some(backup)),
+        BackupRetention::Delete => fs::remove_file(backup).map(|()| None),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::manifest::{HOST_PATH_TYPE, to_yaml};
+use super::manifest::to_yaml;
 use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, RELOAD_FLAG};
 
 /// The ConfigMap annotation that lists the flags and volumes added by `enable`, so that `disable`
@@ -153,7 +153,7 @@ fn add_missing_volumes(
 
         let same_field = |volume: &Value, field: &str| volume[field] == desired[field];
         match volumes
-            .iter_mut()
+            .iter()
             .find(|volume| same_field(volume, "name") || same_field(volume, "mountPath"))
         {
             Some(existing)
@@ -163,9 +163,6 @@ fn add_missing_volumes(
                 return Err(error(format!(
                     "its volume {name} differs from the one in the manifest"
                 )));
-            }
-            Some(existing) if path == socket && existing["pathType"] == "Directory" => {
-                existing["pathType"] = HOST_PATH_TYPE.into();
             }
             Some(_) => {}
             None => {
@@ -243,19 +240,6 @@ mod tests {
         let added = add_example_flags(&mut config).unwrap();
         remove_flags_and_volumes(&mut config, &added);
         assert_eq!(config, before);
-    }
-
-    #[test]
-    fn changes_the_socket_volume_to_directory_or_create() {
-        let paths = "hostPath: /run/vault-kms-proxy, mountPath: /run/vault-kms-proxy";
-        let mut config = cluster_configuration(&format!(
-            "{{extraVolumes: [{{name: kms, {paths}, pathType: Directory}}]}}"
-        ));
-        assert_eq!(
-            add_example_flags(&mut config).unwrap(),
-            [ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG, "encryption"]
-        );
-        assert_eq!(config["apiServer"]["extraVolumes"][0]["pathType"], HOST_PATH_TYPE);
     }
 
     #[test]

@@ -64,7 +64,6 @@ pub(crate) fn with_flags(
         Some(other) => return Err(EditError::ReloadDisabled(other.to_owned())),
     }
     add_volume(&mut edited, "vault-kms-proxy", socket)?;
-    allow_missing_socket_directory(&mut edited, socket);
 
     // Each edit was applied to both the text and the parsed pod. Check that the two still match, to
     // verify that the lines were inserted in the right places.
@@ -109,24 +108,6 @@ fn add_volume(manifest: &mut Manifest, name: &str, path: &Path) -> Result<(), Ed
     insert_list_item(manifest, "/spec/containers/0/volumeMounts", mount, sorts_later)?;
     let volume = json!({ "hostPath": { "path": directory, "type": HOST_PATH_TYPE }, "name": name });
     insert_list_item(manifest, "/spec/volumes", volume, sorts_later)
-}
-
-/// Changes the type of the socket's volume from `Directory` to [`HOST_PATH_TYPE`]. If the
-/// vault-kms-proxy OS package is uninstalled, the socket's directory is gone after the next reboot,
-/// and kubelet must be able to create it.
-fn allow_missing_socket_directory(manifest: &mut Manifest, socket: &Path) {
-    let Some(volume) = manifest.volume(socket).filter(|volume| volume.path_type == "Directory")
-    else {
-        return;
-    };
-    let lines =
-        |path_type| format!("path: {}\n      type: {path_type}\n", volume.host_path.display());
-    manifest.text = manifest.text.replacen(&lines("Directory"), &lines(HOST_PATH_TYPE), 1);
-
-    let volumes = manifest.pod["spec"]["volumes"].as_array_mut().into_iter().flatten();
-    for item in volumes.filter(|item| item["name"] == volume.name) {
-        item["hostPath"]["type"] = HOST_PATH_TYPE.into();
-    }
 }
 
 /// Inserts `item` into the list at the JSON `pointer`, in both the parsed pod and the text. kubeadm
@@ -238,14 +219,6 @@ pub(super) mod tests {
             Manifest::parse(after).unwrap().command_line().address(),
             "[fd00::1]:6443".parse().ok()
         );
-    }
-
-    #[test]
-    fn changes_the_socket_volume_to_directory_or_create() {
-        let [_, after] = manifest_before_and_after();
-        let old =
-            after.replace("proxy\n      type: DirectoryOrCreate", "proxy\n      type: Directory");
-        assert!(old != after && edit(&old).unwrap() == after);
     }
 
     #[test]

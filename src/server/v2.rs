@@ -14,7 +14,7 @@ use super::CurrentKeyring;
 use super::connection::ReportedKeyId;
 use super::middleware::deadline::request_deadline;
 use crate::clock::Deadline;
-use crate::keyring::{DecryptHints, EncryptCaller, Encrypted, TEST_UID};
+use crate::keyring::{DecryptHints, EncryptCaller, Encrypted, SELF_TEST_UID, TEST_UID};
 use crate::proto::v2::key_management_service_server::KeyManagementService;
 use crate::proto::v2::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
@@ -84,6 +84,9 @@ impl KeyManagementService for Service {
             .get::<Arc<ReportedKeyId>>()
             .and_then(|reported| reported.get(REPORTED_KEY_ID_TTL));
         let keyring = self.keyring.current()?;
+        if request.get_ref().uid == SELF_TEST_UID {
+            keyring.primary().self_test(deadline).await?;
+        }
         let Encrypted { ciphertext, key_id, annotations } =
             keyring.encrypt(&plaintext, EncryptCaller::V2 { reported }, deadline).await?;
         let key_id = key_id.as_str().to_owned();

@@ -52,9 +52,9 @@ const DURATION_BUCKETS: &[f64] = &[
 const BATCH_SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 190.0];
 
 /// Labels whose values can go out of use while the daemon runs. Together they identify a series'
-/// *component*: a `/readyz` check, a Vault cluster or endpoint, a key encryption key (KEK), or a
-/// key ID. [`render`] omits the series of components that no longer exist.
-const COMPONENT_LABELS: &[&str] = &["check", "cluster", "endpoint", "kek", "key_id"];
+/// *component*: a `/readyz` check, a Vault cluster, credential or endpoint, a key encryption key
+/// (KEK), or a key ID. [`render`] omits the series of components that no longer exist.
+const COMPONENT_LABELS: &[&str] = &["check", "cluster", "credential", "endpoint", "kek", "key_id"];
 
 /// Generates [`Metric`] and [`METRICS`] from one table.
 macro_rules! metrics {
@@ -119,6 +119,10 @@ metrics! {
         "s", ["cluster"];
     /// Number of attempts to log in to Vault.
     Logins = Kind::Counter, "vault_kms_proxy.logins", "{login}", ["cluster", "method", "result"];
+    /// Always 1. `credential` is the name of the AppRole secret ID that the next login would use.
+    /// Absent if the secret ID has no name, or if Vault has not confirmed it.
+    CredentialInfo = Kind::Gauge, "vault_kms_proxy.vault.credential_info", "{credential}",
+        ["cluster", "credential"];
     /// Unix time at which the Vault token expires unless it is renewed.
     TokenExpiry = Kind::Gauge, "vault_kms_proxy.token.expiry.timestamp", "s", ["cluster"];
     /// The TTL that the Vault token was created with. 0 if the token never expires, or if Vault
@@ -126,13 +130,19 @@ metrics! {
     TokenTtl = Kind::Gauge, "vault_kms_proxy.token.ttl", "s", ["cluster"];
     /// The KEK version that is used for encryption.
     ActiveKeyVersion = Kind::Gauge, "vault_kms_proxy.kek.active_version", "{version}", ["kek"];
+    /// Time since Vault created the KEK version that is used for encryption. Absent for a key in an
+    /// HSM.
+    ActiveKeyVersionAge = Kind::Gauge, "vault_kms_proxy.kek.version_age", "s", ["kek"];
+    /// Time since a newer version should have started to encrypt, according to the Transit key's
+    /// `auto_rotate_period` and `rotation.activationDelay`. 0 if no rotation is overdue, or if the
+    /// key has no `auto_rotate_period`.
+    RotationOverdue = Kind::Gauge, "vault_kms_proxy.kek.rotation_overdue", "s", ["kek"];
     /// Unix time until which this KEK can be used for encryption while Vault is unavailable. 0 if
     /// encryption would fail without Vault. Present only if `outage.enabled` is true.
     ProtectedUntil = Kind::Gauge, "vault_kms_proxy.outage.protected_until.timestamp", "s", ["kek"];
-    /// 1 if this control plane node's seal key is unusable, in which case outage protection does
-    /// not survive a reboot. The seal key encrypts the local keys on disk, and is unrelated to
-    /// Vault's seal. Present only if `outage.enabled` is true.
-    SealKeyLost = Kind::Gauge, "vault_kms_proxy.outage.seal_key_lost", "{state}", ["kek"];
+    /// 1 if this control plane node's state key is unusable, in which case outage protection does
+    /// not survive a restart of the daemon. Present only if `outage.enabled` is true.
+    StateKeyLost = Kind::Gauge, "vault_kms_proxy.outage.state_key_lost", "{state}", ["kek"];
     /// Number of configuration reloads.
     Reloads = Kind::Counter, "vault_kms_proxy.reloads", "{reload}", ["result"];
     /// Number of panics in calls and background tasks. Every panic is a bug.

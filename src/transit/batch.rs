@@ -27,7 +27,6 @@ use crate::config::settings::KekSettings;
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
-use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::response::NOT_FROM_VAULT;
 use crate::vault::{Call, Cluster, Fault, Response, Verb};
 
@@ -99,11 +98,7 @@ struct QueuedItem<I: Item> {
 impl Key {
     /// Returns the URL path of an operation on this key.
     pub(super) fn path(&self, operation: &str) -> String {
-        format!(
-            "/v1/{}/{operation}/{}",
-            encode_path(&self.settings.mount),
-            encode_segment(&self.settings.transit_key)
-        )
+        super::key_path(&self.settings, operation)
     }
 
     /// Sends a request, without a body if `body` is `Null`.

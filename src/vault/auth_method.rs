@@ -2,6 +2,7 @@
 //!
 //! Credential files are read on every use, so a replaced file takes effect without a reload.
 
+use std::fmt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -20,6 +21,9 @@ use crate::telemetry::logs::human_duration;
 /// The maximum size of a credential file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 * 1024;
 
+/// The maximum length of a credential's name, as in `vault.sh`.
+const MAX_NAME_LENGTH: usize = 63;
+
 /// Used in place of Vault's error message if a proxy in front of Vault replaced the response to a
 /// rejected login.
 pub(super) const HIDDEN_REJECTION: &str = "a proxy has replaced Vault's error message (HTTP 400)";
@@ -27,7 +31,7 @@ pub(super) const HIDDEN_REJECTION: &str = "a proxy has replaced Vault's error me
 /// Appended to the error for a wrong secret ID or password. It explains why a correction in Vault
 /// does not take effect immediately.
 const LOCKOUT_NOTE: &str = "To avoid Vault's lockout, a running daemon retries only when the \
-    secret's file changes, after 20 minutes, or after a restart";
+    secret's file changes, after 20 minutes, or after a reload";
 
 /// Advice for the operator. A hint applies if Vault's error message contains one of the patterns.
 struct Hint {
@@ -64,7 +68,7 @@ const OTHER_LOGIN_HINTS: [Hint; 9] = [
         patterns: &["source address"],
         advice: "if this is the address of a proxy, do not allow it, because that would admit all \
                  of the proxy's clients: pass on the client's address with the PROXY protocol or \
-                 X-Forwarded-For. Otherwise, check that this node uses its own role and secret ID",
+                 X-Forwarded-For. Otherwise, add the address to the CIDR blocks of the role",
     },
     Hint {
         // Matches `HIDDEN_REJECTION`.
@@ -111,6 +115,14 @@ pub(super) enum Credentials {
     Token(SecretString),
     /// A login request, whose response contains the token.
     Login { path: String, body: Bytes },
+}
+
+/// Hashes of [`Credentials`], used to detect changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    all: [u8; 32],
+    /// `None` unless the auth method is AppRole.
+    pub(super) role_id: Option<[u8; 32]>,
 }
 
 /// Why no token could be obtained. The messages include advice for the operator.
@@ -177,6 +189,14 @@ pub(super) fn secret_id_lookup_path(auth: &AuthSettings, role: Option<&str>) -> 
     let mount = encode_path(&login.mount);
     let role = encode_segment(role?);
     has_secret_id(auth).then(|| format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
+}
+
+/// Returns the name of a secret ID, given the `data` of its lookup. A name that is unsafe to print
+/// is ignored, because a shortened or cleaned name could be that of another credential.
+pub(super) fn secret_id_name(data: &Value) -> Option<String> {
+    let name = data["metadata"]["name"].as_str()?;
+    let is_safe = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    (is_safe && (1..=MAX_NAME_LENGTH).contains(&name.len())).then(|| name.to_owned())
 }
 
 /// Describes the remaining uses and lifetime of a secret ID, given the `data` of its lookup.
@@ -247,12 +267,26 @@ async fn read_secret(path: &Path) -> Result<SecretString, String> {
 
 impl Credentials {
     /// Hashes the credentials, so that a change can be detected.
-    pub(super) fn digest(&self) -> [u8; 32] {
+    pub(super) fn digest(&self) -> Fingerprint {
         let hasher = match self {
             Self::Token(token) => Sha256::new().chain_update(token.expose_secret()),
             Self::Login { path, body } => Sha256::new().chain_update(path).chain_update(body),
         };
-        hasher.finalize().into()
+        Fingerprint { all: hasher.finalize().into(), role_id: self.hash_role_id() }
+    }
+
+    fn hash_role_id(&self) -> Option<[u8; 32]> {
+        let Self::Login { body, .. } = self else { return None };
+        let fields: Value = serde_json::from_slice(body).ok()?;
+        Some(Sha256::digest(fields["role_id"].as_str()?).into())
+    }
+}
+
+// === impl Fingerprint ===
+
+impl fmt::Debug for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Fingerprint") // a password could be guessed from its hash
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! - `lifecycle` is the background task.
 //! - `next_login` checks that the next login would work, and logs in early if requests are denied.
+//! - `reload` logs in again if a reload finds that the credentials have changed.
 //! - `probe` periodically checks that every endpoint accepts the token.
 //! - `client` sends the login, lookup, renewal and revocation requests.
 
@@ -12,6 +13,7 @@ mod client;
 mod lifecycle;
 mod next_login;
 mod probe;
+mod reload;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +27,7 @@ use tracing::{Instrument as _, info, info_span};
 
 use self::client::Client;
 pub use self::client::{LOOKUP_SELF, role_name};
+use self::lifecycle::{Digest, Login};
 use super::ClusterService;
 use super::auth_method::{self, AuthError};
 use super::endpoints::Endpoints;
@@ -56,6 +59,12 @@ const MAX_TTL_SECS: u64 = 100 * 366 * 24 * 3_600;
 pub struct TokenState {
     /// `None` before the first login, and after Vault has rejected the token.
     token: Option<Token>,
+    /// The login that produced the token.
+    login: Option<Login>,
+    /// The name of the secret ID, and the credentials for which Vault reported it.
+    credential_name: Option<(Digest, String)>,
+    /// Why the last reload kept the token, and the credentials that it did not switch to.
+    reload_failure: Option<(Digest, String)>,
     /// A warning for the operator if the token is valid for only a limited number of requests.
     pub use_limit_warning: Option<String>,
     /// Whether the token can be replaced when it expires.
@@ -159,6 +168,10 @@ pub(super) struct TokenManager {
     /// When the last [revalidation](Self::revalidate) of a rejected token started. The lock is held
     /// for the whole revalidation.
     last_revalidation: Mutex<Option<Instant>>,
+    /// Announces each reload to the background task.
+    reloads: watch::Sender<()>,
+    /// Passes the login that a reload has made and tested to the background task.
+    reload_login: watch::Sender<Option<Login>>,
 }
 
 // === impl TokenState ===
@@ -177,6 +190,15 @@ impl TokenState {
     /// Returns the token's lease, if Vault reported one.
     pub fn lease(&self) -> Option<Lease> {
         self.token.as_ref()?.lease
+    }
+
+    /// Returns the name of the credential for the next login: the `name` in the metadata of the
+    /// AppRole secret ID. `None` if there is no name, or if Vault has not confirmed it.
+    pub fn credential_name(&self) -> Option<&str> {
+        // While the token is being replaced, nothing keeps the name up to date.
+        let is_watched =
+            !self.needs_login() && self.login_failure.is_none() && self.forbidden_lookup.is_none();
+        self.credential_name.as_ref().filter(|_| is_watched).map(|(_, name)| name.as_str())
     }
 
     /// Returns why the last login was rejected, or why the next one will fail.
@@ -221,6 +243,9 @@ impl TokenState {
                 text += &format!(". The last login did not help: {error}");
             }
             return Finding::new(subject, Level::Error, text);
+        }
+        if let Some((_, text)) = self.reload_failure.as_ref().filter(|_| self.has_token()) {
+            return Finding::new(subject, Level::Warning, text.clone());
         }
 
         let (level, text) = match (self.has_token(), self.login_problem(), self.last_error()) {
@@ -330,6 +355,8 @@ impl TokenManager {
             state: watch::Sender::default(),
             denied_request: ArcSwapOption::default(),
             last_revalidation: Mutex::default(),
+            reloads: watch::Sender::default(),
+            reload_login: watch::Sender::default(),
         }
     }
 

@@ -15,6 +15,7 @@ use tonic::Code;
 use crate::support::{Run as _, cli};
 use crate::{DAEMON, replace};
 
+mod credentials;
 mod load_balancer;
 mod renewal;
 

@@ -9,16 +9,14 @@ use crate::support::code_blocks;
 
 mod documentation;
 mod failed_restart;
-mod key_access;
 mod long;
 mod platforms;
-mod seal_key;
+mod state_key;
 mod three_nodes;
 
 const QUICKSTART: &str = include_str!("../../docs/get-started/quickstart.md");
 const NODES: &str = include_str!("../../docs/operate/nodes.md");
 const UNINSTALL: &str = include_str!("../../docs/operate/uninstall.md");
-const PREPARE_VAULT: &str = include_str!("../../docs/get-started/prepare-vault.md");
 
 const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
                                   --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
@@ -64,11 +62,6 @@ async fn install(node: &Machine) -> lab::Result {
     node.run(&block(QUICKSTART, "## 2. Install the daemon", "apt install")?).await.map(drop)
 }
 
-/// Installs the role ID and the secret ID that are in `/root`.
-async fn install_approle(node: &Machine) -> lab::Result {
-    node.run(&block(PREPARE_VAULT, "## Use AppRole", "install")?).await.map(drop)
-}
-
 /// Waits until the output of `vault-kms-proxy status` contains `words`, wherever its lines are wrapped.
 async fn wait_for_status(node: &Machine, words: &str) -> lab::Result {
     let status = "(vault-kms-proxy status || true) | tr -s ' \\n' ' '";
@@ -85,9 +78,15 @@ fn encrypt() -> lab::Result<String> {
 
 /// Prepares a node that has no kube-apiserver, and lets it join.
 async fn join(node: &Machine, first: &Machine) -> lab::Result {
-    install(node).await?;
+    node.run("install -d -m 0700 prod-1").await?;
+    for name in ["vault-plugin.yaml", "ca.pem", "secret-id"] {
+        let file = first.path(&format!("etc/vault-kms-proxy/{name}"))?;
+        node.copy(&file, &format!("root/prod-1/{name}"))?;
+    }
     node.copy(&first.path("etc/kubernetes/encryption/config.yaml")?, "root/config.yaml")?;
-    node.run(&block(NODES, "## Add a node", "install")?).await?;
+    for words in ["apt install", "install"] {
+        node.run(&block(NODES, "## Add a node", words)?).await?;
+    }
     node.join(first).await?;
     wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
 }
@@ -99,6 +98,14 @@ async fn wait_for(node: &Machine, command: &str) -> lab::Result {
         "for _ in {{1..180}}; do said=$({command}) && exit; sleep 1; done; echo \"$said\"; exit 1"
     );
     node.run(&again).await.map(drop)
+}
+
+/// Kills kube-apiserver, and waits until its replacement is ready and reads the Secret `before`.
+async fn kill_apiserver(node: &Machine) -> lab::Result {
+    node.run("pid=$(pgrep -x kube-apiserver); kill -KILL $pid; tail --pid=$pid --follow /dev/null")
+        .await?;
+    wait_for(node, READY).await?;
+    node.run("kubectl --server=https://$(hostname):6443 get secret before").await.map(drop)
 }
 
 /// Runs a command of etcdctl.

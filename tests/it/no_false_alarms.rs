@@ -82,6 +82,9 @@ async fn the_leader_is_killed_while_an_apiserver_starts_on_openbao() -> lab::Res
     let stateless = config.clone().with("stateDir", "/proc/nowhere");
     let mut three = Three::start(&[config.clone(), config, stateless]).await?;
     assert_eq!(three.plane.write(5).await, 15);
+    // A standby cannot serve a token that has not reached it. Once this later write has reached the
+    // standbys, so have the daemons' tokens.
+    cluster.create_keys(&["replicated"]).await?;
     cluster.leader().await?.kill();
     assert_eq!(three.plane.readable_after_restart().await, 15);
     assert_eq!(three.plane.write(5).await, 15);

@@ -221,16 +221,15 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
     Ok(())
 }
 
-/// An operator creates the seal key again while Vault is down. Then the power fails.
+/// An operator creates the state key again while Vault is down. Then the power fails.
 #[tokio::test]
-async fn a_new_seal_key_is_used_without_vault() -> lab::Result {
+async fn a_new_state_key_is_used_without_vault() -> lab::Result {
     let folder = tempfile::tempdir()?;
     let mut it = Protected::start_with("12h", |config| sealed(&config, folder.path())).await?;
     it.reported("survives a reboot").await?;
     it.proxy.refuse().await?;
-    // As `systemctl restart vault-kms-proxy-seal` does.
     std::fs::remove_file(folder.path().join("key"))?;
-    it.reported("does not survive a reboot: cannot read").await?;
+    it.reported("does not survive a reboot or a restart of the daemon: cannot read").await?;
     write_private(&folder.path().join("key"), &"new!".repeat(8))?;
     it.reported("; survives a reboot").await?;
     it.daemon.kill();
@@ -264,12 +263,12 @@ async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Resu
     Ok(())
 }
 
-/// Adds a seal key and a state folder in `folder`.
+/// Adds a state key and a state folder in `folder`.
 pub(crate) fn sealed(config: &Config, folder: &Path) -> Config {
     let key = folder.join("key");
     write_private(&key, &"seal".repeat(8)).unwrap();
     let mut outage = config.get("outage").unwrap().clone();
-    outage["sealKeyFile"] = json!(key);
+    outage["stateKeyFile"] = json!(key);
     config.clone().with("outage", outage).with("stateDir", json!(folder.join("state")))
 }
 
@@ -398,7 +397,7 @@ async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result
     let mut state: serde_json::Value = serde_json::from_slice(&std::fs::read(&file)?)?;
     let record = &mut state["keks"][0]["record"];
     record["clusterId"] = json!("another");
-    record["samples"] = json!({ "1": sample });
+    record["canaries"] = json!({ "1": sample });
     std::fs::write(&file, state.to_string())?;
 
     let daemon = Daemon::start(DAEMON, &it.config).await?;

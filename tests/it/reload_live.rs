@@ -29,10 +29,9 @@ async fn reloads(daemon: &Daemon) -> lab::Result<f64> {
 async fn a_change_during_startup_causes_a_reload() -> lab::Result {
     let (_bao, config) = vault().await?;
     let first = Daemon::start(DAEMON, &config).await?;
-    // A warning shows that the file was read.
-    let config = config.with("watchConfig", "true").with("tokenCache", "/t");
+    let config = config.with("watchConfig", "true");
     let second = Daemon::builder(DAEMON).config(&config).socket(first.socket()).spawn()?;
-    second.wait_for_log("this setting was removed", WAIT_TIMEOUT).await?;
+    second.wait_for_log("Waiting for another process to release the socket", WAIT_TIMEOUT).await?;
     second.write_config(config.clone().keys(&SWAPPED))?;
     assert_eq!(first.stop().await?, 0);
     second.wait_for_log(RELOAD_SUCCEEDED, WAIT_TIMEOUT).await?;

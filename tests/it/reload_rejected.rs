@@ -185,7 +185,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
         );
         assert!(status == 200 && checks.contains(&readyz_line), "{checks}");
         let running: Value = serde_json::from_str(&daemon.admin_get("/configz").await?.1)?;
-        assert_eq!(running["lastReload"]["refused"], error);
+        assert_eq!(running["lastReload"]["rejection"], error);
         assert_eq!(running["configuration"]["keyNames"][0], "kube-2025");
 
         let cipher = daemon.kms().v1().encrypt(&[7; 32]).await?;

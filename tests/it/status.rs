@@ -56,8 +56,8 @@ All keys work.
 vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 3s, generation 1
 KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
 
-KEK   VERSION  KEY_ID                    LAST SUCCESS  NOTE
-kube  v1       kube:v1:f48ffedbca3a1862  2s ago        -
+KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
+kube  v1       4s   kube:v1:f48ffedbca3a1862  2s ago        -
 
 Cluster default: token valid for 59m 57s
 ENDPOINT                ROLE    CIRCUIT  LATENCY  REQUESTS  LAST ERROR
@@ -82,7 +82,7 @@ async fn status_reports_a_healthy_daemon() -> lab::Result {
 async fn status_shows_the_activation_time_right_after_a_rotation() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
-    let rotation = json!({ "refresh": "20s", "activationDelay": "60s" });
+    let rotation = json!({ "activationDelay": "72h" });
     let config = bao.config(&["kube"]).await?.with("rotation", rotation);
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;

@@ -258,7 +258,7 @@ async fn daemons_switch_together_when_the_minimum_is_raised() -> lab::Result {
     let key = "minimum";
     nodes.create_keys(&[key]).await?;
     // The delay is longer than the test, so only min_encryption_version can cause the switch.
-    let config = quick(nodes.config(&[key]).await?, 600);
+    let config = quick(nodes.config(&[key]).await?, 30 * 86_400);
     let three = Three::start([config.clone(), config.clone(), config]).await?;
     next_second().await?;
     nodes.rotate(key).await?;

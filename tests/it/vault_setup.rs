@@ -1,16 +1,17 @@
 //! The setup in Vault, as `config/vault.sh` and the Terraform module create it.
 //!
 //! [`shared`] tests the guarantees that both tools must provide. [`script`] and [`module`] test
-//! those that are specific to one tool.
+//! those that are specific to one tool, and [`credentials`] replaces and revokes credentials.
 
+mod credentials;
 mod module;
 mod script;
 mod shared;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use lab::{Admin, Authority, Cluster, Context as _, Identity, Validity};
+use lab::{Admin, Cluster, ClusterBuilder, Context as _};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -19,68 +20,37 @@ use crate::write_private;
 
 const CONFIG_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config");
 
-/// The common name in the etcd client certificates that kubeadm creates.
-const COMMON_NAME: &str = "kube-apiserver-etcd-client";
+/// The role of the cluster `prod-1`.
+const ROLE: &str = "auth/kms-prod-1/role/control-plane";
 
-/// What a node logs in with.
-pub(crate) enum Credential {
-    Certificate(Identity),
-    AppRole { role_id: String, secret_id: String },
+/// Shortens `vault.sh revoke`, for tests in which no login of a revoked credential is in flight.
+const SHORT_WAIT: &str = "--max-request-duration 1";
+
+/// What the control plane nodes of a cluster log in with.
+pub(crate) struct Credential {
+    cluster: String,
+    secret_id: String,
 }
 
 impl Credential {
-    /// Issues a certificate as kubeadm does. An attacker who has the CA's key can do the same.
-    fn issue_certificate(ca: &Authority) -> lab::Result<Self> {
-        Ok(Self::Certificate(ca.client(COMMON_NAME, Validity::Now)?))
+    pub(crate) fn new(cluster: &str, secret_id: String) -> Self {
+        Self { cluster: cluster.to_owned(), secret_id }
     }
 
-    /// Issues a new secret ID for the AppRole of a node.
-    pub(crate) async fn issue_approle(
-        vault: &Cluster,
-        cluster: &str,
-        node: &str,
-    ) -> lab::Result<Self> {
-        let role = format!("auth/kms-{cluster}.approle/role/{node}");
-        let role_id = vault.admin().read(&format!("{role}/role-id")).await?;
-        let secret_id = vault.admin().write(&format!("{role}/secret-id"), json!({})).await?;
-        Ok(Self::AppRole {
-            role_id: text(&role_id["data"]["role_id"])?,
-            secret_id: text(&secret_id["data"]["secret_id"])?,
-        })
+    /// Returns a client with a new token, or `None` if Vault rejects the login.
+    pub(crate) async fn log_in(&self, vault: &Cluster) -> lab::Result<Option<Admin>> {
+        let client = vault.admin().with_token("");
+        let response = client.request("POST", &self.login_path(), &self.login_body()).await?;
+        assert!(matches!(response.status, 200 | 400 | 403), "{response}");
+        Ok(response.body["auth"]["client_token"].as_str().map(|token| client.with_token(token)))
     }
 
-    /// Logs in at the cluster's auth mount, and returns a client with the token. `None` if Vault refuses the login.
-    pub(crate) async fn log_in(
-        &self,
-        vault: &Cluster,
-        cluster: &str,
-    ) -> lab::Result<Option<Admin>> {
-        let mount = match self {
-            Self::Certificate(_) => format!("kms-{cluster}"),
-            Self::AppRole { .. } => format!("kms-{cluster}.approle"),
-        };
-        self.log_in_at(vault, &mount).await
+    fn login_path(&self) -> String {
+        format!("auth/kms-{}/login", self.cluster)
     }
 
-    async fn log_in_at(&self, vault: &Cluster, mount: &str) -> lab::Result<Option<Admin>> {
-        let (client, body) = match self {
-            Self::Certificate(identity) => (vault.client_as(identity)?, json!({})),
-            Self::AppRole { role_id, secret_id } => (
-                vault.admin().with_token(""),
-                json!({ "role_id": role_id, "secret_id": secret_id }),
-            ),
-        };
-        let reply = client.request("POST", &format!("auth/{mount}/login"), &body).await?;
-        Ok(reply.body["auth"]["client_token"].as_str().map(|token| client.with_token(token)))
-    }
-
-    /// # Panics
-    /// If this is not a certificate.
-    fn certificate(&self) -> &str {
-        match self {
-            Self::Certificate(identity) => &identity.cert_pem,
-            Self::AppRole { .. } => panic!("not a certificate"),
-        }
+    fn login_body(&self) -> Value {
+        json!({ "role_id": self.cluster, "secret_id": self.secret_id })
     }
 }
 
@@ -88,18 +58,19 @@ fn text(value: &Value) -> lab::Result<String> {
     value.as_str().map(str::to_owned).context("a field is missing")
 }
 
-/// Logs in at the shared mount `auth/cert`, as an unrelated application does.
+/// Logs in at the shared mount `auth/approle`, as an unrelated application does.
 pub(crate) async fn other_teams_token(vault: &Cluster) -> lab::Result<Admin> {
-    let ca = Authority::new("another team")?;
-    vault.admin().write("sys/auth/cert", json!({ "type": "cert" })).await?;
-    vault.admin().write("auth/cert/certs/web", json!({ "certificate": ca.pem() })).await?;
-    let token = Credential::issue_certificate(&ca)?.log_in_at(vault, "cert").await?;
-    token.context("the other team cannot log in")
+    let admin = vault.admin();
+    admin.enable_approle().await?;
+    let role = admin.create_approle("web", json!({ "token_policies": "default" })).await?;
+    let login = json!({ "role_id": role.role_id, "secret_id": role.secret_id });
+    let response = admin.with_token("").write("auth/approle/login", login).await?;
+    Ok(admin.with_token(&text(&response["auth"]["client_token"])?))
 }
 
-/// Whether the token may encrypt with the cluster's key.
-async fn can_use_key(token: &Admin, cluster: &str) -> lab::Result<bool> {
-    let path = format!("kms/encrypt/{cluster}");
+/// Whether the token may encrypt with this key in the mount `kms`.
+async fn can_use_key(token: &Admin, key: &str) -> lab::Result<bool> {
+    let path = format!("kms/encrypt/{key}");
     let reply = token.request("POST", &path, &json!({ "plaintext": "AA==" })).await?;
     assert!(matches!(reply.status, 200 | 403), "{reply}");
     Ok(reply.status == 200)
@@ -122,79 +93,60 @@ struct Team {
 
 impl Team {
     async fn start(tool: Tool) -> lab::Result<Self> {
-        let vault = Cluster::builder().nodes(1).audit(false).start().await?;
+        Self::start_with(tool, Cluster::builder().nodes(1)).await
+    }
+
+    async fn start_with(tool: Tool, builder: ClusterBuilder) -> lab::Result<Self> {
+        let vault = builder.audit(false).start().await?;
         if tool == Tool::Module {
             vault.admin().transit("kms").mount_transit().await?;
         }
         Ok(Self { tool, vault, directory: tempfile::tempdir()?, inputs: BTreeMap::new() })
     }
 
-    async fn setup(&mut self, cluster: &str, ca: &str) -> lab::Result<Output> {
+    /// Runs the setup, and binds the role to `cidrs` unless that is empty.
+    async fn setup(&mut self, cluster: &str, cidrs: &[&str]) -> lab::Result<Output> {
         match self.tool {
             Tool::Script => {
-                self.script(&["setup", cluster, &self.file("ca.crt", ca)?])?.run().await
+                let options = cidrs.iter().flat_map(|cidr| ["--cidr", cidr]);
+                self.script(&format!("setup {cluster}"))?.args(options).run().await
             }
-            Tool::Module => self.apply(cluster, json!({ "etcd_ca": ca, "allow_only": {} })).await,
+            Tool::Module if cidrs.is_empty() => self.apply(cluster, json!({})).await,
+            Tool::Module => self.apply(cluster, json!({ "bound_cidrs": cidrs })).await,
         }
     }
 
-    async fn replace_ca(&mut self, cluster: &str, ca: &str) -> lab::Result<Output> {
+    /// Sets up a new cluster, and returns its credential, which is named `initial`.
+    async fn create_cluster(&mut self, cluster: &str) -> lab::Result<Credential> {
+        assert_succeeded(&self.setup(cluster, &[]).await?);
         match self.tool {
-            Tool::Script => {
-                self.script(&["replace-ca", cluster, &self.file("ca.crt", ca)?])?.run().await
-            }
-            Tool::Module => self.setup(cluster, ca).await,
+            Tool::Script => self.credential(cluster),
+            Tool::Module => self.issue(cluster, "initial").await,
         }
     }
 
-    /// The lock-out for certificate auth. `nodes` has the name and the certificate of each remaining node.
-    async fn allow_only(&mut self, cluster: &str, nodes: &[(&str, &str)]) -> lab::Result<Output> {
-        match self.tool {
-            Tool::Script => self.allow_only_command(cluster, nodes)?.run().await,
-            Tool::Module => {
-                let ca = &self.inputs[cluster]["etcd_ca"];
-                let nodes: BTreeMap<_, _> = nodes.iter().copied().collect();
-                self.apply(cluster, json!({ "locked_out_cas": [ca], "allow_only": nodes })).await
-            }
-        }
+    async fn issue(&self, cluster: &str, name: &str) -> lab::Result<Credential> {
+        assert_succeeded(&self.script(&format!("issue {cluster} {name}"))?.run().await?);
+        self.credential(cluster)
     }
 
-    /// Creates AppRoles. Each node has the form `NAME` or `NAME=CIDR`.
-    async fn approle(&mut self, cluster: &str, nodes: &[&str]) -> lab::Result<Output> {
-        match self.tool {
-            Tool::Script => self.script(&["approle", cluster])?.args(nodes).run().await,
-            Tool::Module => {
-                let nodes = nodes.iter().map(|node| match node.split_once('=') {
-                    Some((name, cidr)) => (name, vec![cidr]),
-                    None => (*node, vec![]),
-                });
-                let nodes: BTreeMap<_, _> = nodes.collect();
-                self.apply(cluster, json!({ "approle_nodes": nodes })).await
-            }
-        }
+    /// Reads the credential from the cluster's directory.
+    fn credential(&self, cluster: &str) -> lab::Result<Credential> {
+        Ok(Credential::new(cluster, std::fs::read_to_string(self.path(cluster).join("secret-id"))?))
     }
 
-    /// The lock-out for AppRole.
-    async fn allow_only_approles(&mut self, cluster: &str, nodes: &[&str]) -> lab::Result<Output> {
-        match self.tool {
-            Tool::Script => self.script(&["allow-only", cluster])?.args(nodes).run().await,
-            Tool::Module => self.approle(cluster, nodes).await,
-        }
-    }
-
-    fn script(&self, arguments: &[&str]) -> lab::Result<Command> {
+    /// Returns `vault.sh` with these arguments, which are separated by spaces.
+    fn script(&self, arguments: &str) -> lab::Result<Command> {
         let mut command = self.vault.command(format!("{CONFIG_DIRECTORY}/vault.sh"))?;
+        command.args(arguments.split_whitespace()).current_dir(self.directory.path());
         // These variables change the CLI's output, so every test sets them.
-        command.args(arguments).env("VAULT_FORMAT", "json").env("BAO_FORMAT", "json");
+        command.env("VAULT_FORMAT", "json").env("BAO_FORMAT", "json");
         Ok(command)
     }
 
-    fn allow_only_command(&self, cluster: &str, nodes: &[(&str, &str)]) -> lab::Result<Command> {
-        let mut command = self.script(&["allow-only", cluster])?;
-        for (name, certificate) in nodes {
-            command.arg(format!("{name}={}", self.file(name, certificate)?));
-        }
-        Ok(command)
+    /// Returns a path in the team's working directory.
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
     }
 
     /// Changes some inputs of the cluster's module, and applies it.
@@ -216,7 +168,7 @@ impl Team {
     }
 
     async fn write_root_module(&self, cluster: &str, mut root: Value) -> lab::Result {
-        let directory = self.directory.path().join(cluster);
+        let directory = self.path("terraform").join(cluster);
         let is_new = !directory.exists();
         std::fs::create_dir_all(&directory)?;
         root["provider"] = json!({ "vault": { "skip_child_token": true } });
@@ -232,7 +184,7 @@ impl Team {
     /// Returns a directory with the providers below the name of OpenTofu's registry. conda-forge installs them below
     /// that of Terraform's.
     async fn provider_mirror(&self) -> lab::Result<PathBuf> {
-        let mirror = self.directory.path().join("providers");
+        let mirror = self.path("providers");
         if mirror.exists() {
             return Ok(mirror);
         }
@@ -255,78 +207,62 @@ impl Team {
 
     fn tofu(&self, cluster: &str, arguments: &str) -> lab::Result<Command> {
         let mut command = self.vault.command(lab::install::opentofu()?)?;
-        command.args(arguments.split(' ')).current_dir(self.directory.path().join(cluster));
+        command.args(arguments.split(' ')).current_dir(self.path("terraform").join(cluster));
         command.env("TF_CLI_ARGS", "-no-color");
         Ok(command)
     }
 
     /// Writes a file, and returns its path.
     fn file(&self, name: &str, content: &str) -> lab::Result<String> {
-        let path = self.directory.path().join(format!("file-{name}"));
+        let path = self.path(name);
         write_private(&path, content)?;
         Ok(path.display().to_string())
     }
 
-    /// Whether a node with this credential can log in at the cluster's mount and use its key.
-    async fn admits(&self, credential: &Credential, cluster: &str) -> lab::Result<bool> {
-        match credential.log_in(&self.vault, cluster).await? {
-            Some(token) => can_use_key(&token, cluster).await,
+    /// Whether a node with this credential can log in and use the key of its cluster.
+    async fn admits(&self, credential: &Credential) -> lab::Result<bool> {
+        match credential.log_in(&self.vault).await? {
+            Some(token) => can_use_key(&token, &credential.cluster).await,
             None => Ok(false),
         }
     }
 
-    async fn token(&self, credential: &Credential, cluster: &str) -> lab::Result<Admin> {
-        credential.log_in(&self.vault, cluster).await?.context("the login was refused")
+    async fn token(&self, credential: &Credential) -> lab::Result<Admin> {
+        credential.log_in(&self.vault).await?.context("the login was rejected")
     }
 
-    /// Returns the `vault-plugin.yaml` from a setup's `output`, adapted to read `credential` from temporary files.
-    async fn plugin_config(
-        &self,
-        output: Output,
-        cluster: &str,
-        credential: &Credential,
-    ) -> lab::Result<String> {
+    /// Returns the tool's `vault-plugin.yaml` for `prod-1`, adapted to read its files directly from the
+    /// cluster's directory. Issuing a credential therefore also installs it.
+    async fn plugin_config(&self) -> lab::Result<String> {
         let config = match self.tool {
-            Tool::Script => output.stdout,
+            Tool::Script => std::fs::read_to_string(self.path("prod-1/vault-plugin.yaml"))?,
             Tool::Module => {
-                let config = self.tofu(cluster, "output -raw config")?.run().await?.stdout;
+                let config = self.tofu("prod-1", "output -raw config")?.run().await?.stdout;
                 let address = self.vault.node(0).address();
-                format!("{config}addr: {address}\nvaultCACert: /etc/vault-kms-proxy/ca.pem\n")
+                let ca_file = self.vault.ca_file().display();
+                format!("{config}addr: {address}\nvaultCACert: {ca_file}\n")
             }
         };
-        let files = match credential {
-            Credential::Certificate(identity) => [
-                ("/etc/kubernetes/pki/apiserver-etcd-client.crt", &identity.cert_pem),
-                ("/etc/kubernetes/pki/apiserver-etcd-client.key", &identity.key_pem),
-            ],
-            Credential::AppRole { role_id, secret_id } => [
-                ("/etc/vault-kms-proxy/role-id", role_id),
-                ("/etc/vault-kms-proxy/secret-id", secret_id),
-            ],
-        };
-        let ca_file = self.vault.ca_file().display().to_string();
-        let mut config = config.replace("/etc/vault-kms-proxy/ca.pem", &ca_file);
-        for (path, content) in files {
-            let name = Path::new(path).file_name().unwrap().to_string_lossy();
-            config = config.replace(path, &self.file(&name, content)?);
-        }
-        Ok(config + "admin: { listen: \"127.0.0.1:0\" }\n")
+        let directory = self.path("prod-1").display().to_string();
+        Ok(config.replace("/etc/vault-kms-proxy", &directory)
+            + "admin: { listen: \"127.0.0.1:0\" }\n")
     }
 
-    /// Asserts that `check --online` passes with this configuration, without a warning.
-    async fn check_online(&self, config: &str) -> lab::Result {
-        let file = self.file("vault-plugin.yaml", config)?;
+    /// Asserts that `check --online` passes with the tool's configuration, without a warning.
+    async fn check_online(&self) -> lab::Result {
+        let file = self.file("vault-plugin.yaml", &self.plugin_config().await?)?;
         let output = cli(["check", "--online", "--config", &file]).run().await?;
         assert!(output.code == 0 && !output.stdout.contains("warn "), "{output}");
         Ok(())
     }
 
-    /// The mounts and policies, with everything that changes when a mount is recreated or a policy is written.
+    /// The mounts, the policies and [`ROLE`], with everything that changes when a mount is recreated or a policy is written.
     async fn snapshot(&self) -> lab::Result<Value> {
         let admin = self.vault.admin();
         let mut snapshot = json!({
             "auth": admin.read("sys/auth").await?["data"],
             "mounts": admin.read("sys/mounts").await?["data"],
+            "role": admin.request("GET", ROLE, &Value::Null).await?.body["data"],
         });
         let policies = admin.read("sys/policies/acl?list=true").await?;
         for name in policies["data"]["keys"].as_array().context("no policies")? {

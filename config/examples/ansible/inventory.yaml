@@ -1,14 +1,10 @@
 # Define one group per Kubernetes cluster, and list every control plane node that has joined that
 # cluster.
 control_plane:
-  vars:
-    # Every Vault node, or the load balancer.
-    vault_kms_proxy_addresses: [https://vault.example:8200]
   children:
     prod_1:
       vars:
-        # The cluster name that you passed to vault.sh. It selects the Transit key and the auth
-        # mount.
+        # The cluster name that you passed to vault.sh. It selects the cluster's directory.
         vault_kms_proxy_cluster: prod-1
       hosts:
         cp1.prod-1.example:

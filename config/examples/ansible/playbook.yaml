@@ -1,12 +1,14 @@
 # Enables encryption in existing kubeadm clusters. See docs/get-started/ansible.md.
 #
-# Before you run it, put the package in files/vault-kms-proxy.deb and Vault's CA certificate in
-# files/ca.pem. Set variables only in the inventory, because a play variable would override the
-# per-cluster values.
+# Before you run it, put the package in files/vault-kms-proxy.deb, and run `vault.sh setup` in this
+# directory for each cluster. Set the vault_kms_proxy_* variables only in the inventory, because a
+# play variable would override the per-cluster values.
 - name: Install vault-kms-proxy
   hosts: control_plane
   become: true
   gather_facts: false
+  vars:
+    cluster_directory: "{{ playbook_dir }}/{{ vault_kms_proxy_cluster }}"
   tasks:
     - name: Copy the package
       ansible.builtin.copy:
@@ -18,17 +20,29 @@
       ansible.builtin.apt:
         deb: /root/vault-kms-proxy.deb
 
+    # The file does not exist if a public CA signed Vault's certificate.
     - name: Install Vault's CA certificate
+      when: (cluster_directory ~ '/ca.pem') is file
       ansible.builtin.copy:
-        src: ca.pem
+        src: "{{ cluster_directory }}/ca.pem"
         dest: /etc/vault-kms-proxy/ca.pem
         group: vault-kms-proxy
         mode: "0640"
       notify: Reload the daemon
 
+    - name: Install the secret ID
+      ansible.builtin.copy:
+        src: "{{ cluster_directory }}/secret-id"
+        dest: /etc/vault-kms-proxy/secret-id
+        group: vault-kms-proxy
+        mode: "0640"
+      no_log: true
+      diff: false
+      notify: Reload the daemon
+
     - name: Configure the daemon
-      ansible.builtin.template:
-        src: vault-plugin.yaml.j2
+      ansible.builtin.copy:
+        src: "{{ cluster_directory }}/vault-plugin.yaml"
         dest: /etc/vault-kms-proxy/vault-plugin.yaml
         group: vault-kms-proxy
         mode: "0640"

@@ -1,5 +1,5 @@
 # A control plane in which every machine encrypts Secrets from the start. This file contains no
-# secret. Before you apply it, create the etcd CA and prepare Vault. See
+# secret. Before you apply it, prepare Vault and store the secret ID in a Secret. See
 # docs/get-started/cluster-api.md.
 apiVersion: controlplane.cluster.x-k8s.io/v1beta2
 kind: KubeadmControlPlane
@@ -59,9 +59,11 @@ spec:
           transitPath: kms
           addr: [https://vault.example:8200] # every Vault node, or the load balancer
           vaultCACert: /etc/vault-kms-proxy/ca.pem
-          clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
-          clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
-          auth: { cert: { mount: kms-prod-1 } }
+          auth:
+            appRole:
+              mount: kms-prod-1
+              roleID: prod-1
+              secretIDFile: /etc/vault-kms-proxy/secret-id
           # Outage protection keeps Secrets usable while Vault is down. See
           # docs/concepts/vault-outages.md.
           outage: { enabled: true }
@@ -69,8 +71,17 @@ spec:
         permissions: "0644"
         content: |
           REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
+      - path: /etc/vault-kms-proxy/secret-id
+        permissions: "0600" # installing the package gives the daemon's group read access
+        contentFrom:
+          # The Secret is named after its credential. Only a new name starts a rollout.
+          secret:
+            name: prod-1-vault-initial
+            key: secret-id
     preKubeadmCommands:
       # The machine image must contain the package file. cloud-init continues after a failed
       # command, so `|| exit 1` is needed to keep kubeadm from running without the daemon.
       - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
       - systemctl enable --now vault-kms-proxy || exit 1
+      # Stop if Vault is down or rejects the credential. A failed join would leave a member in etcd.
+      - timeout 60 sh -c 'until vault-kms-proxy status; do sleep 5; done' || exit 1

@@ -1,7 +1,7 @@
 #cloud-config
 # The user data for the first control plane node of a new cluster. See
 # docs/get-started/kubeadm-cloud-init.md. This template contains no secret, but the rendered user
-# data contains the etcd CA's private key.
+# data contains the cluster's secret ID for Vault.
 write_files:
   - path: /etc/kubernetes/encryption/config.yaml
     permissions: "0600"
@@ -28,24 +28,21 @@ write_files:
       transitPath: kms
       addr: [https://vault.example:8200] # every Vault node, or the load balancer
       vaultCACert: /etc/vault-kms-proxy/ca.pem
-      clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
-      clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
-      auth: { cert: { mount: kms-prod-1 } }
+      auth:
+        appRole:
+          mount: kms-prod-1
+          roleID: prod-1
+          secretIDFile: /etc/vault-kms-proxy/secret-id
       # Outage protection keeps Secrets usable while Vault is down. See docs/concepts/vault-outages.md.
       outage: { enabled: true }
   - path: /etc/vault-kms-proxy/ca.pem
     permissions: "0644"
     content: |
       REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
-  # Vault must trust the etcd CA before this node starts, so the CA is created in advance.
-  - path: /etc/kubernetes/pki/etcd/ca.crt
-    permissions: "0644"
-    encoding: b64
-    content: "${ETCD_CA_CERT}"
-  - path: /etc/kubernetes/pki/etcd/ca.key
-    permissions: "0600"
-    encoding: b64
-    content: "${ETCD_CA_KEY}"
+  # envsubst inserts the secret ID when you generate the user data. Do not write it here.
+  - path: /etc/vault-kms-proxy/secret-id
+    permissions: "0600" # installing the package gives the daemon's group read access
+    content: "${SECRET_ID}"
   - path: /etc/kubernetes/kubeadm.yaml
     permissions: "0644"
     content: |

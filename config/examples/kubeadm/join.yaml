@@ -1,7 +1,7 @@
 #cloud-config
 # The user data for each additional control plane node. See docs/get-started/kubeadm-cloud-init.md.
 # This template contains no secret, but the rendered user data contains the credentials for joining
-# the cluster.
+# the cluster, and the cluster's secret ID for Vault.
 write_files:
   - path: /etc/kubernetes/encryption/config.yaml
     permissions: "0600"
@@ -28,20 +28,28 @@ write_files:
       transitPath: kms
       addr: [https://vault.example:8200] # every Vault node, or the load balancer
       vaultCACert: /etc/vault-kms-proxy/ca.pem
-      clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
-      clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
-      auth: { cert: { mount: kms-prod-1 } }
+      auth:
+        appRole:
+          mount: kms-prod-1
+          roleID: prod-1
+          secretIDFile: /etc/vault-kms-proxy/secret-id
       # Outage protection keeps Secrets usable while Vault is down. See docs/concepts/vault-outages.md.
       outage: { enabled: true }
   - path: /etc/vault-kms-proxy/ca.pem
     permissions: "0644"
     content: |
       REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT
+  # envsubst inserts the secret ID when you generate the user data. Do not write it here.
+  - path: /etc/vault-kms-proxy/secret-id
+    permissions: "0600" # installing the package gives the daemon's group read access
+    content: "${SECRET_ID}"
 runcmd:
   # The machine image must contain the package file. cloud-init continues after a failed command, so
   # `|| exit 1` is needed to keep kubeadm from running without the daemon.
   - apt-get install -y -o Dpkg::Options::=--force-confold /opt/vault-kms-proxy.deb || exit 1
   - systemctl enable --now vault-kms-proxy || exit 1
+  # Stop if Vault is down or rejects the credential. A failed join would leave a member in etcd.
+  - timeout 60 sh -c 'until vault-kms-proxy status; do sleep 5; done' || exit 1
   # No kubeadm configuration is needed here, because kubeadm reads kube-apiserver's flags and
   # volumes from the ConfigMap kube-system/kubeadm-config.
   - "${JOIN_COMMAND}"

@@ -1,15 +1,15 @@
 # Prepares the control plane nodes of a Kubespray cluster. Run it before cluster.yml, with the same
 # inventory. See docs/get-started/kubespray.md.
 #
-# Before you run it, put the package in files/vault-kms-proxy.deb and Vault's CA certificate in
-# files/ca.pem. Put each node's AppRole credentials in the inventory directory, as
-# credentials/NODE.role-id and credentials/NODE.secret-id.
+# Before you run it, put the package in files/vault-kms-proxy.deb, and run `vault.sh setup` in this
+# directory.
 - name: Install vault-kms-proxy and the EncryptionConfiguration
   hosts: kube_control_plane
   become: true
   gather_facts: false
   any_errors_fatal: true
   vars:
+    cluster_directory: "{{ playbook_dir }}/{{ vault_kms_proxy_cluster }}"
     has_apiserver: "{{ existing.results[0].stat.exists }}"
     has_kms_encryption_config: "{{ existing.results[1].stat.exists }}"
     has_static_key: "{{ existing.results[2].stat.exists }}"
@@ -69,31 +69,33 @@
       ansible.builtin.apt:
         deb: /root/vault-kms-proxy.deb
 
+    # The file does not exist if a public CA signed Vault's certificate.
     - name: Install Vault's CA certificate
+      when: (cluster_directory ~ '/ca.pem') is file
       ansible.builtin.copy:
-        src: ca.pem
+        src: "{{ cluster_directory }}/ca.pem"
         dest: /etc/vault-kms-proxy/ca.pem
         group: vault-kms-proxy
         mode: "0640"
       notify: Reload the daemon
 
+    - name: Install the secret ID
+      ansible.builtin.copy:
+        src: "{{ cluster_directory }}/secret-id"
+        dest: /etc/vault-kms-proxy/secret-id
+        group: vault-kms-proxy
+        mode: "0640"
+      no_log: true
+      diff: false
+      notify: Reload the daemon
+
     - name: Configure the daemon
-      ansible.builtin.template:
-        src: vault-plugin.yaml.j2
+      ansible.builtin.copy:
+        src: "{{ cluster_directory }}/vault-plugin.yaml"
         dest: /etc/vault-kms-proxy/vault-plugin.yaml
         group: vault-kms-proxy
         mode: "0640"
         validate: vault-kms-proxy check --file-only --config %s
-      notify: Reload the daemon
-
-    - name: Install the node's AppRole credentials
-      ansible.builtin.copy:
-        src: "{{ inventory_dir }}/credentials/{{ inventory_hostname }}.{{ item }}"
-        dest: /etc/vault-kms-proxy/{{ item }}
-        group: vault-kms-proxy
-        mode: "0640"
-      loop: [role-id, secret-id]
-      diff: false
       notify: Reload the daemon
 
     - name: Apply the configuration

@@ -45,20 +45,15 @@ spec:
         # There is no CPU limit, because throttling would slow down the control plane.
         requests: { cpu: 50m, memory: 64Mi }
       securityContext:
-        runAsUser: 0 # the directories for the socket and the state belong to root
+        runAsUser: 0 # the secret ID and the mounted directories belong to root
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
-        # DAC_OVERRIDE is needed to read the client certificate's private key, which
-        # kube-apiserver's user owns. Do not use DAC_READ_SEARCH instead, because it also allows
-        # open_by_handle_at(2) to open files outside the mounts.
-        capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
+        capabilities: { drop: [ALL] }
         seccompProfile: { type: RuntimeDefault }
       volumeMounts:
         - { name: socket, mountPath: /run/vault-kms-proxy }
         - { name: config, mountPath: /etc/vault-kms-proxy, readOnly: true }
         - { name: state, mountPath: /var/lib/vault-kms-proxy }
-        - { name: pki-cert, mountPath: /etc/kubernetes/pki/apiserver-etcd-client.crt, readOnly: true }
-        - { name: pki-key, mountPath: /etc/kubernetes/pki/apiserver-etcd-client.key, readOnly: true }
   volumes:
     # Mount the directory rather than the socket, both here and in kube-apiserver's pod, because the
     # daemon creates a new socket each time it starts.
@@ -68,10 +63,3 @@ spec:
       hostPath: { path: /etc/vault-kms-proxy, type: Directory }
     - name: state
       hostPath: { path: /var/lib/vault-kms-proxy, type: DirectoryOrCreate }
-    # Mount only these two files, because their directory also contains the CAs' private keys.
-    # kubeadm renews the files in place, so the pod sees a renewed certificate. Keep `type: File`,
-    # which makes kubelet wait until the files exist.
-    - name: pki-cert
-      hostPath: { path: /etc/kubernetes/pki/apiserver-etcd-client.crt, type: File }
-    - name: pki-key
-      hostPath: { path: /etc/kubernetes/pki/apiserver-etcd-client.key, type: File }

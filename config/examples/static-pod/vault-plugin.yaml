@@ -5,9 +5,11 @@ transitPath: kms
 addr: [https://vault.example:8200] # every Vault node, or the load balancer
 # Remove vaultCACert if a public CA signed Vault's certificate.
 vaultCACert: /etc/vault-kms-proxy/ca.pem
-clientCert: /etc/kubernetes/pki/apiserver-etcd-client.crt
-clientKey: /etc/kubernetes/pki/apiserver-etcd-client.key
-auth: { cert: { mount: kms-prod-1 } }
+auth:
+  appRole:
+    mount: kms-prod-1
+    roleID: prod-1
+    secretIDFile: /etc/vault-kms-proxy/secret-id
 # 65534 is kube-apiserver's group. Every member of that group can decrypt every Secret.
 socket: { mode: "0660", group: "65534" }
 watchConfig: true # reload when this file changes

@@ -29,9 +29,11 @@ contents: |
   addr: [https://vault.example:8200] # every Vault node, or the load balancer
   # Remove vaultCACert if a public CA signed Vault's certificate.
   vaultCACert: /etc/vault-kms-proxy/ca.pem
-  clientCert: /system/secrets/kubernetes/kube-apiserver/etcd-client.crt
-  clientKey: /system/secrets/kubernetes/kube-apiserver/etcd-client.key
-  auth: { cert: { mount: kms-prod-1 } }
+  auth:
+    appRole:
+      mount: kms-prod-1
+      roleID: prod-1
+      secretIDFile: /etc/vault-kms-proxy/secret-id
   # 65534 is kube-apiserver's group. Every member of that group can decrypt every Secret.
   socket: { mode: "0660", group: "65534" }
   watchConfig: true # reload when this file changes
@@ -94,19 +96,15 @@ pod:
           # There is no CPU limit, because throttling would slow down the control plane.
           requests: { cpu: 50m, memory: 64Mi }
         securityContext:
-          runAsUser: 0 # the directories for the socket and the state belong to root
+          runAsUser: 0 # the secret ID and the mounted directories belong to root
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
-          # DAC_OVERRIDE is needed to read the client certificate's private key, which
-          # kube-apiserver's user owns. Do not use DAC_READ_SEARCH instead, because it also allows
-          # open_by_handle_at(2) to open files outside the mounts.
-          capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
+          capabilities: { drop: [ALL] }
           seccompProfile: { type: RuntimeDefault }
         volumeMounts:
           - { name: socket, mountPath: /run/vault-kms-proxy }
           - { name: config, mountPath: /etc/vault-kms-proxy, readOnly: true }
           - { name: state, mountPath: /var/lib/vault-kms-proxy }
-          - { name: pki, mountPath: /system/secrets/kubernetes/kube-apiserver, readOnly: true }
     # Do not add `type` to these volumes. kubelet would check the type in its own container, where
     # these paths do not exist.
     volumes:
@@ -116,7 +114,3 @@ pod:
         hostPath: { path: /etc/vault-kms-proxy }
       - name: state
         hostPath: { path: /var/lib/vault-kms-proxy }
-      # Do not mount single files here. If Talos has not written a file yet, containerd creates a
-      # directory in its place.
-      - name: pki
-        hostPath: { path: /system/secrets/kubernetes/kube-apiserver }

@@ -68,7 +68,7 @@ pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
     key("socket", Mapping(SOCKET)),
     key(
         "rotation",
-        Mapping(&[with_default("refresh", "20s"), with_default("activationDelay", "60s")]),
+        Mapping(&[with_default("refresh", "60s"), with_default("activationDelay", "120s")]),
     ),
     key("write", Mapping(&[with_default("format", "named")])),
     key("status", Mapping(&[with_default("grace", "120s")])),
@@ -150,7 +150,7 @@ const OUTAGE: &[Key] = &[
     with_default("enabled", "false"),
     with_default("maxAge", "12h"),
     with_default("testInterval", "60s"),
-    with_default("sealKeyFile", "/run/vault-kms-proxy-seal/key"),
+    with_default("stateKeyFile", "/run/vault-kms-proxy-state-key/key"),
 ];
 
 const ADMIN: &[Key] = &[Key { name: "listen", value_type: List, default: Some("127.0.0.1:9480") }];

@@ -7,44 +7,12 @@ use figment::value::{Dict, Value};
 
 use super::schema::ValueType::{List, Mapping, MixedList, NamedMappings, Scalar, Secret};
 use super::schema::{TOP_LEVEL_KEYS, ValueType, closest_key, is_same_name};
-use crate::config::diagnostics::REMOVED_SETTING;
 use crate::config::merged::join_path;
 use crate::config::report::{FileFormat, Report};
 
 /// YAML keys that other plugins and Vault's tools use, each paired with the equivalent key in this
 /// schema.
 const ALIASES: &[(&str, &str)] = &[("ca-cert", "vaultCACert"), ("address", "addr")];
-
-/// Settings from earlier releases, each with migration advice. `serve` ignores them with a warning,
-/// but `check` fails.
-const REMOVED_KEYS: &[(&str, &str)] = &[
-    (
-        "tokenCache",
-        "remove it; to be able to restart the daemon while Vault logins are failing, have Vault \
-         Agent maintain a token in tokenFile",
-    ),
-    ("dns", "remove it; host names are resolved the same way as by `getent hosts`"),
-    (
-        "statusVersion",
-        "remove it; Status reports v2, so Kubernetes 1.27 and 1.28 need KMS v1 (apiVersion: v1)",
-    ),
-    ("protocol", "remove it; traces are always sent over gRPC, like kube-apiserver's"),
-    (
-        "onOutage",
-        "remove it; `outage: { enabled: true }` keeps Status ok while Vault is unavailable",
-    ),
-    ("reload", "remove it; only the first key has to be available"),
-    ("calls", "remove it; calls are not limited, and kube-apiserver sets their deadlines"),
-    (
-        "allowedUids",
-        "remove it; socket.mode, socket.owner and socket.group control who can connect",
-    ),
-    (
-        "verifyEncrypt",
-        "remove it; every new ciphertext is verified. `outage: { enabled: true }` makes Encrypt \
-         faster",
-    ),
-];
 
 /// Validates the value at `path`. Returns `None` if it is unusable.
 pub(in crate::config) fn check_value(
@@ -124,9 +92,6 @@ pub(in crate::config) fn check_mapping(
 
 /// Reports that `name` is not a valid key in a mapping of type `value_type`, and suggests a fix.
 fn report_unknown_key(report: &mut Report<'_>, name: &str, value_type: ValueType, path: &str) {
-    if let Some((_, advice)) = REMOVED_KEYS.iter().find(|(removed, _)| *removed == name) {
-        return report.warn(path, REMOVED_SETTING, *advice);
-    }
     let alias = ALIASES.iter().find(|(alias, _)| is_same_name(alias, name));
     let advice = if let Some((_, known)) = alias {
         format!("use {known} instead")

@@ -1,7 +1,7 @@
 //! Settings for a Vault cluster: URLs, HTTP proxies, TLS and namespaces. The auth method is handled
 //! by [`auth`].
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use http::Uri;
@@ -9,7 +9,6 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use super::auth::{self, AuthSettings};
 use super::names::ClusterName;
-use crate::config::KUBEADM_KEY;
 use crate::config::diagnostics::Problem;
 use crate::config::file::schema::CLUSTER_KEYS;
 use crate::config::merged::Field;
@@ -76,13 +75,6 @@ impl ClusterSettings {
     /// Returns the HTTP proxy for `address`, if there is one.
     pub fn proxy(&self, address: &Uri) -> Option<&Intercept> {
         self.proxies.0.iter().find(|(proxied, _)| proxied == address).map(|(_, proxy)| proxy)
-    }
-
-    /// Returns the path to the client certificate's private key, if the `cert` auth method is used.
-    pub fn cert_auth_key_file(&self) -> Option<&Path> {
-        let uses_cert_auth =
-            matches!(&self.auth, AuthSettings::Login(login) if login.method == "cert");
-        self.tls.client.as_ref().filter(|_| uses_cert_auth).map(|client| client.key_file.as_path())
     }
 }
 
@@ -157,14 +149,6 @@ fn read_cluster(
         allow_plaintext: allow_plaintext || report.format == FileFormat::Oracle,
     };
 
-    // Check that the daemon's user can read the private key. Skip the check if the daemon logs in
-    // with kubeadm's apiserver-etcd-client.key. The daemon's user cannot read that file until the
-    // systemd unit grants access on its first start.
-    if let (Some(client), Some(field)) = (&settings.tls.client, mapping.get("clientKey"))
-        && settings.cert_auth_key_file() != Some(Path::new(KUBEADM_KEY))
-    {
-        report.check_readable(&field.path, &client.key_file);
-    }
     ParsedCluster {
         settings: Arc::new(settings),
         mount: mount.unwrap_or_else(|| DEFAULT_MOUNT.to_owned()),

@@ -67,10 +67,9 @@ pub struct OutageSettings {
     pub max_age: Duration,
     /// How often each local key is tested by asking Vault to decrypt it.
     pub test_interval: Duration,
-    /// The file that contains the seal key (unrelated to Vault's seal). The seal key is 32 random
-    /// bytes, usually protected by the node's TPM. It encrypts the local keys, so that they can be
-    /// kept in the state file and survive a reboot.
-    pub seal_key_file: PathBuf,
+    /// The file that contains the state key: 32 random bytes that encrypt the local keys, so that
+    /// they can be kept in the state file and survive a restart.
+    pub state_key_file: PathBuf,
 }
 
 /// The format of new ciphertexts.
@@ -93,20 +92,30 @@ pub(super) fn read_keyring(
     let formats = [("named", WriteFormat::Named), ("vault", WriteFormat::Vault)];
     let write_format = report.read_choice(root, "write.format", &formats);
     KeyringSettings {
-        rotation: RotationSettings {
-            refresh: report.read_duration(root, "rotation.refresh", SECOND..=HOUR),
-            activation_delay: report.read_duration(
-                root,
-                "rotation.activationDelay",
-                SECOND..=24 * HOUR,
-            ),
-        },
+        rotation: read_rotation(report, root),
         write_format,
         status_grace: report.read_duration(root, "status.grace", SECOND..=HOUR),
         outage: read_outage(report, root, write_format, state_dir),
         legacy_key: read_legacy_key(report, root, &keks),
         keks,
     }
+}
+
+/// Reads the `rotation` mapping.
+fn read_rotation(report: &mut Report<'_>, root: &Field<'_>) -> RotationSettings {
+    let refresh = report.read_duration(root, "rotation.refresh", SECOND..=HOUR);
+    let activation_delay =
+        report.read_duration(root, "rotation.activationDelay", SECOND..=30 * 24 * HOUR);
+
+    // The margin allows for jitter and retries. An invalid delay is zero, and was already reported.
+    if activation_delay < refresh * 3 / 2 && !activation_delay.is_zero() {
+        report.warn(
+            "rotation.activationDelay",
+            "the nodes may switch to a new key version at different times",
+            "use a delay of at least 1.5 times rotation.refresh",
+        );
+    }
+    RotationSettings { refresh, activation_delay }
 }
 
 /// Reads the `outage` mapping. Returns `None` if outage protection is disabled.
@@ -139,28 +148,28 @@ fn read_outage(
     }
 
     // This setting has a default, so it is always present.
-    let seal_key = root.get("outage.sealKeyFile")?;
-    let seal_key_file = report.read_path(&seal_key);
+    let state_key = root.get("outage.stateKeyFile")?;
+    let state_key_file = report.read_path(&state_key);
     if !enabled {
         return None;
     }
     if let Some(FileStatus::Readable { mode }) =
-        report.inspect.map(|inspect| inspect(&seal_key_file))
+        report.inspect.map(|inspect| inspect(&state_key_file))
         && mode & WORLD_READ_WRITE != 0
     {
         // This is only a warning, because the daemon also works without this file.
         let message = format!("any user can access this file (mode {mode:04o})");
-        report.warn(&seal_key.path, message, "run chmod 0600 on the file");
+        report.warn(&state_key.path, message, "run chmod 0600 on the file");
     }
-    if seal_key_file.starts_with(state_dir) {
+    if state_key_file.starts_with(state_dir) {
         report.warn(
-            &seal_key.path,
+            &state_key.path,
             "this file is in `stateDir`, next to the local keys that it encrypts, so it protects \
              nothing",
             "move it to another volume, and update this path",
         );
     }
-    Some(OutageSettings { max_age, test_interval, seal_key_file })
+    Some(OutageSettings { max_age, test_interval, state_key_file })
 }
 
 /// Reads `keyNames`. Returns an empty list if any item is unusable, so that checks against an

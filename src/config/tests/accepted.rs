@@ -14,8 +14,8 @@ fn a_minimal_file_gets_the_defaults() {
     assert_eq!(settings.keyring.keks[0].name.as_str(), "kube");
     assert_eq!(settings.keyring.keks[0].transit_key, "kube");
     assert_eq!(settings.keyring.keks[0].mount, "transit");
-    assert_eq!(settings.keyring.rotation.refresh, Duration::from_secs(20));
-    assert_eq!(settings.keyring.rotation.activation_delay, Duration::from_secs(60));
+    assert_eq!(settings.keyring.rotation.refresh, Duration::from_secs(60));
+    assert_eq!(settings.keyring.rotation.activation_delay, Duration::from_secs(120));
     assert_eq!(settings.clusters[0].name.as_str(), "default");
     assert_eq!(settings.clusters[0].addresses, ["https://v:8200"]);
     assert_eq!(describe_auth(&settings.clusters[0].auth), "token @/run/vault/token");
@@ -172,16 +172,6 @@ fn allows_http_on_loopback_or_with_allow_plaintext() {
 }
 
 #[test]
-fn warns_about_a_removed_setting() {
-    for removed in ["tokenCache: /run/t", "traces: { protocol: http }"] {
-        let case =
-            Case::yaml(&format!("keyNames: [k]\naddr: https://v\ntokenFile: /t\n{removed}\n"));
-        let warnings = case.warnings();
-        assert!(warnings.len() == 1 && warnings[0].contains("was removed"), "{warnings:?}");
-    }
-}
-
-#[test]
 fn reads_every_auth_method_with_its_default_mount() {
     let auth = |auth: &str| {
         let file = format!(
@@ -231,4 +221,13 @@ fn warns_about_kubernetes_auth_and_inline_secrets() {
         assert!(warnings.len() == 1 && warnings[0].contains(&expected), "{warnings:?}");
         assert!(!warnings[0].contains("hunter2"));
     }
+}
+
+#[test]
+fn the_activation_delay_is_between_one_refresh_and_30_days() {
+    let case = |delay| Case::yaml(&format!("{MINIMAL}rotation: {{ activationDelay: {delay} }}"));
+    assert!(case("60s").warnings()[0].contains("at different times"));
+    assert_eq!(case("90s").accepted().warnings, []);
+    assert_eq!(case("30d").accepted().warnings, []);
+    assert!(case("31d").errors().contains("out of range"));
 }

@@ -45,7 +45,7 @@ vkp.yaml:6:9: error: socket.mode: `rw` is not a file mode
 vkp.yaml:7:22: error: rotation.refresh: `0s` is out of range
     help: choose a different duration (allowed: 1s to 1h)
 vkp.yaml:7:43: error: rotation.activationDelay: `60` has no unit
-    help: use `60s` for seconds (allowed: 1s to 1day)
+    help: use `60s` for seconds (allowed: 1s to 30days)
 5 errors"
     );
 }
@@ -401,24 +401,24 @@ fn checks_that_files_exist_and_secrets_are_protected() {
     assert!(text.contains("vaultCACert: this is a relative path"), "{text}");
 }
 
-/// The seal key encrypts the local keys in the state file. It is unrelated to Vault's seal.
+/// The state key encrypts the local keys in the state file.
 #[test]
-fn warns_about_a_seal_key_that_any_user_can_access() {
+fn warns_about_a_state_key_that_any_user_can_access() {
     let warnings =
         |text: &str, mode| Case::yaml(text).file("/key", FileStatus::Readable { mode }).warnings();
-    let yaml = format!("{MINIMAL}outage: {{ enabled: true, sealKeyFile: /key }}\n");
+    let yaml = format!("{MINIMAL}outage: {{ enabled: true, stateKeyFile: /key }}\n");
     for mode in [0o666, 0o604, 0o602] {
         let warnings = warnings(&yaml, mode);
-        assert!(warnings[0].contains("outage.sealKeyFile: any user can"), "{warnings:?}");
+        assert!(warnings[0].contains("outage.stateKeyFile: any user can"), "{warnings:?}");
     }
     assert!(warnings(&yaml, 0o640).is_empty());
     assert!(warnings(&yaml.replace("true", "false"), 0o666).is_empty(), "the file is unused");
 }
 
 #[test]
-fn warns_about_a_seal_key_in_the_state_directory() {
+fn warns_about_a_state_key_in_the_state_directory() {
     let warnings = |directory: &str| {
-        let outage = "outage: { enabled: true, sealKeyFile: /var/lib/vault-kms-proxy/key }";
+        let outage = "outage: { enabled: true, stateKeyFile: /var/lib/vault-kms-proxy/key }";
         Case::yaml(&format!("{MINIMAL}{outage}\n{directory}\n"))
             .file("/var/lib/vault-kms-proxy/key", FileStatus::Readable { mode: 0o600 })
             .warnings()
@@ -426,7 +426,7 @@ fn warns_about_a_seal_key_in_the_state_directory() {
     for directory in ["", "stateDir: /var/lib/vault-kms-proxy/"] {
         let warnings = warnings(directory);
         assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].contains("outage.sealKeyFile: this file is in `stateDir`"));
+        assert!(warnings[0].contains("outage.stateKeyFile: this file is in `stateDir`"));
     }
     assert!(warnings("stateDir: /var/lib/vault-kms").is_empty());
 }

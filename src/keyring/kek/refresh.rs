@@ -24,6 +24,9 @@ use crate::transit::{KeyMetadata, Node, Refusal, TransitCause, TransitError, Vau
 /// The minimum interval between metadata fetches, even if many RPCs trigger a refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The maximum backoff between failed fetches.
+const MAX_BACKOFF: Duration = Duration::from_secs(20);
+
 /// The maximum backoff between fetches while no metadata is available.
 const MAX_BACKOFF_WITHOUT_METADATA: Duration = Duration::from_secs(5);
 
@@ -77,7 +80,7 @@ impl Kek {
 
         if failures > 0 {
             let max_backoff = match history.metadata {
-                Some(_) => interval,
+                Some(_) => MAX_BACKOFF.min(interval),
                 None => MAX_BACKOFF_WITHOUT_METADATA.min(interval),
             };
             // Without jitter, all daemons would retry at the same time after an outage.

@@ -17,8 +17,8 @@ use crate::clock::node_time;
 use crate::config::settings::KekSettings;
 use crate::keyring::error::DO_NOT_RESTART;
 use crate::keyring::outage::Verdict;
-use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, usable_versions};
-use crate::keyring::seal_key::SealKey;
+use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
+use crate::keyring::state_key::StateKey;
 use crate::keyring::{HEALTHZ_OK, KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
@@ -232,6 +232,33 @@ impl Kek {
         (!descriptions.is_empty()).then(|| descriptions.join("; "))
     }
 
+    /// Returns the time since Vault created the active version. Returns `None` if no version is
+    /// active, or if the version has no creation time (see [`KeyVersion::created`]).
+    pub fn active_version_age(&self) -> Option<Duration> {
+        let now = self.transit.vault_now().unwrap_or_else(node_time);
+        let created = self.status_version().ok()?.created;
+        (created.0 > 0).then(|| now.since(created))
+    }
+
+    /// Returns how long ago a scheduled rotation should have replaced the active version. Returns
+    /// zero if no rotation is overdue, and `None` if that is unknown.
+    pub fn rotation_overdue(&self) -> Option<Duration> {
+        let now = self.transit.vault_now().unwrap_or_else(node_time);
+        let active = self.active_version().ok()?;
+        let state = self.state.lock();
+        let key = state.history.metadata.as_ref()?;
+        let switch_time = scheduled_switch(key, active, self.rotation.activation_delay);
+        Some(switch_time.map_or(Duration::ZERO, |time| now.since(time)))
+    }
+
+    /// Updates the metrics for the age of the active version and for an overdue rotation.
+    pub fn update_rotation_metrics(&self) {
+        let labels = self.metric_labels();
+        let seconds = |time: Option<Duration>| time.map_or(f64::NAN, |time| time.as_secs_f64());
+        metrics::set(Metric::ActiveKeyVersionAge, seconds(self.active_version_age()), &labels);
+        metrics::set(Metric::RotationOverdue, seconds(self.rotation_overdue()), &labels);
+    }
+
     /// Returns the newest version and the time until it starts encrypting, if its activation delay
     /// (see [`crate::keyring::rotation`]) has not passed yet.
     pub fn next_version(&self) -> Option<(u32, Duration)> {
@@ -258,11 +285,11 @@ impl Kek {
         let Some(protection) = &state.local_keys.protection else {
             return self.unused_records_finding(&state);
         };
-        let seal_key = &protection.seal_key;
+        let state_key = &protection.state_key;
         let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
 
-        self.update_outage_metrics(&state, seal_key, lifetime);
-        let (level, text) = self.describe_protection(&state, seal_key, active, lifetime);
+        self.update_outage_metrics(&state, state_key, lifetime);
+        let (level, text) = self.describe_protection(&state, state_key, active, lifetime);
         if level == Level::Ok
             && state.local_keys.unused_records().any(|record| record.is_from_other_epoch)
             && let Some(warning) = self.unused_records_finding(&state)
@@ -275,7 +302,12 @@ impl Kek {
     /// Updates the outage protection metrics. `lifetime` is how long the active version can keep
     /// encrypting without Vault.
     #[allow(clippy::cast_precision_loss)] // an f64 represents Unix timestamps exactly
-    fn update_outage_metrics(&self, state: &State, seal_key: &SealKey, lifetime: Option<Duration>) {
+    fn update_outage_metrics(
+        &self,
+        state: &State,
+        state_key: &StateKey,
+        lifetime: Option<Duration>,
+    ) {
         let metadata = state.history.metadata.as_ref();
         let is_not_applicable =
             metadata.is_some_and(|key| is_legacy_rsa_key(key) || key.is_external());
@@ -286,8 +318,8 @@ impl Kek {
         };
         metrics::set(Metric::ProtectedUntil, protected_until, &self.metric_labels());
 
-        let is_seal_key_lost = matches!(seal_key, SealKey::Lost(_));
-        metrics::set(Metric::SealKeyLost, f64::from(is_seal_key_lost), &self.metric_labels());
+        let is_state_key_lost = matches!(state_key, StateKey::Lost(_));
+        metrics::set(Metric::StateKeyLost, f64::from(is_state_key_lost), &self.metric_labels());
     }
 
     /// Describes the state of the local keys. `lifetime` is how long the `active` version can keep
@@ -295,13 +327,13 @@ impl Kek {
     fn describe_protection(
         &self,
         state: &State,
-        seal_key: &SealKey,
+        state_key: &StateKey,
         active: Option<KeyVersion>,
         lifetime: Option<Duration>,
     ) -> (Level, String) {
         let metadata = state.history.metadata.as_ref();
         let local_keys = &state.local_keys;
-        let persistence = describe_persistence(state, seal_key);
+        let persistence = describe_persistence(state, state_key);
 
         if metadata.is_some_and(KeyMetadata::is_external) {
             let text = "not available: the key is in an HSM, so every call requires Vault";
@@ -337,7 +369,7 @@ impl Kek {
         if local_keys.derive_error.is_some() || lacks_local_key {
             let is_initialized = self.refresh_progress.borrow().local_keys_initialized;
             let level = if is_initialized { Level::Warning } else { Level::Pending };
-            let reason = missing_local_key_reason(state, seal_key, active);
+            let reason = missing_local_key_reason(state, state_key, active);
             return (level, format!("not protected: no local key: {reason}"));
         }
 
@@ -345,18 +377,22 @@ impl Kek {
             local_keys.usable_for_decrypt().map(|(entry, _)| entry.wrapped.version()).collect();
         numbers.sort_unstable();
         let versions = format_versions(&numbers);
-        let is_persistence_ok = matches!(seal_key, SealKey::Absent(_)) || local_keys.is_saved();
+        let is_persistence_ok = match state_key {
+            StateKey::Persistent(_) | StateKey::Volatile(_) => !local_keys.is_save_overdue(),
+            StateKey::Absent => true,
+            StateKey::Lost(_) => local_keys.is_saved(),
+        };
         let level = if is_persistence_ok { Level::Ok } else { Level::Warning };
         (level, format!("ready, with the local keys of {versions}; {persistence}"))
     }
 
-    /// Whether the seal key can be replaced without losing a local key. The seal key encrypts the
-    /// local keys in `state.json`, and is unrelated to Vault's seal.
+    /// Whether the state key can be replaced without losing a local key. The state key encrypts the
+    /// local keys in `state.json`.
     ///
     /// While Vault is unavailable or has lost a key version, the records in `state.json` may be the
     /// only copy of a local key. Replacement is therefore safe only while Vault is responding and
     /// has successfully decrypted the local key of every version in use.
-    pub fn can_replace_seal_key(&self) -> bool {
+    pub fn can_replace_state_key(&self) -> bool {
         let versions = self.versions_needing_local_key();
         let state = self.state.lock();
         if state.local_keys.protection.is_none() {
@@ -384,29 +420,31 @@ fn describe_lost_version(state: &State) -> Option<String> {
     ))
 }
 
-/// Describes whether outage protection survives a reboot, and if it does not, why.
-fn describe_persistence(state: &State, seal_key: &SealKey) -> String {
+/// Describes whether outage protection survives a reboot, only a restart of the daemon, or neither.
+fn describe_persistence(state: &State, state_key: &StateKey) -> String {
     const NOT_PERSISTENT: &str = "does not survive a reboot";
-    match seal_key {
-        SealKey::Present(_) if !state.local_keys.is_saved() => {
+    match state_key {
+        StateKey::Absent => format!("{NOT_PERSISTENT} or a restart of the daemon"),
+        StateKey::Lost(reason) => format!("{NOT_PERSISTENT} or a restart of the daemon: {reason}"),
+        _ if state.local_keys.is_save_overdue() => {
             format!("{NOT_PERSISTENT}: `stateDir` cannot be written, or is in memory")
         }
-        SealKey::Present(_) if state.history.record.vault_needed.is_some() => format!(
+        _ if !state.local_keys.is_saved() => {
+            format!("{NOT_PERSISTENT} or a restart of the daemon: the keys are not saved yet")
+        }
+        StateKey::Volatile(_) => format!("survives a restart of the daemon, but {NOT_PERSISTENT}"),
+        StateKey::Persistent(_) if state.history.record.vault_needed.is_some() => format!(
             "{NOT_PERSISTENT} until `vault-kms-proxy reencrypt` has run on this node: an older \
              object can only be decrypted by Vault"
         ),
-        SealKey::Present(_) => "survives a reboot".to_owned(),
-        SealKey::Absent(None) => NOT_PERSISTENT.to_owned(),
-        SealKey::Absent(Some(reason)) | SealKey::Lost(reason) => {
-            format!("{NOT_PERSISTENT}: {reason}")
-        }
+        StateKey::Persistent(_) => "survives a reboot".to_owned(),
     }
 }
 
-/// Explains why a local key is missing, and adds the seal key's error if the seal key is lost.
+/// Explains why a local key is missing, and adds the state key's error if the state key is lost.
 fn missing_local_key_reason(
     state: &State,
-    seal_key: &SealKey,
+    state_key: &StateKey,
     active: Option<KeyVersion>,
 ) -> String {
     let has_fetched_metadata = state.history.metadata.is_some() || state.history.is_replaced();
@@ -422,9 +460,9 @@ fn missing_local_key_reason(
         .or_else(|| state.local_keys.unavailable_reason(active?))
         .unwrap_or_else(|| default_reason.to_owned());
 
-    match seal_key {
-        SealKey::Lost(seal_key_error) => format!("{reason}, and {seal_key_error}"),
-        SealKey::Present(_) | SealKey::Absent(_) => reason,
+    match state_key {
+        StateKey::Lost(state_key_error) => format!("{reason}, and {state_key_error}"),
+        StateKey::Persistent(_) | StateKey::Volatile(_) | StateKey::Absent => reason,
     }
 }
 

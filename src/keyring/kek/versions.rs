@@ -152,13 +152,15 @@ impl Kek {
     ///
     /// HSM-backed keys have no local keys, because `transit/hmac` would bypass the HSM.
     pub(super) fn versions_needing_local_key(&self) -> Vec<KeyVersion> {
+        // A new daemon has not recorded an active version yet, and several may be pending.
+        let selected = self.active_version().ok().map(|version| version.number);
         let state = self.state.lock();
         let is_usable = |key: &&KeyMetadata| unusable_reason(key).is_none() && !key.is_external();
         let Some(key) = state.history.metadata.as_ref().filter(is_usable) else {
             return Vec::new();
         };
 
-        let active = self.settings.pinned_version.or(state.history.record.active);
+        let active = selected.or(self.settings.pinned_version).or(state.history.record.active);
         let oldest = active.unwrap_or(key.latest_version).saturating_sub(1);
         usable_versions(key).into_iter().rev().filter(|version| version.number >= oldest).collect()
     }

@@ -1,6 +1,6 @@
 //! Tests for key versions that Vault no longer decrypts because they were archived or trimmed.
 
-use super::{HOUR, problem_text, start_protected, start_with_seal_key};
+use super::{HOUR, problem_text, start_protected, start_with_state_key};
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
 
 /// Archives the versions before `first` by raising `min_decryption_version`.
@@ -78,7 +78,7 @@ async fn reports_an_archived_version_that_is_still_needed() {
 /// before Vault does.
 #[tokio::test(start_paused = true)]
 async fn reports_writes_with_an_archived_version() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     harness.fake_vault(0).is_down = true;
     let harness = harness.restart();
     harness.wait_seconds(5).await;

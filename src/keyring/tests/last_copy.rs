@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{problem_text, start_protected, start_with_seal_key};
+use super::{problem_text, start_protected, start_with_state_key};
 use crate::clock::Deadline;
 use crate::config::settings::KeyringSettings;
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
@@ -14,8 +14,8 @@ type Change = fn(&mut KeyringSettings);
 
 const TURN_OFF: Change = |settings| settings.outage = None;
 const CHANGE_MOUNT: Change = |settings| Arc::make_mut(&mut settings.keks[0]).mount = "new".into();
-const LOSE_SEAL_KEY: Change =
-    |settings| settings.outage.as_mut().unwrap().seal_key_file = "/nowhere/typo".into();
+const LOSE_STATE_KEY: Change =
+    |settings| settings.outage.as_mut().unwrap().state_key_file = "/nowhere/typo".into();
 
 async fn accepts_reload(harness: &Harness, change: Change, retired: &[String]) -> bool {
     let mut settings = harness.settings.clone();
@@ -42,8 +42,8 @@ fn has_sealed_records(harness: &Harness) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_reload_discards_only_keys_that_vault_has_or_that_are_retired() {
-    for change in [TURN_OFF, CHANGE_MOUNT, LOSE_SEAL_KEY] {
-        let (harness, _seal_key) = start_with_seal_key().await;
+    for change in [TURN_OFF, CHANGE_MOUNT, LOSE_STATE_KEY] {
+        let (harness, _state_key) = start_with_state_key().await;
         let key_id = harness.keyring.status().unwrap().key_id.as_str().to_owned();
         assert!(accepts_reload(&harness, change, &[]).await);
         harness.fake_vault(0).key = None;
@@ -83,24 +83,24 @@ async fn a_denied_key_does_not_block_the_reload() {
 
 #[tokio::test(start_paused = true)]
 async fn records_are_kept_unused_until_the_active_node_lists_their_versions() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     let local_key_id = harness.keyring.status().unwrap().key_id;
     harness.fake_vault(0).is_leaderless = true;
     let harness = restart(harness, TURN_OFF).await;
     assert!(has_sealed_records(&harness));
-    assert!(!harness.keyring.primary().can_replace_seal_key());
+    assert!(!harness.keyring.primary().can_replace_state_key());
     assert_ne!(harness.keyring.status().unwrap().key_id, local_key_id);
 
     harness.fake_vault(0).is_leaderless = false;
     harness.wait_seconds(30).await;
     assert!(!has_sealed_records(&harness));
-    assert!(harness.keyring.primary().can_replace_seal_key());
+    assert!(harness.keyring.primary().can_replace_state_key());
     assert_eq!(problem_text(&harness, "outage protection kube"), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn retiring_the_reported_key_id_removes_the_record() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     let key_id = harness.keyring.status().unwrap().key_id.as_str().to_owned();
     harness.fake_vault(0).key = None;
     let harness = restart(harness, TURN_OFF).await;
@@ -111,8 +111,8 @@ async fn retiring_the_reported_key_id_removes_the_record() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_keeps_a_key_that_came_from_a_ciphertext() {
-    for change in [TURN_OFF, CHANGE_MOUNT, LOSE_SEAL_KEY] {
-        let (writer, _seal_key) = start_with_seal_key().await;
+    for change in [TURN_OFF, CHANGE_MOUNT, LOSE_STATE_KEY] {
+        let (writer, _state_key) = start_with_state_key().await;
         let encrypted = writer.encrypt_v2().await.unwrap();
         writer.fake_vault(0).key = Some(key_with_version_count(3));
         // This daemon derives only the local keys of v2 and v3.

@@ -1,16 +1,19 @@
 //! Tests for saving local keys (see [`crate::keyring::outage`]) in `state.json`. They are encrypted
-//! with the seal key, which is unrelated to Vault's seal.
+//! with the state key.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize as _;
 
-use super::{HOUR, outage_finding_text, start_protected, start_with_seal_key};
+use super::{
+    HOUR, outage_finding_text, problem_text, start_protected, start_with_state_key,
+    start_with_state_key_file,
+};
 use crate::clock::node_time;
 use crate::keyring::fake::{Harness, dek_seed};
 use crate::keyring::kek::StoredKek;
-use crate::keyring::{kek, local_key};
-use crate::secret::Plaintext;
+use crate::keyring::{kek, state_key};
 
 /// Starts a new process with `stored` as the entry for the KEK in `state.json`.
 async fn restart_with(harness: &Harness, stored: &serde_json::Value) -> Harness {
@@ -21,8 +24,8 @@ async fn restart_with(harness: &Harness, stored: &serde_json::Value) -> Harness 
 }
 
 #[tokio::test(start_paused = true)]
-async fn local_keys_survive_a_reboot_with_a_seal_key() {
-    let (mut harness, seal_key) = start_with_seal_key().await;
+async fn local_keys_survive_a_reboot_with_a_state_key() {
+    let (mut harness, state_key) = start_with_state_key().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     harness.fake_vault(0).is_down = true;
     harness.wait_seconds(HOUR).await;
@@ -41,8 +44,8 @@ async fn local_keys_survive_a_reboot_with_a_seal_key() {
     harness.wait_seconds(15).await;
     assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
 
-    // A different seal key cannot decrypt the stored local keys, but Vault can still provide them.
-    std::fs::write(&seal_key, [8; 32]).unwrap();
+    // A different state key cannot decrypt the stored local keys, but Vault can still provide them.
+    std::fs::write(&state_key, [8; 32]).unwrap();
     harness.fake_vault(0).is_down = true;
     let harness = harness.restart();
     harness.wait_seconds(5).await;
@@ -54,7 +57,7 @@ async fn local_keys_survive_a_reboot_with_a_seal_key() {
     assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
     assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
 
-    // Records that were sealed with the old seal key do not prevent the new one from being used.
+    // Records that were sealed with the old state key do not prevent the new one from being used.
     harness.fake_vault(0).is_down = true;
     let harness = harness.restart();
     harness.wait_seconds(5).await;
@@ -63,7 +66,7 @@ async fn local_keys_survive_a_reboot_with_a_seal_key() {
 
 #[tokio::test(start_paused = true)]
 async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
-    let (harness, seal_key) = start_with_seal_key().await;
+    let (harness, state_key) = start_with_state_key().await;
     let survives = || {
         let text = outage_finding_text(&harness);
         assert!(text.ends_with("; survives a reboot") || text.contains("not survive"), "{text}");
@@ -79,9 +82,9 @@ async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
     harness.save();
     assert!(survives());
 
-    std::fs::remove_file(&seal_key).unwrap();
+    std::fs::remove_file(&state_key).unwrap();
     harness.save();
-    assert!(!survives(), "the seal key is gone");
+    assert!(!survives(), "the state key is gone");
     assert!(
         outage_finding_text(&harness).contains("cannot read"),
         "{}",
@@ -89,13 +92,13 @@ async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
     );
 }
 
-/// The seal key changes while the daemon is running and Vault is down.
+/// The state key changes while the daemon is running and Vault is down.
 #[tokio::test(start_paused = true)]
-async fn new_seal_key_reseals_the_local_keys() {
-    let (harness, seal_key) = start_with_seal_key().await;
+async fn new_state_key_reseals_the_local_keys() {
+    let (harness, state_key) = start_with_state_key().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     harness.fake_vault(0).is_down = true;
-    std::fs::write(&seal_key, [8; 32]).unwrap();
+    std::fs::write(&state_key, [8; 32]).unwrap();
     harness.save();
     assert!(
         outage_finding_text(&harness).contains("does not survive a reboot"),
@@ -117,7 +120,7 @@ async fn new_seal_key_reseals_the_local_keys() {
 /// old, leaked local key.
 #[tokio::test(start_paused = true)]
 async fn sealed_local_key_is_bound_to_its_version() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     harness.fakes[0].rotate();
     harness.wait_seconds(HOUR).await;
     let encrypted = harness.encrypt_v2().await.unwrap();
@@ -146,7 +149,7 @@ async fn sealed_local_key_is_bound_to_its_version() {
 
 #[tokio::test(start_paused = true)]
 async fn tampered_state_file_cannot_select_an_older_key() {
-    let (harness, seal_key) = start_with_seal_key().await;
+    let (harness, state_key) = start_with_state_key().await;
     harness.fakes[0].rotate();
     harness.wait_seconds(HOUR).await;
     let encrypted = harness.encrypt_v2().await.unwrap();
@@ -157,10 +160,10 @@ async fn tampered_state_file_cannot_select_an_older_key() {
     let restarted = restart_with(&harness, &stored).await;
     assert_eq!(restarted.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
 
-    // The seal key becomes available only after startup.
-    std::fs::remove_file(&seal_key).unwrap();
+    // The state key becomes available only after startup.
+    std::fs::remove_file(&state_key).unwrap();
     let restarted = restart_with(&harness, &stored).await;
-    std::fs::write(&seal_key, [7; 32]).unwrap();
+    std::fs::write(&state_key, [7; 32]).unwrap();
     restarted.save();
     assert_eq!(restarted.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
 
@@ -170,28 +173,54 @@ async fn tampered_state_file_cannot_select_an_older_key() {
     restart_with(&harness, &stored).await.encrypt_v2().await.unwrap_err();
 }
 
-#[tokio::test(start_paused = true)]
-async fn reads_local_keys_saved_by_release_0_3() {
-    let (harness, _seal_key) = start_with_seal_key().await;
-    let encrypted = harness.encrypt_v2().await.unwrap();
-    harness.fake_vault(0).is_down = true;
-    let mut stored = serde_json::to_value(harness.keyring.keks[0].to_stored()).unwrap();
-    let sealed = &mut stored["sealed_keys"][0]["sealed"];
-    let key = Plaintext::new(vec![7; 32]);
-    let associated_data = r#"("kube", None, "transit", "kube", None)"#;
-    let record = local_key::open_record(&key, associated_data, sealed.as_str().unwrap()).unwrap();
-    let mut record: serde_json::Value = serde_json::from_slice(record.expose()).unwrap();
-    for new_field in ["version", "active"] {
-        record.as_object_mut().unwrap().remove(new_field).unwrap();
-    }
-    let record = Plaintext::new(record.to_string().into_bytes());
-    *sealed = local_key::seal_record(&key, associated_data, &record).into();
-    let restarted = restart_with(&harness, &stored).await;
-    assert_eq!(restarted.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
+/// Starts a daemon whose volatile state key is the file `key` in the returned directory.
+async fn start_with_volatile_key() -> (Harness, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let key_file = directory.path().join("key");
+    std::fs::write(&key_file, [7; 32]).unwrap();
+    std::fs::write(state_key::volatile_marker_file(&key_file), "").unwrap();
+    (start_with_state_key_file(&key_file).await, directory)
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_without_a_seal_key_requires_vault() {
+async fn a_volatile_key_keeps_its_records_across_a_wrong_configuration() {
+    let (mut harness, _directory) = start_with_volatile_key().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.fake_vault(0).is_down = true;
+    let settings = harness.settings.clone();
+    Arc::make_mut(&mut harness.settings.keks[0]).mount = "typo".into();
+    let mut misconfigured = harness.restart();
+    misconfigured.settings = settings;
+    let corrected = misconfigured.restart();
+    corrected.wait_seconds(5).await;
+    assert_eq!(corrected.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reboot_discards_the_records_of_a_volatile_key() {
+    let (harness, directory) = start_with_volatile_key().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.fake_vault(0).is_down = true;
+    std::fs::write(directory.path().join("key"), [8; 32]).unwrap();
+    let rebooted = harness.restart();
+    rebooted.wait_seconds(5).await;
+    assert_eq!(rebooted.keyring.status().unwrap().key_id, encrypted.key_id);
+    let stored = serde_json::to_value(rebooted.keyring.keks[0].to_stored()).unwrap();
+    assert!(stored["sealed_keys"][0]["sealed"].is_null());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unsaved_local_key_is_a_problem_only_after_a_grace_period() {
+    let (harness, _directory) = start_with_volatile_key().await;
+    let started = harness.other_daemon();
+    started.wait_seconds(1).await;
+    assert_eq!(problem_text(&started, "outage protection kube"), None);
+    started.wait_seconds(5).await;
+    assert!(problem_text(&started, "outage protection kube").unwrap().contains("`stateDir`"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_without_a_state_key_requires_vault() {
     let harness = start_protected().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     let restarted = harness.restart();
@@ -243,21 +272,21 @@ async fn the_associated_data_of_sealed_records_is_frozen() {
     assert_eq!(kek::record_associated_data(&settings), expected);
 }
 
-/// The daemon starts without the seal key if, for example, the TPM does not respond during one
+/// The daemon starts without the state key if, for example, the TPM does not respond during one
 /// boot.
 #[tokio::test(start_paused = true)]
-async fn starting_without_the_seal_key_preserves_sealed_records() {
-    let (harness, seal_key) = start_with_seal_key().await;
+async fn starting_without_the_state_key_preserves_sealed_records() {
+    let (harness, state_key) = start_with_state_key().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     harness.fake_vault(0).is_down = true;
-    std::fs::remove_file(&seal_key).unwrap();
-    let without_seal_key = harness.restart();
-    without_seal_key.wait_seconds(5).await;
-    without_seal_key.encrypt_v2().await.unwrap_err();
+    std::fs::remove_file(&state_key).unwrap();
+    let without_state_key = harness.restart();
+    without_state_key.wait_seconds(5).await;
+    without_state_key.encrypt_v2().await.unwrap_err();
 
-    std::fs::write(&seal_key, [7; 32]).unwrap();
-    let reloaded = without_seal_key.reload(without_seal_key.settings.clone());
-    let restarted = without_seal_key.restart();
+    std::fs::write(&state_key, [7; 32]).unwrap();
+    let reloaded = without_state_key.reload(without_state_key.settings.clone());
+    let restarted = without_state_key.restart();
     for harness in [reloaded, restarted] {
         harness.wait_seconds(5).await;
         assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
@@ -266,36 +295,36 @@ async fn starting_without_the_seal_key_preserves_sealed_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_seal_key_is_reported_and_not_replaced_until_vault_responds() {
-    let (harness, seal_key) = start_with_seal_key().await;
+async fn lost_state_key_is_reported_and_not_replaced_until_vault_responds() {
+    let (harness, state_key) = start_with_state_key().await;
     harness.fake_vault(0).is_down = true;
-    std::fs::remove_file(&seal_key).unwrap();
+    std::fs::remove_file(&state_key).unwrap();
     let restarted = harness.restart();
     restarted.wait_seconds(5).await;
-    let reason = format!("cannot read {}", seal_key.display());
+    let reason = format!("cannot read {}", state_key.display());
     assert!(
         outage_finding_text(&restarted).contains(&reason),
         "{}",
         outage_finding_text(&restarted)
     );
-    assert!(!restarted.keyring.keks[0].can_replace_seal_key());
+    assert!(!restarted.keyring.keks[0].can_replace_state_key());
 
     restarted.fake_vault(0).is_down = false;
     restarted.wait_seconds(60).await;
-    assert!(restarted.keyring.keks[0].can_replace_seal_key());
+    assert!(restarted.keyring.keks[0].can_replace_state_key());
 }
 
-/// `state.json` may hold the only copy of the local key, and a new seal key could not decrypt that
+/// `state.json` may hold the only copy of the local key, and a new state key could not decrypt that
 /// copy.
 #[tokio::test(start_paused = true)]
-async fn seal_key_is_not_replaced_while_the_transit_key_is_lost() {
-    let (harness, seal_key) = start_with_seal_key().await;
+async fn state_key_is_not_replaced_while_the_transit_key_is_lost() {
+    let (harness, state_key) = start_with_state_key().await;
     harness.encrypt_v2().await.unwrap();
-    std::fs::remove_file(&seal_key).unwrap();
+    std::fs::remove_file(&state_key).unwrap();
     harness.fake_vault(0).key = None;
     let restarted = harness.restart();
     restarted.wait_seconds(120).await;
-    assert!(!restarted.keyring.keks[0].can_replace_seal_key());
+    assert!(!restarted.keyring.keks[0].can_replace_state_key());
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +332,7 @@ async fn objects_that_predate_outage_protection_require_vault() {
     let unprotected = Harness::start_and_wait(&["kube"]).await;
     let encrypted = unprotected.encrypt_v2().await.unwrap();
     let mut settings = unprotected.settings.clone();
-    let (protected, _seal_key) = start_with_seal_key().await;
+    let (protected, _state_key) = start_with_state_key().await;
     settings.outage = protected.settings.outage.clone();
     let harness = unprotected.reload(settings);
     harness.wait_seconds(5).await;

@@ -1,6 +1,6 @@
 //! Tests for activating a new key version.
 
-use super::{problem_text, start_with_seal_key};
+use super::{problem_text, start_with_state_key};
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::Harness;
 
@@ -35,7 +35,7 @@ async fn raising_the_minimum_version_does_not_fail_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn a_minimum_version_from_a_standby_stops_the_local_key() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     let caller = EncryptCaller::V2 { reported: Some(harness.keyring.status().unwrap().key_id) };
     harness.fakes[0].rotate();
     harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 2;
@@ -50,7 +50,7 @@ async fn a_minimum_version_from_a_standby_stops_the_local_key() {
 
 #[tokio::test(start_paused = true)]
 async fn the_minimum_version_applies_while_a_planted_loss_is_suspected() {
-    let (harness, _seal_key) = start_with_seal_key().await;
+    let (harness, _state_key) = start_with_state_key().await;
     let mut stored = harness.keyring.primary().to_stored();
     stored.record.versions.insert(9, crate::clock::UnixSeconds(1));
     harness.fakes[0].rotate();

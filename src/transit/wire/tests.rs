@@ -73,7 +73,7 @@ fn rejects_invalid_decrypt_responses() {
 
 #[test]
 fn parses_the_metadata_of_a_symmetric_key() {
-    let body = r#"{"data":{"allow_plaintext_backup":false,"auto_rotate_period":0,
+    let body = r#"{"data":{"allow_plaintext_backup":false,"auto_rotate_period":3600,
         "deletion_allowed":false,"derived":false,"exportable":false,"imported_key":false,
         "keys":{"2":1715803200,"3":1715889600},"latest_version":3,"min_available_version":0,
         "min_decryption_version":2,"min_encryption_version":0,"name":"kube",
@@ -85,6 +85,7 @@ fn parses_the_metadata_of_a_symmetric_key() {
     );
     assert_eq!((key.latest_version, key.min_decryption_version), (3, 2));
     assert_eq!((key.min_encryption_version, key.key_type.as_str()), (0, "aes256-gcm96"));
+    assert_eq!(key.auto_rotate_period, 3_600);
     assert!(!key.derived && !key.soft_deleted);
 }
 

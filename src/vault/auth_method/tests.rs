@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::secret_id_name;
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::vault::Verb;
@@ -229,4 +230,13 @@ async fn changing_the_secret_id_file_ends_the_delay_after_a_rejected_login() {
     wait_seconds(6).await;
     cluster.ready(default_deadline()).await.unwrap();
     assert_eq!(scripted.count(Verb::Login), 2);
+}
+
+#[test]
+fn a_name_that_is_unsafe_to_print_is_ignored() {
+    let read = |name: &str| secret_id_name(&serde_json::json!({ "metadata": { "name": name } }));
+    assert_eq!(read("2027-01_a.b").as_deref(), Some("2027-01_a.b"));
+    for name in ["", "a b", "a\n", "a\"", "\u{1b}[2J", &"a".repeat(64)] {
+        assert_eq!(read(name), None, "{name:?}");
+    }
 }

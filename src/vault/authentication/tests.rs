@@ -137,12 +137,13 @@ async fn a_valid_token_that_is_rejected_is_looked_up_at_most_once_a_second() {
     });
     cluster.ready(default_deadline()).await.unwrap();
     wait_seconds(10).await;
+    let earlier_lookups = scripted.count(Verb::LookupSelf);
     let started = Instant::now();
     for _ in 0..10 {
         let error = cluster.call(decrypt(default_deadline())).await.unwrap_err();
         assert!(matches!(error.kind, CallErrorKind::TokenRejected), "{error}");
     }
-    let lookups = scripted.count(Verb::LookupSelf) as u64;
+    let lookups = (scripted.count(Verb::LookupSelf) - earlier_lookups) as u64;
     assert!(lookups <= started.elapsed().as_secs() + 1, "{lookups} in {:?}", started.elapsed());
     assert_eq!(scripted.count(Verb::Login), 1);
     assert_eq!(scripted.count(Verb::Decrypt), 20, "each call is repeated once");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future;
 use opentelemetry::KeyValue;
 use secrecy::{ExposeSecret as _, SecretString};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info};
 
 use super::{
@@ -21,7 +21,7 @@ use crate::config::settings::{AuthSettings, SecretSource};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
 use crate::vault::CallErrorKind;
-use crate::vault::auth_method::{self, AuthError, Credentials};
+use crate::vault::auth_method::{self, AuthError, Credentials, Fingerprint};
 
 /// How often credential files are polled for changes.
 pub(super) const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,16 +48,26 @@ const WRONG_SECRET_DELAY_WITH_CLONE: Duration = Duration::from_secs(60);
 const WRONG_SECRET_DELAY_ON_STANDBY: Duration = Duration::from_secs(3);
 
 /// A hash of the credentials, used to detect changes. `None` if they cannot be read.
-pub(super) type Digest = Option<[u8; 32]>;
+pub(super) type Digest = Option<Fingerprint>;
 
 /// A successful login. For a token from the configuration or a file, a successful lookup counts as
 /// the login.
+#[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) token: Token,
     pub(super) started_at: Instant,
     pub(super) digest: Digest,
     /// The name of the role that Vault chose.
     pub(super) role: Option<String>,
+}
+
+// === impl Login ===
+
+impl Login {
+    /// Whether the credentials with `digest` have the role ID that this login used.
+    pub(super) fn has_role_id_of(&self, digest: Digest) -> bool {
+        self.digest.zip(digest).is_some_and(|(used, other)| used.role_id == other.role_id)
+    }
 }
 
 // === impl TokenManager: logins ===
@@ -74,12 +84,18 @@ impl TokenManager {
         let mut short_lived_tokens = 0;
         let mut login = self.log_in_until_accepted().await;
         loop {
+            let mut reload_login = self.reload_login.subscribe();
             self.publish(&login, short_lived_tokens);
 
             // Keep the token until it is about to expire or is rejected, or until a replacement
-            // comes from a changed token file or from an early login (see `next_login`).
+            // comes from a changed token file, a reload or an early login (see `next_login`).
             tokio::select! {
                 biased;
+                _ = reload_login.changed() => {
+                    login = reload_login.borrow().clone().unwrap_or(login);
+                    short_lived_tokens = 0;
+                    continue;
+                }
                 _ = self.wait_for(TokenState::needs_login) => {}
                 () = self.credentials_changed(login.digest), if is_token_file => {}
                 early_login = self.watch_next_login(&login) => {
@@ -92,7 +108,10 @@ impl TokenManager {
             let was_rejected = !self.state.borrow().is_current(&login.token);
             let was_short_lived = was_rejected && login.token.is_recently_issued(SHORT_LIFETIME);
             short_lived_tokens = if was_short_lived { short_lived_tokens + 1 } else { 0 };
-            self.state.send_modify(|state| state.short_lived_tokens = short_lived_tokens);
+            self.state.send_modify(|state| {
+                state.short_lived_tokens = short_lived_tokens;
+                state.credential_name = None;
+            });
 
             // The operator might revoke two tokens in a row, so the backoff starts at the third.
             let failures = short_lived_tokens.saturating_sub(1);
@@ -103,11 +122,12 @@ impl TokenManager {
         }
     }
 
-    /// Logs in. Retries a failed login after a delay, or as soon as the credentials change.
+    /// Logs in. Retries a failed login after a delay, after a reload, or when the credentials change.
     async fn log_in_until_accepted(&self) -> Login {
         let mut failures = 0;
         let mut last_wrong_secret = None;
         loop {
+            let mut reloads = self.reloads.subscribe();
             let started_at = Instant::now();
             let (credentials, digest) = self.credentials().await;
             let error = match self.log_in(credentials, digest).await {
@@ -143,6 +163,8 @@ impl TokenManager {
                 }
             };
             tokio::select! {
+                biased;
+                _ = reloads.changed() => sleep_until(started_at + MIN_INTERVAL).await,
                 () = retry_is_due => {}
                 () = self.credentials_changed(digest) => {}
             }
@@ -221,6 +243,7 @@ impl TokenManager {
         let uses = token.lease.and_then(Lease::limited_uses);
         let mut state = TokenState {
             token: Some(token.clone()),
+            login: Some(login.clone()),
             use_limit_warning: uses.map(|uses| auth_method::use_limit_warning(self.auth(), uses)),
             role: login.role.clone(),
             short_lived_tokens,
@@ -249,8 +272,9 @@ impl TokenManager {
 
     /// Waits until the credentials no longer match `digest`.
     async fn credentials_changed(&self, digest: Digest) {
+        let mut reloads = self.reloads.subscribe();
         loop {
-            sleep(FILE_POLL_INTERVAL).await;
+            let _ = timeout(FILE_POLL_INTERVAL, reloads.changed()).await;
             let (_, current_digest) = self.credentials().await;
             if current_digest != digest {
                 return;

@@ -27,8 +27,8 @@ use crate::clock::{backoff, jitter};
 use crate::vault::auth_method::{self, AuthError, Credentials};
 use crate::vault::{Call, CallError, CallErrorKind, Refusal};
 
-/// How often the next login is tested. It is also tested after each login, and when the credentials
-/// change.
+/// How often the next login is tested. It is also tested after each login and reload, and when the
+/// credentials change.
 const TEST_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The minimum time between a login and an early login. It doubles with each early login, up to
@@ -86,14 +86,18 @@ impl TokenManager {
 
         let mut early_logins = EarlyLogins::new(login.digest, login.started_at);
         let mut next_test = Instant::now();
+        let mut unanswered_tests = 0;
+        let mut reloads = self.reloads.subscribe();
         loop {
             let (credentials, digest) = self.credentials().await;
+            self.forget_other_credentials(digest);
             let state = self.state.borrow().clone();
             let is_forbidden = state.forbidden_lookup.is_some();
 
             // Earlier results do not apply to new credentials.
             if digest != early_logins.credentials_digest {
                 early_logins = EarlyLogins::new(digest, early_logins.last_login_at);
+                unanswered_tests = 0;
                 next_test = Instant::now();
             }
             if is_forbidden {
@@ -101,20 +105,31 @@ impl TokenManager {
             }
 
             if self.is_test_due(next_test, &state) {
-                let credentials_changed = digest != login.digest;
-                let result = self
-                    .test_next_login(login, credentials, credentials_changed, state.next_login)
-                    .await;
-                early_logins.record_test(&result);
-                self.state.send_modify(|state| state.next_login = result);
-                next_test = Instant::now() + jitter::around(TEST_INTERVAL);
+                let result =
+                    self.test_next_login(login, credentials, digest, &state.next_login).await;
+                let delay = if let Some(result) = result {
+                    early_logins.record_test(&result);
+                    self.state.send_modify(|state| state.next_login = result);
+                    unanswered_tests = 0;
+                    TEST_INTERVAL
+                } else {
+                    unanswered_tests += 1;
+                    backoff(FILE_POLL_INTERVAL, unanswered_tests, TEST_INTERVAL)
+                };
+                next_test = Instant::now() + jitter::around(delay);
             } else if self.needs_early_login(&login.token, &state, &early_logins).await
                 && let Some(early_login) = self.log_in_early(credentials, &mut early_logins).await
             {
                 return early_login;
             }
 
-            self.wait_for_next_poll(is_forbidden).await;
+            tokio::select! {
+                () = self.wait_for_next_poll(is_forbidden) => {}
+                _ = reloads.changed() => {
+                    early_logins.forget_rejections();
+                    next_test = Instant::now();
+                }
+            }
         }
     }
 
@@ -145,6 +160,9 @@ impl TokenManager {
     ) -> bool {
         if state.forbidden_lookup.is_some() {
             return early_logins.is_due() && early_logins.may_replace_forbidden_token();
+        }
+        if state.reload_failure.is_some() {
+            return false; // a token from these credentials might lose access to another key
         }
         if early_logins.may_log_in_speculatively() && !state.needs_restart {
             return early_logins.is_due() && self.is_still_denied(token).await;
@@ -235,32 +253,47 @@ impl TokenManager {
     /// Predicts whether a login with `credentials` would work, by looking up the secret ID. An
     /// actual login could use up the secret ID, and failed logins would lock the role.
     ///
-    /// `credentials_changed` is true if `credentials` has changed since `login`. `previous` is the
-    /// result of the last test.
-    async fn test_next_login(
+    /// Also updates the name of the credential. `previous` is the result of the last test. Returns
+    /// `None` if the active node did not respond, or did not accept the token.
+    pub(super) async fn test_next_login(
         &self,
         login: &Login,
         credentials: Result<Credentials, AuthError>,
-        credentials_changed: bool,
-        previous: NextLogin,
-    ) -> NextLogin {
+        digest: Digest,
+        previous: &NextLogin,
+    ) -> Option<NextLogin> {
         let body = match credentials {
-            Err(error) => return NextLogin::Fails(error.to_string()),
+            Err(error) => return Some(NextLogin::Fails(error.to_string())),
             Ok(Credentials::Login { body, .. }) if auth_method::has_secret_id(self.auth()) => body,
-            Ok(_) => return NextLogin::Works, // only secret IDs can be tested
+            Ok(_) => return Some(NextLogin::Works), // only secret IDs can be tested
         };
         let Some(path) = auth_method::secret_id_lookup_path(self.auth(), login.role.as_deref())
         else {
-            return NextLogin::Untested(not_tested("Vault did not report the name of the AppRole"));
+            let warning = not_tested("Vault did not report the name of the AppRole");
+            return Some(NextLogin::Untested(warning));
         };
 
-        match self.client.look_up_secret_id(&path, body, &login.token.value).await {
+        let lookup = self.client.look_up_secret_id(&path, body, &login.token.value).await;
+        let (result, name) = match lookup {
             Ok(response) if response.status == StatusCode::OK => {
-                NextLogin::from_secret_id(&response.body["data"])
+                let data = &response.body["data"];
+                // The lookup searches the token's role, which the next login might not use.
+                let name =
+                    auth_method::secret_id_name(data).filter(|_| login.has_role_id_of(digest));
+                (Some(NextLogin::from_secret_id(data)), name)
             }
-            Ok(_) => NextLogin::from_missing_secret_id(credentials_changed, &previous),
-            Err(error) => NextLogin::from_failed_lookup(&error, previous),
-        }
+            Ok(_) => {
+                (Some(NextLogin::from_missing_secret_id(digest != login.digest, previous)), None)
+            }
+            Err(error) => {
+                if error.kind == CallErrorKind::TokenRejected && !login.token.is_new() {
+                    self.revalidate(&login.token).await;
+                }
+                (NextLogin::from_failed_lookup(&error), None)
+            }
+        };
+        self.state.send_modify(|state| state.credential_name = name.map(|name| (digest, name)));
+        result
     }
 }
 
@@ -288,27 +321,26 @@ impl NextLogin {
         Self::Fails(
             "the secret ID has expired, was destroyed or is used up; write a new one to \
              secretIDFile. If the new secret ID is for a different AppRole than the current token, \
-             also restart the daemon"
+             also reload the daemon"
                 .to_owned(),
         )
     }
 
-    /// Interprets a secret ID lookup that failed with `error`.
-    fn from_failed_lookup(error: &CallError, previous: Self) -> Self {
+    /// Interprets a secret ID lookup that failed with `error`. `None` if that is inconclusive.
+    fn from_failed_lookup(error: &CallError) -> Option<Self> {
         match &error.kind {
             // The role was deleted.
             CallErrorKind::Refused { refusal: Refusal::BadRequest(message), .. } => {
-                Self::Fails(message.clone())
+                Some(Self::Fails(message.clone()))
             }
             CallErrorKind::Refused { .. } => {
-                Self::Untested(not_tested("secret ID lookup denied by policy"))
+                Some(Self::Untested(not_tested("secret ID lookup denied by policy")))
             }
             // An ambiguous 403, which may come from Vault or from a proxy in front of it.
             _ if error.first_ambiguous_403().is_some() => {
-                Self::Untested(not_tested("secret ID lookup blocked by policy or proxy"))
+                Some(Self::Untested(not_tested("secret ID lookup blocked by policy or proxy")))
             }
-            // The active node did not respond, so keep the previous result.
-            _ => previous,
+            _ => None,
         }
     }
 }
@@ -342,6 +374,12 @@ impl EarlyLogins {
             backoff(INITIAL_BACKOFF, self.attempts + 1, MAX_BACKOFF)
         };
         self.last_login_at.elapsed() >= delay
+    }
+
+    /// Ends the [`WRONG_SECRET_DELAY`], because the operator may have corrected the cause in Vault.
+    fn forget_rejections(&mut self) {
+        self.has_wrong_credentials = false;
+        self.rejections = 0;
     }
 
     /// Whether it is safe to log in without knowing whether the role has been corrected.

@@ -9,22 +9,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
-use crate::clock::{Deadline, jitter};
+use crate::clock::{Deadline, backoff, jitter};
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
 use crate::vault::health::OpenCircuit;
 use crate::vault::request::Call;
 use crate::vault::role::Role;
 
-/// The time between two probes. A probe also follows each login.
-const PROBE_INTERVAL: Duration = Duration::from_secs(45);
+/// The longest time between two probes. It is long, because each probe adds one request per
+/// endpoint to Vault's audit log. A probe also follows each login.
+const PROBE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The longest time between two probes while an endpoint fails, so that its recovery is noticed.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(45);
 
 /// The time until the next probe if the results have changed. It is short, because a failing Vault
-/// node may only be restarting.
+/// node may only be restarting. It doubles for as long as the results stay the same.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An endpoint that takes longer than this to respond is reported as unresponsive.
@@ -48,6 +52,7 @@ impl TokenManager {
         let has_accepted_token =
             |state: &TokenState| state.token().is_some_and(|token| token.is_accepted);
         let mut previous_problems = Vec::new();
+        let mut equal_results = 0;
         loop {
             let state = self.wait_for(has_accepted_token).await;
             let Some(token) = state.token() else { continue };
@@ -60,13 +65,25 @@ impl TokenManager {
                 Vec::new()
             };
 
-            let delay = if problems == previous_problems {
-                jitter::around(PROBE_INTERVAL)
-            } else {
-                RECHECK_INTERVAL
-            };
+            equal_results = if problems == previous_problems { equal_results + 1 } else { 1 };
             previous_problems = problems;
-            let _ = timeout(delay, self.wait_for(|state| !state.is_current(token))).await;
+            let delay = backoff(RECHECK_INTERVAL, equal_results, PROBE_INTERVAL);
+            tokio::select! {
+                () = sleep(jitter::around(delay)) => {}
+                () = self.wait_for_failing_endpoint() => {}
+                _ = self.wait_for(|state| !state.is_current(token)) => {}
+            }
+        }
+    }
+
+    /// Waits in steps of [`RECOVERY_INTERVAL`] until an endpoint fails despite its health checks.
+    async fn wait_for_failing_endpoint(&self) {
+        let is_failing = |endpoint: &Arc<Endpoint>| endpoint.health.state().last_error.is_some();
+        loop {
+            sleep(jitter::around(RECOVERY_INTERVAL)).await;
+            if self.endpoints_to_probe().iter().any(is_failing) {
+                return;
+            }
         }
     }
 

@@ -81,6 +81,8 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         let last_line = text.lines().last().unwrap_or_default();
         assert!(code == 2 && last_line.starts_with("Not finished"), "{text}");
         assert!(last_line.ends_with("at the same time on: node-0, node-1"), "{text}");
+        let backup = text.lines().find_map(|line| line.split_once("any static keys, as "));
+        assert_eq!(std::fs::read(backup.expect("the copy is reported").1)?, before);
         bed.daemon.wait_readyz("only half enabled", WAIT_TIMEOUT).await?;
 
         roll_out(&bed, "enable --apply --remove-old-plugins").await?;

@@ -3,13 +3,22 @@
 
 use lab::{Machine, Site, WAIT_TIMEOUT};
 
+use super::state_key::{self, SURVIVES_REBOOT, SURVIVES_RESTART};
 use super::{
-    QUICKSTART, READY, SECRET, TIMER, UNINSTALL, block, encrypt, etcdctl, install, join, wait_for,
+    QUICKSTART, READY, SECRET, TIMER, UNINSTALL, block, encrypt, etcdctl, install, join,
+    kill_apiserver, wait_for, wait_for_status,
 };
 use crate::DAEMON;
 use crate::support::GrpcCallers;
 
-const OUTAGE: &str = include_str!("../../../docs/operate/outage-protection.md");
+/// Prints the mode, owner and content hash of kubeadm's certificates and keys.
+const PKI: &str =
+    "find /etc/kubernetes/pki -printf '%p %m %U %G\\n' -type f -exec sha256sum {} ';' | sort";
+
+/// Prints whether the daemon's user can read each of kubeadm's private keys.
+const KEY_ACCESS: &str = "for key in $(find /etc/kubernetes/pki -name '*.key'); do
+    runuser -u vault-kms-proxy -- sh -c \"test -r $key && echo readable $key || echo denied $key\"
+done";
 
 const UNITS: &str =
     "! systemd-analyze verify /lib/systemd/system/vault-kms-proxy* 2>&1 | grep vault-kms-proxy
@@ -44,10 +53,8 @@ grep -ahoE 'docs/[a-z0-9/-]+[.]md' /usr/bin/vault-kms-proxy config/vault.sh | so
 
 /// Runs the first step of the quickstart, and gives the node the resulting configuration.
 async fn prepare_vault(site: &Site, node: &Machine) -> lab::Result {
-    site.fetch(node, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
     site.administer(&block(QUICKSTART, "## 1. Prepare Vault", "./vault.sh")?).await?;
-    let config = site.administer("cat vault-plugin.yaml").await?;
-    site.deliver_config(node, &config)
+    site.deliver_cluster_directory(node)
 }
 
 /// Runs the last step of the quickstart, and compares the output with the page.
@@ -100,7 +107,9 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;
         let mut one = site.boot(1).await?;
+        one.add_tpm().await?;
         one.init().await?;
+        let pki = one.run(PKI).await?;
         prepare_vault(&site, &one).await?;
         install(&one).await?;
         one.run(REFERENCED_PAGES_ARE_INSTALLED).await?;
@@ -126,8 +135,17 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
         let (code, refusal) = one.exit_code("apt purge -y vault-kms-proxy").await?;
         assert!(code != 0 && refusal.contains("kube-apiserver needs this package"), "{refusal}");
 
+        // By default, outage protection survives a crash of the daemon.
+        wait_for_status(&one, SURVIVES_RESTART).await?;
+        site.set_vault_unreachable(true).await?;
+        state_key::kill_daemon(&one).await?;
+        kill_apiserver(&one).await?;
+        site.set_vault_unreachable(false).await?;
+        state_key::wait_until_no_alert(&one).await?;
+
         // The new node encrypts from its first write. On the first one, a second run changes nothing.
         let mut two = site.boot(2).await?;
+        two.add_tpm().await?;
         join(&two, &one).await?;
         two.run("kubectl --server=https://cp2:6443 create secret generic joined --from-literal=a=hunter2").await?;
         assert!(!stored(&one).await?.contains("hunter2"));
@@ -139,21 +157,30 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
         let file = "cat /etc/kubernetes/encryption/config.yaml";
         assert_eq!(one.run(file).await?, two.run(file).await?);
 
-        // These machines have no TPM.
-        let seal = block(OUTAGE, "## Survive a reboot", "head")?;
-        tokio::try_join!(one.run(&seal), two.run(&seal))?;
-        let seal_key = "sha256sum /etc/vault-kms-proxy/seal-key.cred";
-        let created = one.run(seal_key).await?;
+        // Both nodes have a TPM, but only the first one uses it.
+        one.run(&state_key::persist()?).await?;
+        let credential = "sha256sum /etc/vault-kms-proxy/state-key.cred";
+        let created = one.run(credential).await?;
         upgrade(&one).await?;
-        assert_eq!(one.run(seal_key).await?, created, "an upgrade replaced the seal key");
-        for node in [&one, &two] {
-            wait_for(node, "vault-kms-proxy status | grep 'survives a reboot'").await?;
-        }
+        assert_eq!(one.run(credential).await?, created, "an upgrade replaced the state key");
+        wait_for_status(&one, SURVIVES_REBOOT).await?;
+        wait_for_status(&two, SURVIVES_RESTART).await?;
         site.set_vault_unreachable(true).await?;
-        power_cut([&mut one, &mut two]).await?;
+        one.power_cut().await?;
+        state_key::power_cut_leaves_no_local_key(&mut two).await?;
+        one.start().await?;
+        wait_for(&one, READY).await?;
         one.run("kubectl get secret before").await?;
         upgrade(&one).await?;
         site.set_vault_unreachable(false).await?;
+        wait_for(&two, READY).await?;
+        state_key::wait_until_no_alert(&two).await?;
+
+        assert_eq!(one.run(PKI).await?, pki);
+        for node in [&one, &two] {
+            let access = node.run(KEY_ACCESS).await?;
+            assert!(access.contains("denied") && !access.contains("readable"), "{access}");
+        }
 
         // Not a command of the documents: systemd accepts the units, and replaces a daemon that hangs.
         one.run(UNITS).await?;
@@ -161,8 +188,6 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
         one.run("rm -r /run/systemd/system/vault-kms-proxy.service.d && systemctl daemon-reload")
             .await?;
         one.run("systemctl restart vault-kms-proxy").await?;
-
-        one.run("kubeadm certs renew all").await?;
         wait_for(&one, "vault-kms-proxy check --online").await?;
 
         let back = block(UNINSTALL, "## Disable encryption", "vault-kms-proxy disable --apply")?;

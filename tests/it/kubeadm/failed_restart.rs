@@ -57,7 +57,7 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         assert_eq!(node.run(&format!("cat {MANIFEST}")).await?, before);
         node.run("kubectl -n kube-system get lease vault-kms-proxy-restart -o yaml | grep failed").await?;
 
-        // Older versions of the documentation gave kube-apiserver a volume that kubelet does not create.
+        // RKE2 gives kube-apiserver a volume of this type, which kubelet does not create.
         let volume = r"  - hostPath:\n      path: /run/vault-kms-proxy\n      type: Directory\n    name: kms";
         node.run(&format!("sed 's|^  volumes:|&\\n{volume}|' {MANIFEST} >new && cp new {MANIFEST}")).await?;
         node.run("apt purge -y vault-kms-proxy && ls /etc/kubernetes/encryption/config.yaml").await?;

@@ -49,6 +49,17 @@ async fn remove_old_ca_from_extension_servers(
     Ok(())
 }
 
+/// Runs commands that end with `vault.sh revoke`. Shortens its wait, because no login of a revoked
+/// credential is in flight.
+async fn revoke(site: &Site, commands: &str) -> lab::Result {
+    site.administer(&format!("{} --max-request-duration 1", commands.trim_end())).await.map(drop)
+}
+
+/// Copies the secret ID that was issued last to `/root/secret-id`.
+fn deliver_secret_id(site: &Site, node: &Machine) -> lab::Result {
+    Ok(std::fs::write(node.path("root/secret-id")?, site.secret_id()?)?)
+}
+
 /// The readable parts of a Secret's value in etcd.
 async fn stored_secret(node: &Machine, name: &str) -> lab::Result<String> {
     super::etcdctl(node, &format!("get /registry/secrets/default/{name} | strings")).await

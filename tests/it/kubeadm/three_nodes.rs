@@ -30,7 +30,7 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         let (one, two) = (site.boot(1).await?, site.boot(2).await?);
         one.init().await?;
         site.grant(&one).await?;
-        site.deliver(&two, "vault-plugin.yaml")?;
+        site.deliver_cluster_directory(&two)?;
         one.run(SECRET).await?;
         two.join(&one).await?;
         tokio::try_join!(install(&one), install(&two))?;

@@ -1,13 +1,11 @@
 //! What only `config/vault.sh` guarantees.
 
-use lab::{Authority, Context as _, Validity};
+use std::os::unix::fs::PermissionsExt as _;
+
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{
-    COMMON_NAME, Credential, Team, Tool, assert_refused, assert_succeeded, can_use_key,
-    other_teams_token,
-};
+use super::{ROLE, SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key, text};
 use crate::support::{Output, Run as _};
 
 /// The exit code of the CLI for an error of the server.
@@ -23,248 +21,226 @@ async fn run_with_fault(mut script: Command, words: &str, code: &str) -> lab::Re
     script.env("FAIL_ON", words).env("FAIL_WITH", code).run().await
 }
 
-/// Starts Vault with the cluster `prod-1`, and returns its etcd CA.
-async fn start() -> lab::Result<(Team, Authority)> {
-    let mut team = Team::start(Tool::Script).await?;
-    let ca = Authority::new("etcd-ca")?;
-    assert_succeeded(&team.setup("prod-1", ca.pem()).await?);
-    Ok((team, ca))
-}
-
 #[tokio::test]
-#[ignore = "needs openssl"]
 async fn help_and_invalid_command_lines_change_nothing() -> lab::Result {
     let team = Team::start(Tool::Script).await?;
     let before = team.snapshot().await?;
     for (arguments, code) in [
-        (&["--help"][..], 0),
-        (&["approle", "prod-1", "--help"], 0),
-        (&[], 64),
-        (&["prod-1=prod-1.crt"], 64),
-        (&["setup", "prod-1"], 64),
-        (&["setup", "prod-1", "missing.crt"], 1),
-        (&["setup", "prod-1", "ca.crt", "--common-name", "*"], 64),
-        (&["approle", "prod-1", "cp1", "cp1"], 64),
-        (&["allow-only", "prod-1"], 64),
+        ("--help", 0),
+        ("setup prod-1 --help", 0),
+        ("", 64),
+        ("prod-1", 64),
+        ("setup", 64),
+        ("setup prod-1 --cidr", 64),
+        ("setup prod-1 --rotation-days 3", 64),
+        ("setup prod-1 --rotation-days 90d", 64),
+        ("issue prod-1", 64),
+        ("issue prod-1 a\"b", 64),
+        ("revoke prod-1", 64),
+        ("revoke prod-1 --except", 64),
+        ("revoke prod-1 --all --except a", 64),
+        ("revoke prod-1 --except a --except b", 64),
+        ("revoke prod-1 --all --max-request-duration 0", 64),
     ] {
         let output = team.script(arguments)?.run().await?;
-        assert_eq!(output.code, code, "{arguments:?}: {output}");
+        assert_eq!(output.code, code, "{arguments}: {output}");
     }
     assert_eq!(team.snapshot().await?, before);
+    assert!(!team.path("prod-1").exists());
     Ok(())
 }
 
 #[tokio::test]
-#[ignore = "needs openssl"]
-async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
-    let (mut team, ca) = start().await?;
-    let other_ca = Authority::new("etcd-ca")?;
-    let node = Credential::issue_certificate(&ca)?;
-    let foreign_node = Credential::issue_certificate(&other_ca)?;
-    assert_succeeded(&team.approle("prod-2", &["cp1"]).await?);
+async fn the_secret_id_is_only_in_a_private_file() -> lab::Result {
+    let team = Team::start(Tool::Script).await?;
+    // The trace shows every variable and command line.
+    let output = team.script("setup prod-1")?.env("SHELLOPTS", "xtrace").output().await?;
+    assert!(output.status.success());
+    let secret_id = team.credential("prod-1")?.secret_id;
+    let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+    assert!(printed.contains("+ issue_credential") && !printed.contains(&secret_id));
+
+    for entry in std::fs::read_dir(team.path("prod-1"))? {
+        let path = entry?.path();
+        let has_secret_id = std::fs::read_to_string(&path)?.contains(&secret_id);
+        assert_eq!(has_secret_id, path.ends_with("secret-id"), "{path:?}");
+        assert_eq!(path.metadata()?.permissions().mode() & 0o777, 0o600, "{path:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_setup_explains_a_role_without_cidr_blocks() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let warning = "works from any address";
+    assert!(team.setup("prod-1", &[]).await?.stderr.contains(warning));
+    assert!(!team.setup("prod-1", &["10.0.0.0/8"]).await?.stderr.contains(warning));
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_setup_warns_about_an_exportable_key() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let transit = team.vault.admin().transit("kms");
+    transit.mount_transit().await?;
+    transit.create_key_with_backup("prod-1").await?;
+    let output = team.setup("prod-1", &[]).await?;
+    assert_succeeded(&output);
+    assert!(
+        output.stderr.contains("exportable=true") && !output.stderr.contains("deletion_allowed")
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn repeating_the_setup_keeps_what_the_operator_added() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let credential = team.create_cluster("prod-1").await?;
+    let admin = team.vault.admin();
+    let policy = text(&admin.read("sys/policies/acl/kms-prod-1").await?["data"]["policy"])?;
+    admin.write_policy("kms-prod-1", &(policy + &lab::policy_for(&["old"]))).await?;
+    admin.write(ROLE, json!({ "token_policies": "kms-prod-1,old" })).await?;
+    let config_file = team.file("prod-1/vault-plugin.yaml", "edited")?;
     let before = team.snapshot().await?;
 
-    let output = team.allow_only("prod1", &[("cp1", node.certificate())]).await?;
-    assert_refused(&output, "there is no cluster named prod1");
-    assert_refused(&output, "Nothing was changed");
-    assert_refused(&team.replace_ca("prod1", other_ca.pem()).await?, "there is no cluster");
-    let output = team.allow_only("prod-1", &[("cp1", foreign_node.certificate())]).await?;
-    assert_refused(&output, "was not issued by");
-    assert_refused(&team.allow_only_approles("prod-2", &["cp9"]).await?, "has no AppRole");
-    assert_refused(&team.setup("prod-1", other_ca.pem()).await?, "trusts a different CA");
-    assert_refused(&team.setup("prod-2", other_ca.pem()).await?, "uses AppRole");
-    assert_refused(&team.replace_ca("prod-1", ca.pem()).await?, "already trusts this CA");
-    let twice = [("cp1", node.certificate()), ("cp3", node.certificate())];
-    assert_refused(&team.allow_only("prod-1", &twice).await?, "given for two nodes");
+    assert_succeeded(&team.setup("prod-1", &[]).await?);
     assert_eq!(team.snapshot().await?, before);
+    assert_eq!(std::fs::read_to_string(config_file)?, "edited");
+    let has_same_secret_id = team.credential("prod-1")?.secret_id == credential.secret_id;
+    assert!(has_same_secret_id);
+    Ok(())
+}
 
+#[tokio::test]
+async fn rotation_is_enabled_only_with_an_activation_delay() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let admin = team.vault.admin().clone();
+    let period = async |key| -> lab::Result<Value> {
+        Ok(admin.read(&format!("kms/keys/{key}")).await?["data"]["auto_rotate_period"].take())
+    };
+    assert_succeeded(&team.script("setup prod-1 --rotation-days 90")?.run().await?);
+    assert_eq!(period("prod-1").await?, 90 * 86_400);
+    assert!(team.plugin_config().await?.contains("activationDelay: 72h"));
+    team.check_online().await?;
+
+    team.create_cluster("prod-2").await?;
+    let mut enable_rotation = team.script("setup prod-2 --rotation-days 30")?;
+    assert_refused(&enable_rotation.run().await?, "before it is in a backup");
+    assert_eq!(period("prod-2").await?, 0);
+    team.file("prod-2/vault-plugin.yaml", "rotation: { activationDelay: 72h }")?;
+    assert_succeeded(&enable_rotation.run().await?);
+    assert_eq!(period("prod-2").await?, 30 * 86_400);
+    Ok(())
+}
+
+#[tokio::test]
+async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let credential = team.create_cluster("prod-1").await?;
+    let token = team.token(&credential).await?;
+    std::fs::create_dir(team.path("prod-2"))?;
+    team.file("prod-2/secret-id", "from another Vault")?;
+    let before = team.snapshot().await?;
+
+    for (arguments, reason) in [
+        ("issue prod1 second", "there is no cluster named prod1"),
+        ("revoke prod1 --all", "there is no cluster named prod1"),
+        ("issue prod-1 initial", "already has a credential named initial"),
+        ("revoke prod-1 --except init", "has no credential named init"),
+        ("setup prod-2", "Check VAULT_ADDR"),
+    ] {
+        let output = team.script(arguments)?.run().await?;
+        assert_refused(&output, reason);
+        assert_refused(&output, "Nothing was changed");
+    }
+    assert_eq!(team.snapshot().await?, before);
+    assert!(can_use_key(&token, "prod-1").await?);
+    assert!(team.admits(&credential).await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_deleted_key_is_not_replaced() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    team.create_cluster("prod-1").await?;
     team.vault.admin().transit("kms").delete_key("prod-1").await?;
-    assert_refused(&team.setup("prod-1", ca.pem()).await?, "but no key");
+    assert_refused(&team.setup("prod-1", &[]).await?, "but no key");
     let key = team.vault.admin().request("GET", "kms/keys/prod-1", &Value::Null).await?;
     assert_eq!(key.status, 404);
     Ok(())
 }
 
 #[tokio::test]
-#[ignore = "needs openssl"]
-async fn two_clusters_cannot_share_a_ca() -> lab::Result {
-    let (mut team, ca) = start().await?;
-    assert_refused(&team.setup("prod-2", ca.pem()).await?, "another cluster already uses this CA");
-    assert_succeeded(&team.setup("prod-2", Authority::new("etcd-ca")?.pem()).await?);
-    assert_refused(&team.replace_ca("prod-2", ca.pem()).await?, "another cluster already uses");
-
-    assert_succeeded(
-        &team
-            .allow_only("prod-1", &[("cp1", Credential::issue_certificate(&ca)?.certificate())])
-            .await?,
-    );
-    assert_succeeded(&team.replace_ca("prod-1", Authority::new("etcd-ca")?.pem()).await?);
-    assert_refused(&team.setup("prod-3", ca.pem()).await?, "belongs to another cluster");
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs openssl"]
-async fn a_replaced_ca_is_never_trusted_again() -> lab::Result {
-    let (mut team, ca) = start().await?;
-    assert_succeeded(&team.replace_ca("prod-1", Authority::new("etcd-ca")?.pem()).await?);
-    assert_refused(&team.replace_ca("prod-1", ca.pem()).await?, "locked out or replaced");
-    assert!(!team.admits(&Credential::issue_certificate(&ca)?, "prod-1").await?);
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs openssl"]
-async fn a_ca_in_the_system_trust_store_is_not_accepted_as_the_cluster_ca() -> lab::Result {
-    let (team, _) = start().await?;
-    let system_ca = Authority::new("corporate root")?;
-    let store = tempfile::tempdir()?;
-    std::fs::write(store.path().join("root.pem"), system_ca.pem())?;
-    assert_succeeded(&Command::new("openssl").arg("rehash").arg(store.path()).run().await?);
-    let foreign_node = Credential::issue_certificate(&system_ca)?;
-    let mut script = team.allow_only_command("prod-1", &[("cp1", foreign_node.certificate())])?;
-    assert_refused(&script.env("SSL_CERT_DIR", store.path()).run().await?, "was not issued by");
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs openssl"]
-async fn the_common_name_is_kept_after_a_lock_out() -> lab::Result {
-    let mut team = Team::start(Tool::Script).await?;
-    let ca = Authority::new("etcd-ca")?;
-    let node = Credential::Certificate(ca.client("kube-apiserver", Validity::Now)?);
-    let file = team.file("ca.crt", ca.pem())?;
-    let mut setup = team.script(&["setup", "prod-1", &file, "--common-name", "kube-apiserver"])?;
-    assert_succeeded(&setup.run().await?);
-    assert!(!team.admits(&Credential::issue_certificate(&ca)?, "prod-1").await?);
-
-    assert_succeeded(&team.allow_only("prod-1", &[("cp1", node.certificate())]).await?);
-    assert!(team.admits(&node, "prod-1").await?);
-    let new_ca = Authority::new("etcd-ca")?;
-    assert_succeeded(&team.replace_ca("prod-1", new_ca.pem()).await?);
-    let node = Credential::Certificate(new_ca.client("kube-apiserver", Validity::Now)?);
-    assert!(team.admits(&node, "prod-1").await?);
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs openssl"]
 async fn an_interrupted_setup_can_be_repeated() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
-    let ca = Authority::new("etcd-ca")?;
-    let file = team.file("ca.crt", ca.pem())?;
-    for step in ["write -f kms/keys", "auth enable", "write auth/", "policy write"] {
-        let script = team.script(&["setup", "prod-1", &file])?;
-        let output = run_with_fault(script, step, SERVER_ERROR).await?;
-        assert_refused(&output, "The setup of prod-1 is incomplete");
-        assert_eq!(output.stdout, "");
-    }
-    assert_succeeded(&team.setup("prod-1", ca.pem()).await?);
-    assert!(team.admits(&Credential::issue_certificate(&ca)?, "prod-1").await?);
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "needs openssl"]
-async fn an_interrupted_lock_out_reports_its_state_and_can_be_repeated() -> lab::Result {
-    let (mut team, ca) = start().await?;
-    let remaining = Credential::issue_certificate(&ca)?;
-    let nodes = [("cp1", remaining.certificate())];
-    let compromised = Credential::issue_certificate(&ca)?;
-    let attacker = team.token(&compromised, "prod-1").await?;
-    let other_ca = Authority::new("etcd-ca")?;
-
-    for (step, code, state, has_access) in [
-        ("list", SERVER_ERROR, "Nothing was changed", true),
-        ("policy write", SUCCESS, "The attacker still has access", true),
-        ("auth disable", SERVER_ERROR, "may still work", true),
-        ("auth disable", SUCCESS, "may still work", true),
-        ("auth enable", SERVER_ERROR, "no longer work, but some nodes", false),
-        ("write auth/", SUCCESS, "no longer work, but some nodes", false),
-    ] {
-        let output = run_with_fault(team.allow_only_command("prod-1", &nodes)?, step, code).await?;
-        assert_refused(&output, state);
-        if !has_access {
-            assert_refused(&team.setup("prod-1", ca.pem()).await?, "was locked out");
-            assert_refused(&team.setup("prod-1", other_ca.pem()).await?, "does not change whom");
+    for step in
+        ["write -f kms/keys", "policy write", "auth enable", "write sys/auth", "write auth/"]
+    {
+        for code in [SERVER_ERROR, SUCCESS] {
+            let output = run_with_fault(team.script("setup prod-1")?, step, code).await?;
+            assert_refused(&output, "The setup of prod-1 is incomplete");
+            assert_eq!(output.code, 1);
         }
-        assert_eq!(can_use_key(&attacker, "prod-1").await?, has_access, "{step}");
-        assert_eq!(team.admits(&compromised, "prod-1").await?, has_access, "{step}");
     }
-    assert_succeeded(&team.allow_only("prod-1", &nodes).await?);
-    assert!(team.admits(&remaining, "prod-1").await?);
+    let credential = team.create_cluster("prod-1").await?;
+    assert!(team.admits(&credential).await?);
     Ok(())
 }
 
 #[tokio::test]
-#[ignore = "needs openssl"]
-async fn the_approle_commands_verify_their_result() -> lab::Result {
+async fn a_failed_issue_keeps_the_previous_secret_id() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
-    assert_succeeded(&team.approle("prod-1", &["cp1", "cp2"]).await?);
-    let node = Credential::issue_approle(&team.vault, "prod-1", "cp1").await?;
-    team.token(&node, "prod-1").await?;
-    for (arguments, step, reason) in [
-        (&["allow-only", "prod-1", "cp1"][..], "delete", "has the roles 'cp1 cp2'"),
-        (&["allow-only", "prod-1", "cp1"], "lease revoke", "was not revoked"),
-        (&["reset-secret-ids", "prod-1"], "write", "still has a secret ID"),
-        (&["approle", "prod-1", "cp1=10.0.0.0/8"], "write", "secret_id_bound_cidrs"),
+    team.create_cluster("prod-1").await?;
+    for code in [SERVER_ERROR, SUCCESS] {
+        let script = team.script("issue prod-1 second")?;
+        assert_refused(
+            &run_with_fault(script, "write -field=secret_id", code).await?,
+            "was not saved",
+        );
+        assert!(team.admits(&team.credential("prod-1")?).await?);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_revocation_verifies_its_result_and_can_be_repeated() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let credential = team.create_cluster("prod-1").await?;
+    let token = team.token(&credential).await?;
+    // A secret ID that was issued by hand has no name.
+    team.vault.admin().write(&format!("{ROLE}/secret-id"), json!({})).await?;
+    team.issue("prod-1", "second").await?;
+    let revoke = format!("revoke prod-1 --except second {SHORT_WAIT}");
+    for (step, code, reason) in [
+        ("write auth/", SUCCESS, "has other secret IDs than expected"),
+        ("list -format=json sys/leases", SERVER_ERROR, "cannot list"),
+        ("lease revoke", SUCCESS, "was not revoked"),
     ] {
-        assert_refused(&run_with_fault(team.script(arguments)?, step, SUCCESS).await?, reason);
+        let output = run_with_fault(team.script(&revoke)?, step, code).await?;
+        assert_refused(&output, reason);
+        assert_refused(&output, "may still work");
     }
-
-    let without_secret_id = json!({ "bind_secret_id": false, "token_bound_cidrs": "127.0.0.0/8" });
-    team.vault.admin().write("auth/kms-prod-1.approle/role/cp1", without_secret_id).await?;
-    assert_refused(&team.script(&["reset-secret-ids", "prod-1"])?.run().await?, "bind_secret_id");
+    assert_succeeded(&team.script(&revoke)?.run().await?);
+    assert!(!can_use_key(&token, "prod-1").await?);
     Ok(())
 }
 
 #[tokio::test]
-#[ignore = "needs openssl"]
-async fn a_lock_out_fails_while_there_is_other_access() -> lab::Result {
-    // What earlier versions of the script created.
+async fn a_revocation_fails_if_it_cannot_end_the_access() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
-    let other_team = other_teams_token(&team.vault).await?;
-    let ca = Authority::new("etcd-ca")?;
-    let admin = team.vault.admin().transit("kms");
-    admin.mount_transit().await?;
-    admin.create_key("prod-1").await?;
-    admin.write_policy("kms-prod-1", &lab::policy_for_mount("kms", &["prod-1"])).await?;
-    let role = json!({
-        "certificate": ca.pem(),
-        "allowed_common_names": COMMON_NAME,
-        "token_policies": "kms-prod-1",
-    });
-    admin.write("auth/cert/certs/kms-prod-1", role).await?;
-    let remaining = Credential::issue_certificate(&ca)?;
-    let nodes = [("cp1", remaining.certificate())];
-    let attacker = Credential::issue_certificate(&ca)?.log_in_at(&team.vault, "cert").await?;
-    let attacker = attacker.context("the login was refused")?;
-
-    let other_ca = Authority::new("etcd-ca")?;
-    assert_refused(&team.setup("prod-1", other_ca.pem()).await?, "trusts a different CA");
-    assert_refused(&team.setup("prod-2", ca.pem()).await?, "another cluster already uses this CA");
-    assert_succeeded(&team.setup("prod-1", ca.pem()).await?);
-    let output = team.allow_only("prod-1", &nodes).await?;
-    assert_refused(&output, "the role auth/cert/certs/kms-prod-1 also has the policy");
-
-    // The token outlives its role.
-    admin.call("DELETE", "auth/cert/certs/kms-prod-1", Value::Null).await?;
-    assert!(can_use_key(&attacker, "prod-1").await?);
-    assert_refused(&team.allow_only("prod-1", &nodes).await?, "policy delete kms-prod-1");
-    admin.delete_policy("kms-prod-1").await?;
-    assert_succeeded(&team.allow_only("prod-1", &nodes).await?);
-    assert!(!can_use_key(&attacker, "prod-1").await?);
-    other_team.read("auth/token/lookup-self").await?;
-
-    admin.write("sys/auth/userpass", json!({ "type": "userpass" })).await?;
-    let user = json!({ "password": "example", "token_policies": "kms-prod-1.cert" });
-    admin.write("auth/userpass/users/backup", user).await?;
-    assert_refused(&team.allow_only("prod-1", &nodes).await?, "auth/userpass/users/backup");
-    admin.call("DELETE", "sys/auth/userpass", Value::Null).await?;
-
-    // In the middle of a switch to AppRole, a lock-out of either mount would miss the other.
-    assert_succeeded(&team.approle("prod-1", &["cp1"]).await?);
-    assert_refused(&team.allow_only("prod-1", &nodes).await?, "also has the policy");
-    assert_refused(&team.allow_only_approles("prod-1", &["cp1"]).await?, "also has the policy");
+    team.create_cluster("prod-1").await?;
+    let without_secret_id = json!({ "bind_secret_id": false, "token_bound_cidrs": "127.0.0.0/8" });
+    for (path, change, reason) in [
+        ("sys/auth/kms-prod-1/tune", json!({ "token_type": "batch" }), "issues batch tokens"),
+        (ROLE, json!({ "token_type": "batch", "token_period": 0 }), "token_type"),
+        (ROLE, without_secret_id, "bind_secret_id"),
+        ("auth/kms-prod-1/role/other", json!({ "token_policies": "kms-prod-1" }), "has the roles"),
+    ] {
+        team.vault.admin().write(path, change).await?;
+        assert_refused(
+            &team.script(&format!("revoke prod-1 --all {SHORT_WAIT}"))?.run().await?,
+            reason,
+        );
+    }
     Ok(())
 }

@@ -1,5 +1,5 @@
 // Command render prints what Cluster API's controllers derive from a KubeadmControlPlane. It reads the object and its
-// certificates from the management cluster in $KUBECONFIG, and calls the functions that the controllers call.
+// Secrets from the management cluster in $KUBECONFIG, and calls the functions that the controllers call.
 //
 //	render NAME ENDPOINT init                    the user data of the first machine
 //	render NAME ENDPOINT join TOKEN              the user data of a machine that joins
@@ -44,6 +44,24 @@ func connect() client.Client {
 	return must(client.New(config, client.Options{Scheme: scheme}))
 }
 
+// resolveFiles fills in the files that have contentFrom. The controller's function for this is not exported.
+func resolveFiles(ctx context.Context, management client.Client, namespace string, files []bootstrapv1.File) []bootstrapv1.File {
+	for index, file := range files {
+		reference := file.ContentFrom.Secret
+		if reference.Name == "" {
+			continue
+		}
+		var source corev1.Secret
+		check(management.Get(ctx, client.ObjectKey{Namespace: namespace, Name: reference.Name}, &source))
+		content, found := source.Data[reference.Key]
+		if !found {
+			log.Fatalf("the Secret %s has no key %s", reference.Name, reference.Key)
+		}
+		files[index].Content = string(content)
+	}
+	return files
+}
+
 func main() {
 	name, endpoint, action := os.Args[1], os.Args[2], os.Args[3]
 	ctx := context.Background()
@@ -56,13 +74,13 @@ func main() {
 	spec.ClusterConfiguration.ControlPlaneEndpoint = endpoint
 	version := must(semver.ParseTolerant(controlPlane.Spec.Version))
 
-	// This keeps a CA that was created in advance, and generates the others.
+	// The first run generates the CAs, and later runs find them.
 	certificates := secret.NewCertificatesForInitialControlPlane(&spec.ClusterConfiguration)
 	owner := metav1.NewControllerRef(&controlPlane, controlplanev1.GroupVersion.WithKind("KubeadmControlPlane"))
 	check(certificates.LookupOrGenerate(ctx, management, key, *owner))
 
 	base := cloudinit.BaseUserData{
-		AdditionalFiles:     spec.Files,
+		AdditionalFiles:     resolveFiles(ctx, management, key.Namespace, spec.Files),
 		BootCommands:        spec.BootCommands,
 		PreKubeadmCommands:  spec.PreKubeadmCommands,
 		PostKubeadmCommands: spec.PostKubeadmCommands,

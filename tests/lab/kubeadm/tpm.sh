@@ -13,7 +13,7 @@ echo original >/etc/firmware
 
 cat >/usr/lib/systemd/system/swtpm.service <<END
 [Unit]
-Before=vault-kms-proxy-seal.service
+Before=vault-kms-proxy-state-key.service
 
 [Service]
 Type=forking

@@ -46,7 +46,13 @@ impl Cluster {
 
     /// Returns a builder with more options.
     pub fn builder() -> ClusterBuilder {
-        ClusterBuilder { nodes: 3, multiplier: 1, audit: true, replication_proxy: false }
+        ClusterBuilder {
+            nodes: 3,
+            multiplier: 1,
+            audit: true,
+            replication_proxy: false,
+            program: install::bao,
+        }
     }
 
     /// Uses `mount` instead of `transit` for all keys and policies.

@@ -132,10 +132,6 @@ const CLOUD_INIT_PACKAGES: [&str; 22] = [
     "python3-yaml",
 ];
 
-/// The commit whose package the upgrade test installs first. It is the last one that bound the seal key to PCR 7, and
-/// whose `vault.sh` used the shared mount `auth/cert`.
-const PREVIOUS_COMMIT: &str = "f6f80ca";
-
 const PROMETHEUS: debian::Package = debian::Package {
     name: "prometheus",
     programs: &["usr/bin/prometheus"],
@@ -488,24 +484,9 @@ pub fn umoci() -> Result<PathBuf> {
     Ok(directory.join("usr/bin"))
 }
 
-/// Returns a directory with `vault-kms-proxy.deb` and `vault.sh` of an earlier version. On first use, they are built
-/// from the repository's history, which takes about five minutes.
-pub fn previous_package() -> Result<PathBuf> {
-    let directory = format!("package-{PREVIOUS_COMMIT}");
-    once(&lab_directory(), &directory, "vault-kms-proxy.deb", |partial| {
-        let script = workspace().join("tests/lab/kubeadm/previous-package.sh");
-        let mut command = Command::new(script);
-        let status = command.arg(workspace()).arg(PREVIOUS_COMMIT).arg(partial).status()?;
-        if !status.success() {
-            fail!("cannot build the package of {PREVIOUS_COMMIT}: {status}");
-        }
-        Ok(())
-    })
-}
-
-/// Returns OpenTofu from conda-forge. The providers that our module needs are in `../plugins`, relative to its directory.
+/// Returns OpenTofu from conda-forge. The provider that our module needs is in `../plugins`, relative to its directory.
 pub fn opentofu() -> Result<PathBuf> {
-    conda("opentofu=1.11.5 terraform-provider-vault=5.9.0 terraform-provider-tls=4.3.0", "bin/tofu")
+    conda("opentofu=1.11.5 terraform-provider-vault=5.9.0", "bin/tofu")
 }
 
 /// Returns a Python interpreter from conda-forge that has ansible-core. Run `python3 -m ansible playbook`, because the

@@ -22,7 +22,6 @@ const HOSTS: &str = "10.9.0.11 cp1 cluster.example\n10.9.0.12 cp2\n10.9.0.13 cp3
 
 /// Shell functions for the programs of [`Site::administer`], which are not on `PATH`.
 const ADMINISTRATOR_TOOLS: &str = r#"vault() { "$VAULT" "$@"; }
-kubeadm() { "$KUBEADM" "$@"; }
 envsubst() { "$ENVSUBST" "$@"; }"#;
 
 /// A lightweight machine with its own processes, disk and network, which runs the host's Debian
@@ -87,6 +86,21 @@ impl Machine {
         rustix::process::kill_process(self.systemd()?, Signal::KILL)?;
         let process = self.process.take().context("it is off")?;
         process.wait(Duration::from_secs(60)).await.map(drop)
+    }
+
+    /// Whether any file that the machine has written contains `secret`: as it is, in hex or in
+    /// base64. Call this after [`Machine::power_cut`], so that the files do not change.
+    pub async fn disk_contains(&self, secret: &[u8]) -> Result<bool> {
+        let secret_file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&secret_file, secret)?;
+        let mut command = tokio::process::Command::new("python3");
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/kubeadm/search-disk.py"));
+        let output = command.arg(secret_file.path()).arg(self.disk.path()).output().await?;
+        if !output.status.success() {
+            fail!("cannot search the disk: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        print!("{}", String::from_utf8_lossy(&output.stdout));
+        Ok(!output.stdout.is_empty())
     }
 
     /// Disconnects the machine from the network, or reconnects it.
@@ -278,14 +292,13 @@ impl Site {
         Ok(Self { vault, proxies, package: package.context("no package")?, directory })
     }
 
-    /// Boots a new machine, with the package and Vault's CA certificate in `/root`. Once Vault is
-    /// prepared, the cluster's `vault-plugin.yaml` is there too.
+    /// Boots a new machine, with the package in `/root`. Once Vault is prepared, the cluster's
+    /// directory `prod-1` is there too.
     pub async fn boot(&self, number: usize) -> Result<Machine> {
         let machine = Machine::boot(number).await?;
         machine.copy(&self.package, "root/vault-kms-proxy_0.deb")?;
-        machine.copy(self.vault.ca_file(), "root/ca.pem")?;
-        if self.plugin_config().exists() {
-            machine.copy(&self.plugin_config(), "root/vault-plugin.yaml")?;
+        if self.cluster_directory().exists() {
+            self.deliver_cluster_directory(&machine)?;
         }
         Ok(machine)
     }
@@ -307,40 +320,31 @@ impl Site {
         Ok(machine)
     }
 
-    /// Prepares Vault for the cluster `prod-1` with certificate auth, and gives the machine its
-    /// `vault-plugin.yaml`.
-    pub async fn grant(&self, machine: &Machine) -> Result {
-        self.fetch(machine, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
-        let config = self.administer("./vault.sh setup prod-1 etcd-ca.crt").await?;
-        self.deliver_config(machine, &config)
+    /// Prepares Vault for the cluster `prod-1`, and returns the secret ID.
+    pub async fn prepare_vault(&self) -> Result<String> {
+        self.administer("./vault.sh setup prod-1").await?;
+        self.secret_id()
     }
 
-    /// Like [`Site::grant`], with AppRoles for `cp1` and `cp2`. The machine also gets `role-id` and
-    /// `secret-id`.
-    pub async fn grant_approle(&self, machine: &Machine) -> Result {
-        let config = self.administer("./vault.sh approle prod-1 cp1 cp2").await?;
-        let role = format!("auth/kms-prod-1.approle/role/{}", machine.name);
-        self.administer(&format!(
-            "vault read -field=role_id {role}/role-id >role-id\n\
-             vault write -f -field=secret_id {role}/secret-id >secret-id"
-        ))
-        .await?;
-        self.deliver(machine, "role-id")?;
-        self.deliver(machine, "secret-id")?;
-        self.deliver_config(machine, &config)
+    /// Prepares Vault for the cluster `prod-1`, and gives the machine the cluster's directory.
+    pub async fn grant(&self, machine: &Machine) -> Result {
+        self.prepare_vault().await?;
+        self.deliver_cluster_directory(machine)
+    }
+
+    /// Returns the secret ID that `vault.sh` has issued last. Do not pass it to [`Machine::run`] or
+    /// [`Machine::write`], which print their arguments.
+    pub fn secret_id(&self) -> Result<String> {
+        std::fs::read_to_string(self.cluster_directory().join("secret-id")).context("no secret ID")
     }
 
     /// Runs shell commands as Vault's administrator, in a directory that contains `vault.sh`. They
-    /// can use `kubeadm` and `envsubst`. Returns their standard output.
+    /// can use `vault` and `envsubst`. Returns their standard output.
     ///
     /// # Errors
     /// Fails if any command fails.
     pub async fn administer(&self, script: &str) -> Result<String> {
         let mut command = self.vault.command("bash")?;
-        command.env(
-            "KUBEADM",
-            install::kubeadm().context("kubeadm is not installed")?.join("usr/bin/kubeadm"),
-        );
         command.env("ENVSUBST", install::cloud_init()?.join("gettext-base/usr/bin/envsubst"));
         let with_cli = format!("{ADMINISTRATOR_TOOLS}\n{script}");
         command.args(["-euo", "pipefail", "-c", &with_cli]).current_dir(self.directory.path());
@@ -368,17 +372,23 @@ impl Site {
         machine.copy(&self.directory.path().join(name), &format!("root/{name}"))
     }
 
-    /// Gives a machine the `vault-plugin.yaml` that `vault.sh` has printed, with the addresses by
-    /// which it reaches Vault.
-    pub fn deliver_config(&self, machine: &Machine, config: &str) -> Result {
+    /// Copies the directory that `vault.sh` has written to `/root/prod-1` on a machine. The copy of
+    /// `vault-plugin.yaml` has the addresses by which the machine reaches Vault.
+    pub fn deliver_cluster_directory(&self, machine: &Machine) -> Result {
+        let copy = machine.path("root/prod-1")?;
+        std::fs::create_dir_all(&copy)?;
+        for entry in std::fs::read_dir(self.cluster_directory())? {
+            let entry = entry?;
+            std::fs::copy(entry.path(), copy.join(entry.file_name()))?;
+        }
+        let config_file = copy.join("vault-plugin.yaml");
+        let config = std::fs::read_to_string(&config_file)?;
         let addresses = [0, 1, 2].map(|n| format!("https://vault-{n}.example:8200")).join("\", \"");
-        let config = config.replace(self.vault.node(0).address(), &addresses);
-        std::fs::write(self.plugin_config(), config)?;
-        self.deliver(machine, "vault-plugin.yaml")
+        Ok(std::fs::write(config_file, config.replace(self.vault.node(0).address(), &addresses))?)
     }
 
-    fn plugin_config(&self) -> PathBuf {
-        self.directory.path().join("vault-plugin.yaml")
+    fn cluster_directory(&self) -> PathBuf {
+        self.directory.path().join("prod-1")
     }
 
     /// Makes Vault unreachable from the machines, or reachable again.

@@ -200,7 +200,6 @@ enum Component {
     Kine,
     Opentofu,
     Cryptography,
-    PreviousPackage,
 }
 
 #[tokio::main]
@@ -324,7 +323,6 @@ fn install(components: &[Component]) -> lab::Result {
             Component::Kine => install::build_kine(),
             Component::Opentofu => install::opentofu(),
             Component::Cryptography => install::python_with_cryptography(),
-            Component::PreviousPackage => install::previous_package(),
         };
         println!("{component:?}: {}", path?.display());
     }
@@ -357,7 +355,7 @@ async fn kubeadm(nodes: usize, daemon: Option<PathBuf>) -> lab::Result {
     for machine in std::iter::once(&first).chain(&others) {
         println!("  {}", machine.shell()?.join(" "));
     }
-    println!("The package, Vault's CA and vault-plugin.yaml are in /root. Press Ctrl-C to stop.");
+    println!("The package and the directory prod-1 are in /root. Press Ctrl-C to stop.");
     std::future::pending().await
 }
 

@@ -5,7 +5,7 @@
 //! Three control plane nodes share a model of etcd. Each has a daemon and a model of
 //! kube-apiserver. Both are faster than real ones, in about the same proportion: kube-apiserver
 //! calls Status every three steps instead of every minute, and the daemon reads its keys every
-//! second instead of every 20 seconds.
+//! second instead of every minute.
 //!
 //! Keys are deleted and replaced by accident, but the simulated operator is otherwise careful. The
 //! operator takes a backup after each rotation, removes only unused key versions, and follows the

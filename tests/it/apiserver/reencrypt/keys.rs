@@ -200,3 +200,30 @@ async fn objects_are_rescued_from_a_key_that_vault_denies() -> lab::Result {
     })
     .await
 }
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn reencrypt_notices_an_emergency_rotation_before_the_daemon_does() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let mut bed = Testbed::start(DAEMON, 1, &all("V2, PLAIN")).await?;
+        let rotation = json!({ "refresh": "1h", "activationDelay": "24h" });
+        let config = bed.bao.config(&["kube"]).await?.with("rotation", rotation);
+        let (config, _) = crate::outage::protect(bed.bao.admin(), config, "12h").await?;
+        // The command cannot find this admin address, whose `/statusz` would also read the key.
+        let config = config
+            .with("admin", json!({ "listen": "127.0.0.1:0" }))
+            .with("outage", json!({ "enabled": true, "testInterval": "1h" }));
+        let _old_daemon = replace_daemon(&mut bed, &config, "the local keys of v1").await?;
+        bed.create(OBJECTS).await?;
+
+        bed.bao.admin().rotate("kube").await?;
+        bed.bao.admin().set_min_encryption_version("kube", 2).await?;
+        let (_, text) = run(reencrypt(&bed).arg("--wait=0s")).await?;
+        assert!(text.contains("kube:v2:") && !text.contains("with key kube:v1:"), "{text}");
+
+        bed.daemon.wait_readyz("the local keys of v1, v2", WAIT_TIMEOUT).await?;
+        bed.kubernetes.reload_encryption_config().await?;
+        rewrite_all(&bed).await
+    })
+    .await
+}

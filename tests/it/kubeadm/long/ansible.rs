@@ -12,6 +12,7 @@ use lab::{Machine, Site};
 use tokio::process::Command;
 
 use crate::kubeadm::platforms::substitute;
+use crate::kubeadm::wait_for_status;
 
 /// A copy of an example, and the commands of Ansible with which to run it on machines.
 struct Project {
@@ -30,7 +31,7 @@ impl Project {
         let (_, machine) = hosts[0];
         let package = machine.path("root/vault-kms-proxy_0.deb")?;
         fs::copy(package, project.path("files/vault-kms-proxy.deb"))?;
-        fs::copy(machine.path("root/ca.pem")?, project.path("files/ca.pem"))?;
+        fs::copy(format!("{examples}/../vault.sh"), project.path("vault.sh"))?;
 
         let python = lab::install::ansible()?;
         for command in ["playbook", "vault"] {
@@ -97,6 +98,25 @@ impl Project {
     /// Runs shell commands in the project as Vault's administrator.
     async fn administer(&self, site: &Site, script: &str) -> lab::Result {
         site.administer(&self.inside(&format!("exec </dev/null\n{script}"))).await.map(drop)
+    }
+
+    /// Creates the directory of `cluster`, with an address by which the machines reach Vault.
+    async fn prepare_vault(&self, site: &Site, cluster: &str) -> lab::Result {
+        self.administer(site, &format!("./vault.sh setup {cluster}")).await?;
+        let file = format!("{cluster}/vault-plugin.yaml");
+        self.edit(&file, site.vault.node(0).address(), "https://vault-0.example:8200")
+    }
+
+    /// Issues a credential for `prod-1`. `playbook` must install it on `node` without printing it.
+    async fn replace_credential(&self, site: &Site, node: &Machine, playbook: &str) -> lab::Result {
+        self.administer(site, "./vault.sh issue prod-1 second").await?;
+        let verbose = format!("{} --diff -vvv &>playbook.log", playbook.trim_end());
+        let (code, _) = self.exit_code(&verbose).await?;
+        let log = fs::read_to_string(self.path("playbook.log"))?;
+        let secret_id = fs::read_to_string(self.path("prod-1/secret-id"))?;
+        assert!(!log.contains(secret_id.trim()), "Ansible printed the secret ID");
+        assert_eq!(code, 0, "{log}");
+        wait_for_status(node, "credential second").await
     }
 }
 

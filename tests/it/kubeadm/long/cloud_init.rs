@@ -8,7 +8,7 @@ use crate::kubeadm::platforms::cluster::ControlPlane;
 use crate::kubeadm::platforms::{
     DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute,
 };
-use crate::kubeadm::{SECRET, block};
+use crate::kubeadm::{SECRET, block, etcdctl};
 
 const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
 
@@ -37,7 +37,7 @@ async fn replacing_nodes_encrypts_an_existing_cluster() -> lab::Result {
         let site = Site::start(DAEMON).await?;
         let mut cluster = ControlPlane::new(&site, 1).await?;
         cluster.add_node(UNENCRYPTED_FIRST_NODE).await?;
-        site.grant(cluster.oldest()).await?;
+        site.prepare_vault().await?;
         store_flags(cluster.oldest()).await?;
 
         for encryption in [ENCRYPTION_READ, ENCRYPTION_WRITE] {
@@ -91,7 +91,13 @@ async fn no_node_can_be_created_while_vault_is_down() -> lab::Result {
         cluster.add_node(&user_data).await?;
         let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
         site.set_vault_unreachable(true).await?;
-        let mut stuck = site.boot_with_cloud_init(2, &user_data).await?;
+        let mut stopped = site.boot_with_cloud_init(3, &user_data).await?;
+        assert_ne!(stopped.wait_for_cloud_init().await?.0, 0);
+        assert_eq!(etcdctl(cluster.oldest(), "member list").await?.lines().count(), 1);
+        stopped.power_cut().await?;
+
+        let without_check = substitute(&user_data, "until vault-kms-proxy status", "until true")?;
+        let mut stuck = site.boot_with_cloud_init(2, &without_check).await?;
         let (join_code, join_output) = stuck.wait_for_cloud_init().await?;
         remove_voting_member(cluster.oldest(), "cp2").await?;
         stuck.power_cut().await?;

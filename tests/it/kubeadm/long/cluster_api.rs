@@ -8,12 +8,16 @@ use serde_json::{Value, json};
 
 use crate::DAEMON;
 use crate::kubeadm::platforms::cluster::{ControlPlane, example_for_site, replace_block};
-use crate::kubeadm::platforms::{ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE};
-use crate::kubeadm::{MANIFEST, block, wait_for};
+use crate::kubeadm::platforms::{ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute};
+use crate::kubeadm::{MANIFEST, block, wait_for, wait_for_status};
 
 const PAGE: &str = include_str!("../../../../docs/get-started/cluster-api.md");
 
 const NEW_CLUSTER: &str = "## Create a new cluster";
+
+const PREPARE_VAULT: &str = "## Prepare Vault";
+
+const REPLACE_CREDENTIAL: &str = "## Replace the credential";
 
 /// The management cluster, on the machine `cp1`.
 struct Management(Machine);
@@ -53,11 +57,21 @@ impl Management {
         self.render("join $(cat token)").await
     }
 
-    /// Prepares Vault for the etcd CA in the Secret `prod-1-etcd`.
-    async fn prepare_vault(&self, site: &Site) -> lab::Result {
-        self.0.run(&block(PAGE, "## Prepare Vault", "kubectl")?).await?;
-        site.fetch(&self.0, "root/etcd-ca.crt", "etcd-ca.crt")?;
-        site.administer(&block(PAGE, "## Prepare Vault", "./vault.sh")?).await.map(drop)
+    /// Issues a credential and stores it in a Secret, with the commands below `heading`.
+    async fn store_credential(&self, site: &Site, heading: &str) -> lab::Result {
+        site.administer(&block(PAGE, heading, "./vault.sh")?).await?;
+        site.deliver_cluster_directory(&self.0)?;
+        self.0.run(&block(PAGE, heading, "kubectl create")?).await.map(drop)
+    }
+
+    /// Asserts that the page's check finds the credential `name` in the KubeadmControlPlane.
+    async fn assert_credential(&self, site: &Site, name: &str) -> lab::Result {
+        let shell = self.0.shell()?.join(" ");
+        let kubectl = format!(r#"kubectl() {{ {shell} -c 'kubectl "$@"' kubectl "$@"; }}"#);
+        let check = block(PAGE, REPLACE_CREDENTIAL, "secret=")?;
+        let metadata = site.administer(&format!("{kubectl}\n{check}")).await?;
+        assert!(metadata.contains(&format!("name:{name}")), "{metadata}");
+        Ok(())
     }
 }
 
@@ -88,18 +102,22 @@ async fn a_new_cluster_is_encrypted_on_every_machine() -> lab::Result {
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;
         let management = Management::start().await?;
-        for step in ["kubeadm", "kubectl create"] {
-            management.0.run(&block(PAGE, NEW_CLUSTER, step)?).await?;
-        }
-        management.prepare_vault(&site).await?;
-        management.apply(&example_for_site(&site, "cluster-api/control-plane.yaml")?).await?;
+        management.store_credential(&site, PREPARE_VAULT).await?;
+        let example = example_for_site(&site, "cluster-api/control-plane.yaml")?;
+        management.apply(&example).await?;
+        management.assert_credential(&site, "initial").await?;
 
         let mut cluster = ControlPlane::new(&site, 2).await?;
         cluster.add_node(&management.render("init").await?).await?;
         cluster.assert_never_unencrypted().await?;
+
+        management.store_credential(&site, REPLACE_CREDENTIAL).await?;
+        management.apply(&substitute(&example, "vault-initial", "vault-2027-01")?).await?;
+        management.assert_credential(&site, "2027-01").await?;
         cluster.add_node(&management.prepare_join(cluster.oldest()).await?).await?;
         cluster.assert_never_unencrypted().await?;
         cluster.remove_oldest_node().await?;
+        wait_for_status(cluster.oldest(), "credential 2027-01").await?;
         cluster.assert_never_unencrypted().await?;
         cluster.stop_clients().await?;
 
@@ -121,7 +139,7 @@ async fn two_rollouts_encrypt_an_existing_cluster() -> lab::Result {
         let mut cluster = ControlPlane::new(&site, 2).await?;
         cluster.add_node(&management.render("init").await?).await?;
 
-        management.prepare_vault(&site).await?;
+        management.store_credential(&site, PREPARE_VAULT).await?;
         for encryption in [ENCRYPTION_READ, ENCRYPTION_WRITE] {
             management.apply(&replace_block(&example, ENCRYPTION, encryption)?).await?;
             let user_data = management.prepare_join(cluster.oldest()).await?;

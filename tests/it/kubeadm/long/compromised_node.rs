@@ -7,14 +7,12 @@ use std::collections::BTreeSet;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lab::{Admin, Context as _, Identity, Machine, Site};
+use lab::{Admin, Context as _, Machine, Site};
 use serde_json::{Value, json};
 
-use super::stored_secret;
+use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
 use crate::DAEMON;
-use crate::kubeadm::{
-    READY, SECRET, block, encrypt, install, install_approle, wait_for, wait_for_status,
-};
+use crate::kubeadm::{READY, SECRET, block, encrypt, install, wait_for, wait_for_status};
 use crate::vault_setup::{Credential, other_teams_token};
 
 const PAGE: &str = include_str!("../../../../docs/incidents/compromised-node.md");
@@ -24,28 +22,10 @@ const KUBECTL: &str = "kubectl --kubeconfig attacker/admin.conf";
 /// The attacker's pod creates this file each time it starts.
 const BACKDOOR_HAS_RUN: &str = "/etc/backdoor-has-run";
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Auth {
-    Certificate,
-    AppRole,
-}
-
-impl Auth {
-    /// The two files with which a node logs in.
-    fn files(self) -> [&'static str; 2] {
-        match self {
-            Self::Certificate => [
-                "/etc/kubernetes/pki/apiserver-etcd-client.crt",
-                "/etc/kubernetes/pki/apiserver-etcd-client.key",
-            ],
-            Self::AppRole => ["/etc/vault-kms-proxy/role-id", "/etc/vault-kms-proxy/secret-id"],
-        }
-    }
-}
+const STATE_KEY: &str = "/run/vault-kms-proxy-state-key/key";
 
 /// An attacker who keeps everything that they have ever obtained.
 struct Attacker {
-    auth: Auth,
     credentials: Vec<Credential>,
     tokens: Vec<Admin>,
     /// The fingerprints of the local keys that the attacker has derived.
@@ -53,43 +33,27 @@ struct Attacker {
 }
 
 impl Attacker {
-    /// Takes `admin.conf`, which every control plane node has, and the credentials of `cp2`.
-    async fn new(site: &Site, node: &Machine, auth: Auth) -> lab::Result<Self> {
+    /// Takes `admin.conf` and the secret ID, which every control plane node has.
+    async fn new(site: &Site, node: &Machine) -> lab::Result<Self> {
         node.run("mkdir attacker; cp /etc/kubernetes/admin.conf attacker").await?;
-        let credential = match auth {
-            Auth::Certificate => {
-                node.run(
-                    "cp --recursive /etc/kubernetes/pki/etcd attacker
-                     kubeadm init phase certs apiserver-etcd-client --cert-dir $PWD/attacker \
-                         --kubernetes-version $(kubeadm version -o short)",
-                )
-                .await?;
-                let files = ["apiserver-etcd-client.crt", "apiserver-etcd-client.key"];
-                read_credential(node, auth, files)?
-            }
-            Auth::AppRole => Credential::issue_approle(&site.vault, "prod-1", "cp2").await?,
-        };
-        Ok(Self { auth, credentials: vec![credential], tokens: vec![], local_keys: [].into() })
+        let credential = Credential::new("prod-1", site.secret_id()?);
+        Ok(Self { credentials: vec![credential], tokens: vec![], local_keys: [].into() })
     }
 
-    /// As cluster-admin, reads the credentials of `cp1` through a pod. Returns whether the cluster allowed that.
+    /// As cluster-admin, reads the secret ID of `cp1` through a pod. Returns whether the cluster allowed that.
     async fn steal_from_remaining_node(&mut self, node: &Machine) -> lab::Result<bool> {
-        let [first, second] = self.auth.files();
-        let containers = [
-            container("first", &format!("cat /host{first}")),
-            container("second", &format!("cat /host{second}")),
-        ];
-        if !create_pod(node, "steal", "Never", &containers).await? {
+        let script = "cat /host/etc/vault-kms-proxy/secret-id";
+        if !create_pod(node, "steal", "Never", script).await? {
             return Ok(false);
         }
         node.run(&format!(
             "{KUBECTL} wait pod steal --for=jsonpath={{.status.phase}}=Succeeded --timeout=120s
-             {KUBECTL} logs steal first >attacker/first
-             {KUBECTL} logs steal second >attacker/second
+             {KUBECTL} logs steal >attacker/secret-id
              {KUBECTL} delete pod steal"
         ))
         .await?;
-        self.credentials.push(read_credential(node, self.auth, ["first", "second"])?);
+        let secret_id = std::fs::read_to_string(node.path("root/attacker/secret-id")?)?;
+        self.credentials.push(Credential::new("prod-1", secret_id.trim().to_owned()));
         Ok(true)
     }
 
@@ -98,7 +62,7 @@ impl Attacker {
     async fn use_vault(&mut self, site: &Site) -> lab::Result<bool> {
         let mut has_access = false;
         for credential in &self.credentials {
-            if let Some(token) = credential.log_in(&site.vault, "prod-1").await? {
+            if let Some(token) = credential.log_in(&site.vault).await? {
                 self.tokens.push(token);
                 has_access = true;
             }
@@ -128,7 +92,7 @@ impl Attacker {
 async fn leave_backdoors(node: &Machine) -> lab::Result {
     node.run("kubeadm token create --kubeconfig attacker/admin.conf >/dev/null").await?;
     let script = format!("echo >/host{BACKDOOR_HAS_RUN}; busybox sleep 3600");
-    assert!(create_pod(node, "backdoor", "Always", &[container("backdoor", &script)]).await?);
+    assert!(create_pod(node, "backdoor", "Always", &script).await?);
     wait_for(node, &format!("test -e {BACKDOOR_HAS_RUN}")).await
 }
 
@@ -138,7 +102,7 @@ async fn create_pod(
     node: &Machine,
     name: &str,
     restart_policy: &str,
-    containers: &[Value],
+    script: &str,
 ) -> lab::Result<bool> {
     let pod = json!({
         "apiVersion": "v1",
@@ -149,7 +113,12 @@ async fn create_pod(
             "hostNetwork": true,
             "restartPolicy": restart_policy,
             "volumes": [{ "name": "host", "hostPath": { "path": "/etc" } }],
-            "containers": containers,
+            "containers": [{
+                "name": name,
+                "image": "IMAGE",
+                "command": ["sh", "-c", script],
+                "volumeMounts": [{ "name": "host", "mountPath": "/host/etc" }],
+            }],
         },
     });
     let image = node.run("ctr -n k8s.io images list --quiet | grep /pause:").await?;
@@ -158,27 +127,6 @@ async fn create_pod(
     let (code, output) = node.exit_code(&format!("{KUBECTL} {create}")).await?;
     assert!(code == 0 || output.contains("Unauthorized"), "{output}");
     Ok(code == 0)
-}
-
-fn container(name: &str, script: &str) -> Value {
-    json!({
-        "name": name,
-        "image": "IMAGE",
-        "command": ["sh", "-c", script],
-        "volumeMounts": [{ "name": "host", "mountPath": "/host/etc" }],
-    })
-}
-
-fn read_credential(node: &Machine, auth: Auth, files: [&str; 2]) -> lab::Result<Credential> {
-    let read = |name| -> lab::Result<String> {
-        Ok(std::fs::read_to_string(node.path(&format!("root/attacker/{name}"))?)?.trim().to_owned())
-    };
-    let first = read(files[0])?;
-    let second = read(files[1])?;
-    Ok(match auth {
-        Auth::Certificate => Credential::Certificate(Identity { cert_pem: first, key_pem: second }),
-        Auth::AppRole => Credential::AppRole { role_id: first, secret_id: second },
-    })
 }
 
 /// Derives a local key as docs/reference/ciphertext-formats.md specifies, and returns its fingerprint.
@@ -199,132 +147,122 @@ async fn derive_fingerprint(token: &Admin, version: &str, created: &Value) -> la
     Ok(hex::encode(&hkdf(&hkdf(&hmac, "key"), "fingerprint")[..8]))
 }
 
-async fn rotate_and_reencrypt(site: &Site, node: &Machine, heading: &str) -> lab::Result {
-    site.administer(&block(PAGE, heading, "vault write")?).await?;
-    node.run(&block(PAGE, heading, "vault-kms-proxy")?).await.map(drop)
-}
-
 async fn create_secret(node: &Machine, name: &str) -> lab::Result {
     node.run(&format!("kubectl create secret generic {name} --from-literal=a=b")).await.map(drop)
 }
 
-async fn follow_the_procedure(auth: Auth) -> lab::Result {
+async fn persist_state_key(node: &Machine) -> lab::Result {
+    node.run("vault-kms-proxy persist-state-key").await?;
+    wait_for_status(node, "survives a reboot").await
+}
+
+async fn stop_control_plane(node: &mut Machine) -> lab::Result {
+    let step = |words| block(PAGE, "## 2. Stop the control plane", words);
+    let old_state_key = std::fs::read(node.path(STATE_KEY)?)?;
+    node.run(&step("kubectl")?).await?;
+    node.run(&step("systemctl mask")?.replace("systemctl reboot", "")).await?;
+    node.reboot().await?;
+    wait_for(node, &format!("test -s {STATE_KEY}")).await?;
+    let is_replaced = std::fs::read(node.path(STATE_KEY)?)? != old_state_key;
+    assert!(is_replaced, "the state key is unchanged");
+    Ok(())
+}
+
+async fn install_credential(site: &Site, node: &Machine, name: &str) -> lab::Result {
+    deliver_secret_id(site, node)?;
+    node.run(&block(PAGE, "## 4. Replace the credential", "install")?).await?;
+    wait_for_status(node, &format!("credential {name}")).await
+}
+
+async fn start_cluster(node: &Machine) -> lab::Result {
+    let recovery_pid = node.run("pgrep -x kube-apiserver").await?.trim().to_owned();
+    let heading = "## 7. Start the cluster";
+    node.run(&block(PAGE, heading, "systemctl")?).await?;
+    wait_for(node, &format!("pid=$(pgrep -x kube-apiserver) && [ \"$pid\" != {recovery_pid} ]"))
+        .await?;
+    wait_for(node, READY).await?;
+    node.run(&block(PAGE, heading, "kubeadm")?).await?;
+    persist_state_key(node).await
+}
+
+async fn follow_the_procedure() -> lab::Result {
     let site = Site::start(DAEMON).await?;
     let mut node = site.boot(1).await?;
     node.add_tpm().await?;
     node.init().await?;
-    match auth {
-        Auth::Certificate => site.grant(&node).await?,
-        Auth::AppRole => site.grant_approle(&node).await?,
-    }
+    // This option sets an activation delay of days, which the procedure must override.
+    site.administer("./vault.sh setup prod-1 --rotation-days 90").await?;
+    site.deliver_cluster_directory(&node)?;
     install(&node).await?;
-    if auth == Auth::AppRole {
-        install_approle(&node).await?;
-    }
     node.run(SECRET).await?;
     node.run(&encrypt()?).await?;
+    persist_state_key(&node).await?;
     let other_team = other_teams_token(&site.vault).await?;
-    let mut attacker = Attacker::new(&site, &node, auth).await?;
+    let mut attacker = Attacker::new(&site, &node).await?;
     assert!(attacker.use_vault(&site).await?);
     assert!(attacker.can_decrypt(&node, "before").await?);
 
-    // The page has two remaining nodes, and this cluster has one.
-    let heading = "## 2. Lock the node out of Vault";
-    let lock_out = match auth {
-        Auth::Certificate => {
-            site.fetch(&node, auth.files()[0], "cp1.crt")?;
-            block(PAGE, heading, "./vault.sh allow-only prod-1 cp1=")?.replace(" cp3=cp3.crt", "")
-        }
-        Auth::AppRole => {
-            block(PAGE, heading, "./vault.sh allow-only prod-1 cp1 ")?.replace(" cp3", "")
-        }
-    };
-    site.administer(&lock_out).await?;
+    // Revoking neither stops the cluster nor protects new Secrets.
+    revoke(&site, &block(PAGE, "## 1. Cut the attacker off", "./vault.sh")?).await?;
     assert!(!attacker.use_vault(&site).await?);
+    create_secret(&node, "revoked").await?;
+    assert!(attacker.can_decrypt(&node, "revoked").await?);
 
-    // The first rotation does not stop an attacker who is still cluster-admin.
-    rotate_and_reencrypt(&site, &node, "## 3. Rotate the key").await?;
-    assert!(!attacker.can_decrypt(&node, "before").await?);
+    // Not a step of the page: the attacker reads a credential that is installed too early.
+    site.administer("./vault.sh issue prod-1 too-early").await?;
+    install_credential(&site, &node, "too-early").await?;
     assert!(attacker.steal_from_remaining_node(&node).await?);
     assert!(attacker.use_vault(&site).await?);
-    assert!(attacker.can_decrypt(&node, "before").await?);
-
     leave_backdoors(&node).await?;
 
-    let heading = "## 4. Replace the cluster's CAs";
-    let old_ca = node.run("cat /etc/kubernetes/pki/ca.crt").await?;
-    node.run(&block(PAGE, heading, "kubectl")?).await?;
-    node.run(&block(PAGE, heading, "systemctl mask")?.replace("systemctl reboot", "")).await?;
-    node.reboot().await?;
+    stop_control_plane(&mut node).await?;
     std::fs::remove_file(node.path(BACKDOOR_HAS_RUN)?)?;
-    node.run(&block(PAGE, heading, "mkdir")?).await?;
-    node.run(&block(PAGE, heading, "kubeadm init phase certs")?).await?;
-    assert!(attacker.use_vault(&site).await?);
 
-    let heading = "## 5. Replace the Vault credentials and start kube-apiserver";
-    match auth {
-        Auth::Certificate => {
-            site.fetch(&node, "etc/kubernetes/pki/etcd/ca.crt", "new-etcd-ca.crt")?;
-            site.administer(&block(PAGE, heading, "./vault.sh replace-ca")?).await?;
-        }
-        Auth::AppRole => {
-            site.administer(&block(PAGE, heading, "./vault.sh reset-secret-ids")?).await?;
-            site.administer(&block(PAGE, heading, "umask")?).await?;
-            site.deliver(&node, "secret-id")?;
-            node.run(&block(PAGE, heading, "install")?).await?;
-        }
+    let old_ca = node.run("cat /etc/kubernetes/pki/ca.crt").await?;
+    for words in ["mkdir", "kubeadm init phase certs"] {
+        node.run(&block(PAGE, "## 3. Replace the cluster's CAs", words)?).await?;
     }
-    node.run(&block(PAGE, heading, "systemctl restart")?).await?;
-    wait_for(&node, READY).await?;
-    node.run(&block(PAGE, heading, "kubectl")?).await?;
-    assert!(!node.run("kubectl -n kube-system get secrets").await?.contains("bootstrap-token"));
-    let delete = block(PAGE, heading, "kubectl -n kube-system delete configmap")?;
-    super::remove_old_ca_from_extension_servers(&node, &old_ca, &delete).await?;
-    assert!(!attacker.steal_from_remaining_node(&node).await?);
+
+    revoke(&site, &block(PAGE, "## 4. Replace the credential", "./vault.sh")?).await?;
+    install_credential(&site, &node, "recovery").await?;
     assert!(!attacker.use_vault(&site).await?);
 
-    // Without the second rotation, the attacker could still decrypt new Secrets.
+    for words in ["vault write -f", "vault write kms/keys/prod-1/config"] {
+        site.administer(&block(PAGE, "## 5. Rotate the key", words)?).await?;
+    }
+
+    let step = |words| block(PAGE, "## 6. Clean up and re-encrypt", words);
+    wait_for_status(&node, "prod-1:v2:").await?;
+    node.run(&step("mkdir")?).await?;
+    wait_for(&node, READY).await?;
+    assert!(!attacker.steal_from_remaining_node(&node).await?);
     create_secret(&node, "between").await?;
-    assert!(attacker.can_decrypt(&node, "between").await?);
-    let heading = "## 6. Rotate the key again";
-    rotate_and_reencrypt(&site, &node, heading).await?;
-    site.administer(&block(PAGE, heading, "vault write kms/keys/prod-1/config")?).await?;
+    assert!(!attacker.can_decrypt(&node, "between").await?);
+    node.run(&step("kubectl -n kube-system delete secrets")?).await?;
+    assert!(!node.run("kubectl -n kube-system get secrets").await?.contains("bootstrap-token"));
+    let delete = step("kubectl -n kube-system delete configmap")?;
+    remove_old_ca_from_extension_servers(&node, &old_ca, &delete).await?;
+    node.run(&step("vault-kms-proxy reencrypt")?).await?;
 
-    let seal_key = node.path("run/vault-kms-proxy-seal/key")?;
-    let old_seal_key = std::fs::read(&seal_key)?;
-    node.run(&block(PAGE, "## 7. Replace the seal keys", "rm")?).await?;
-    assert!(std::fs::read(&seal_key)? != old_seal_key, "the seal key is unchanged");
-    wait_for_status(&node, "; survives a reboot").await?;
-
-    // The review in step 5 finds the pod. It is deleted only now, to show that it cannot run until step 8.
+    // The review finds the pod. It is deleted only now, to show that it cannot run until step 7.
     assert!(!node.path(BACKDOOR_HAS_RUN)?.try_exists()?);
     node.run("kubectl delete pod backdoor --force").await?;
-    let recovery_pid = node.run("pgrep -x kube-apiserver").await?.trim().to_owned();
-    let heading = "## 8. Start the cluster";
-    node.run(&block(PAGE, heading, "systemctl")?).await?;
-    wait_for(&node, &format!("pid=$(pgrep -x kube-apiserver) && [ \"$pid\" != {recovery_pid} ]"))
-        .await?;
-    wait_for(&node, READY).await?;
-    node.run(&block(PAGE, heading, "kubeadm")?).await?;
+    start_cluster(&node).await?;
 
     create_secret(&node, "after").await?;
     assert!(!attacker.steal_from_remaining_node(&node).await?);
     assert!(!attacker.use_vault(&site).await?);
-    for secret in ["before", "between", "after"] {
+    for secret in ["before", "revoked", "between", "after"] {
         assert!(!attacker.can_decrypt(&node, secret).await?, "{secret}");
     }
+    // Persisting the state key has restarted the daemon.
+    wait_for_status(&node, "All keys work").await?;
     node.run(&block(PAGE, "## Verify", "vault-kms-proxy")?).await?;
     other_team.read("auth/token/lookup-self").await.map(drop)
 }
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
-async fn the_procedure_ends_all_access_with_certificate_auth() -> lab::Result {
-    lab::with_machines(async || Box::pin(follow_the_procedure(Auth::Certificate)).await).await
-}
-
-#[tokio::test]
-#[ignore = "needs kubeadm and root"]
-async fn the_procedure_ends_all_access_with_approle() -> lab::Result {
-    lab::with_machines(async || Box::pin(follow_the_procedure(Auth::AppRole)).await).await
+async fn the_procedure_ends_all_access() -> lab::Result {
+    lab::with_machines(async || Box::pin(follow_the_procedure()).await).await
 }

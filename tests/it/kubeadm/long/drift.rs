@@ -4,8 +4,7 @@ use lab::{Machine, Site};
 
 use crate::DAEMON;
 use crate::kubeadm::{
-    ETCDCTL, MANIFEST, NODES, READY, SECRET, TIMER, block, etcdctl, install, join, wait_for,
-    wait_for_status,
+    ETCDCTL, MANIFEST, READY, SECRET, TIMER, etcdctl, install, join, wait_for, wait_for_status,
 };
 
 /// No test has slow writes.
@@ -91,9 +90,7 @@ async fn two_nodes_that_lose_their_flags_are_repaired() -> lab::Result {
         let reset = "kubeadm reset --force";
         two.run(reset).await?;
         one.run("kubectl delete node cp2").await?;
-        two.run(&block(NODES, "## Add a node", "install")?).await?;
-        two.join(&one).await?;
-        wait_for(&two, &format!("{KUBECTL} get secret before")).await?;
+        join(&two, &one).await?;
         wait_for_status(&two, "All keys work").await?;
         two.run(&format!("{reset} && apt purge -y vault-kms-proxy")).await.map(drop)
     })

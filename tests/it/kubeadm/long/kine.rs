@@ -5,7 +5,7 @@ use lab::{Context, Machine, Site, install};
 use serde_json::{Value, json};
 
 use crate::DAEMON;
-use crate::kubeadm::platforms::{SecretsOnDisk, example, substitute};
+use crate::kubeadm::platforms::{SecretsOnDisk, example};
 use crate::kubeadm::{TIMER, block, wait_for};
 
 const PAGE: &str = include_str!("../../../../docs/get-started/k3s-rke2.md");
@@ -71,7 +71,7 @@ impl Server {
     /// Boots the machine, and installs the daemon as the page says. kube-apiserver does not run yet.
     async fn prepare(site: &Site, layout: Layout) -> lab::Result<Self> {
         let node = site.boot(1).await?;
-        site.grant_approle(&node).await?;
+        site.grant(&node).await?;
         let server = Self { node, layout };
         server.copy_example().await?;
         server.install_distribution().await?;
@@ -82,8 +82,6 @@ impl Server {
 
     async fn copy_example(&self) -> lab::Result {
         let read = |file: &str| example(&format!("{}/{file}", self.layout.name));
-        let config = substitute(&read("vault-plugin.yaml")?, "vault.example", "vault-0.example")?;
-        std::fs::write(self.node.path("root/vault-plugin.yaml")?, config)?;
         self.node.run("mkdir config.yaml.d").await?;
         for file in [DROP_IN, "encryption.yaml"] {
             std::fs::write(self.node.path(&format!("root/{file}"))?, read(file)?)?;

@@ -1,21 +1,19 @@
 //! The life of an encrypted cluster: upgrades, a node that joins and leaves, and the uninstallation.
 //! The commands are taken from the pages.
 //!
-//! The procedures share one cluster, because setting it up takes several minutes. It starts with
-//! certificate auth, which matters for upgrades, and then switches to AppRole, which matters for
-//! nodes.
+//! The procedures share one cluster, because setting it up takes several minutes.
 
 use lab::{Kms, Machine, Site, WAIT_TIMEOUT};
 use serde_json::Value;
 
-use super::stored_secret;
+use super::{deliver_secret_id, revoke, stored_secret};
 use crate::DAEMON;
 use crate::kubeadm::{
-    MANIFEST, NODES, PREPARE_VAULT, SECRET, UNINSTALL, block, etcdctl, install, install_approle,
-    wait_for, wait_for_status,
+    MANIFEST, NODES, SECRET, UNINSTALL, block, etcdctl, install, join, wait_for, wait_for_status,
 };
 use crate::vault_setup::Credential;
 
+const CREDENTIALS: &str = include_str!("../../../../docs/operate/credentials.md");
 const UPGRADE: &str = include_str!("../../../../docs/operate/upgrade.md");
 
 /// The version with which the cluster starts. Only the tags of its images are older.
@@ -25,8 +23,6 @@ const EARLIER_VERSION: &str = "1.34.0";
 const UPGRADE_OPTIONS: &str = "--yes --ignore-preflight-errors=all --skip-phases=addon";
 
 const CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
-
-const CERTIFICATE_HASH: &str = "sha256sum /etc/kubernetes/pki/apiserver-etcd-client.crt";
 
 const DAEMON_PID: &str = "systemctl show --property=MainPID vault-kms-proxy";
 
@@ -87,11 +83,9 @@ async fn upgrade_kubernetes(node: &Machine) -> lab::Result {
     rename_kubeadm_flag(node, "lost", "encryption-provider-config").await?;
     check_encryption(node).await?;
 
-    let certificate = node.run(CERTIFICATE_HASH).await?;
     let upgrade = block(UPGRADE, heading, "kubeadm upgrade apply")?;
     node.run(&format!("{} {UPGRADE_OPTIONS}", upgrade.trim_end())).await?;
     node.run(&format!("grep \"kube-apiserver:$(kubeadm version -o short)\" {MANIFEST}")).await?;
-    assert_ne!(node.run(CERTIFICATE_HASH).await?, certificate);
     check_encryption(node).await?;
 
     node.run("kubectl get secret before; kubectl create secret generic upgraded").await?;
@@ -99,43 +93,9 @@ async fn upgrade_kubernetes(node: &Machine) -> lab::Result {
     Ok(())
 }
 
-async fn renew_certificates(node: &Machine) -> lab::Result {
-    let heading = "## Renew the certificates";
-    let reloads = "journalctl --unit vault-kms-proxy | grep -c 'The certificate files changed'";
-    // The upgrade of Kubernetes has caused the first reload.
-    wait_for(node, &format!("[ $({reloads}) = 1 ]")).await?;
-    let pid = node.run(DAEMON_PID).await?;
-
-    node.run(&block(UPGRADE, heading, "kubeadm")?).await?;
-    wait_for(node, &format!("[ $({reloads}) = 2 ]")).await?;
-    node.run(&block(UPGRADE, heading, "journalctl")?).await?;
-    assert_eq!(node.run(DAEMON_PID).await?, pid);
-    Ok(())
-}
-
-async fn switch_to_approle(site: &Site, node: &Machine) -> lab::Result {
-    site.grant_approle(node).await?;
-    install_approle(node).await?;
-    node.run(&format!("cp vault-plugin.yaml {CONFIG}; systemctl restart vault-kms-proxy")).await?;
-    site.administer(&block(UNINSTALL, "## Clean up Vault", "vault auth disable kms-prod-1\n")?)
-        .await?;
-    wait_for_status(node, "All keys work").await
-}
-
-async fn add_node(site: &Site, node: &Machine, first: &Machine) -> lab::Result {
-    let heading = "## Add a node";
-    install(node).await?;
-    site.administer(&block(NODES, heading, "./vault.sh")?).await?;
-    let issue_credentials = block(PREPARE_VAULT, "## Use AppRole", "umask")?;
-    site.administer(&issue_credentials.replace("cp1", node.name())).await?;
-    site.deliver(node, "role-id")?;
-    site.deliver(node, "secret-id")?;
-    install_approle(node).await?;
-
-    node.copy(&first.path("etc/kubernetes/encryption/config.yaml")?, "root/config.yaml")?;
-    node.run(&block(NODES, heading, "install")?).await?;
-    node.join(first).await?;
-    wait_for_all(node, &block(NODES, heading, "vault-kms-proxy")?).await?;
+async fn add_node(node: &Machine, first: &Machine) -> lab::Result {
+    join(node, first).await?;
+    wait_for_all(node, &block(NODES, "## Add a node", "vault-kms-proxy")?).await?;
     wait_for(node, "kubectl --server=https://cp3:6443 get secret before upgraded").await
 }
 
@@ -144,32 +104,39 @@ async fn upgrade_additional_node(node: &Machine) -> lab::Result {
     check_encryption(node).await
 }
 
-async fn remove_node(site: &Site, node: &Machine, first: &Machine) -> lab::Result {
+async fn remove_node(node: &Machine, first: &Machine) -> lab::Result {
     let heading = "## Remove a node";
-    let read = |name| -> lab::Result<String> {
-        let path = node.path(&format!("etc/vault-kms-proxy/{name}"))?;
-        Ok(std::fs::read_to_string(path)?.trim().to_owned())
-    };
-    let credential =
-        Credential::AppRole { role_id: read("role-id")?, secret_id: read("secret-id")? };
-    let token = credential.log_in(&site.vault, "prod-1").await?.expect("cp3 can log in");
-
     node.run(&block(NODES, heading, "kubeadm reset")?).await?;
     first.run(&block(NODES, heading, "kubectl")?).await?;
     node.run(&block(NODES, heading, "apt-get")?).await?;
     node.run(&block(NODES, heading, "rm")?).await?;
     let leftovers = "find /etc/vault-kms-proxy* /var/lib/vault-kms-proxy* /etc/kubernetes -type f";
     assert_eq!(node.run(&format!("{leftovers} 2>/dev/null || true")).await?, "");
-
-    site.administer(&block(NODES, heading, "./vault.sh")?).await?;
-    assert!(credential.log_in(&site.vault, "prod-1").await?.is_none());
-    assert_eq!(token.request("GET", "kms/keys/prod-1", &Value::Null).await?.status, 403);
+    assert_eq!(node.run("find /root -name secret-id").await?, "");
 
     assert!(!etcdctl(first, "member list").await?.contains(node.name()));
     // Instead of waiting three minutes for the Lease of its kube-apiserver to expire.
     let selector = format!("kubernetes.io/hostname={}", node.name());
     wait_for(first, &format!("kubectl -n kube-system delete lease --selector {selector}")).await?;
     wait_for_all(first, &block(NODES, heading, "vault-kms-proxy")?).await
+}
+
+async fn replace_credential(site: &Site, node: &Machine) -> lab::Result {
+    let step = |words| block(CREDENTIALS, "## Replace the credential", words);
+    let old_credential = Credential::new("prod-1", site.secret_id()?);
+    let old_token = old_credential.log_in(&site.vault).await?.expect("the credential works");
+
+    site.administer(&step("./vault.sh issue")?).await?;
+    deliver_secret_id(site, node)?;
+    node.run(&step("install")?).await?;
+    wait_for_status(node, "credential 2027-01").await?;
+    revoke(site, &step("./vault.sh revoke")?).await?;
+    assert!(old_credential.log_in(&site.vault).await?.is_none());
+    assert_eq!(old_token.request("GET", "kms/keys/prod-1", &Value::Null).await?.status, 403);
+
+    // The scan never uses a local key, so it succeeds only if the daemon has logged in again.
+    wait_for(node, "vault-kms-proxy scan --verify").await?;
+    node.run(&step("vault-kms-proxy status")?).await.map(drop)
 }
 
 async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Result {
@@ -183,7 +150,7 @@ async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Resul
     assert_eq!(node.exit_code(&check).await?.0, 64);
     node.run(&format!("sed -i /unknownSetting/d {CONFIG}")).await?;
 
-    // The reason for the page's warning. This machine has no TPM, and therefore no seal key.
+    // The check needs Vault, but the local keys survive a restart without it.
     let kms = Kms::new(node.path("run/vault-kms-proxy/kms.sock")?).timeout(WAIT_TIMEOUT);
     wait_for_status(node, "outage protection: ready").await?;
     site.set_vault_unreachable(true).await?;
@@ -191,8 +158,8 @@ async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Resul
     let encrypted = kms.v2().encrypt(b"seed", "before").await.expect("a local key encrypts");
     node.run("systemctl restart vault-kms-proxy").await?;
     let restarted = kms.with_new_connection().v2();
-    restarted.encrypt(b"seed", "after").await.unwrap_err();
-    restarted.decrypt(&encrypted, "after").await.unwrap_err();
+    restarted.encrypt(b"seed", "after").await.expect("the stored local key encrypts");
+    restarted.decrypt(&encrypted, "after").await.expect("the stored local key decrypts");
     site.set_vault_unreachable(false).await?;
     wait_for_status(node, "All keys work").await?;
 
@@ -238,6 +205,7 @@ async fn uninstall(site: &Site, node: &Machine) -> lab::Result {
     let step = |words| block(UNINSTALL, "## Uninstall the daemon", words);
     node.run(&step("apt-get")?).await?;
     node.run(&step("rm")?).await?;
+    assert!(!node.path("etc/vault-kms-proxy/secret-id")?.try_exists()?);
 
     // The EncryptionConfiguration stays for as long as the manifest names it.
     let directory = node.path("etc/kubernetes/encryption")?;
@@ -247,8 +215,8 @@ async fn uninstall(site: &Site, node: &Machine) -> lab::Result {
     node.run(&step("grep")?).await?;
     assert!(!directory.try_exists()?);
 
-    site.administer(&block(UNINSTALL, "## Clean up Vault", "vault auth disable kms-prod-1.")?)
-        .await?;
+    revoke(site, &block(UNINSTALL, "## Clean up Vault", "./vault.sh")?).await?;
+    site.administer(&block(UNINSTALL, "## Clean up Vault", "vault auth disable")?).await?;
     assert!(!site.administer("vault auth list; vault policy list").await?.contains("kms-prod-1"));
     site.administer(&block(UNINSTALL, "## Keep what old backups need", "vault write")?).await?;
 
@@ -262,15 +230,14 @@ async fn follow_the_procedures() -> lab::Result {
     let first = site.boot(1).await?;
     create_encrypted_cluster(&site, &first).await?;
     upgrade_kubernetes(&first).await?;
-    renew_certificates(&first).await?;
 
-    switch_to_approle(&site, &first).await?;
     let third = site.boot(3).await?;
-    add_node(&site, &third, &first).await?;
+    add_node(&third, &first).await?;
     upgrade_additional_node(&third).await?;
-    remove_node(&site, &third, &first).await?;
+    remove_node(&third, &first).await?;
     drop(third);
 
+    replace_credential(&site, &first).await?;
     upgrade_and_downgrade_daemon(&site, &first).await?;
     disable_encryption(&first).await?;
     uninstall(&site, &first).await

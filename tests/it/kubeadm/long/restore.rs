@@ -4,9 +4,10 @@
 use lab::migration::Transcript;
 use lab::{Machine, Site};
 
-use super::{remove_old_ca_from_extension_servers, stored_secret};
+use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
 use crate::DAEMON;
-use crate::kubeadm::{READY, SECRET, block, join, wait_for};
+use crate::kubeadm::{READY, SECRET, block, join, wait_for, wait_for_status};
+use crate::vault_setup::Credential;
 
 const BACKUP: &str = include_str!("../../../../docs/operate/backup-and-restore.md");
 const LOST_KEY: &str = include_str!("../../../../docs/incidents/lost-key.md");
@@ -50,9 +51,11 @@ failCgroupV1: false
 END",
     )
     .await?;
-    node.run(&step("kubeadm init phase certs")?).await?;
     site.grant(&node).await?;
-    node.run("echo 'rotation: { refresh: 1s, activationDelay: 2s }' >>vault-plugin.yaml").await?;
+    node.run("echo 'rotation: { refresh: 1s, activationDelay: 2s }' >>prod-1/vault-plugin.yaml")
+        .await?;
+    // `write_config` starts from this copy.
+    node.run("cp prod-1/vault-plugin.yaml .").await?;
     node.write("encryption.yaml", ENCRYPTION).await?;
     for words in ["apt install", "install -D", "systemctl enable"] {
         node.run(&step(words)?).await?;
@@ -133,8 +136,8 @@ async fn restore_on_new_machines() -> lab::Result {
         "vault write -f kms/keys/prod-1/rotate
          vault write kms/keys/prod-1/config min_decryption_version=2
          vault write -f kms/keys/prod-1-b
-         vault policy read kms-prod-1.cert | sed 's|/prod-1|&-b|' >policy.hcl
-         vault policy write kms-prod-1.cert policy.hcl",
+         vault policy read kms-prod-1 | sed 's|/prod-1|&-b|' >policy.hcl
+         vault policy write kms-prod-1 policy.hcl",
     )
     .await?;
 
@@ -144,15 +147,17 @@ async fn restore_on_new_machines() -> lab::Result {
     node.run("tar -xf backup.tar; mv backup/vault-plugin.yaml .").await?;
     let latest = "keyNames: [prod-1-b]\nretired: [prod-1]";
     write_config(&node, "backup/vault-plugin.yaml", latest).await?;
-    let heading = "### 1. Prepare the first node";
-    node.run(&block(BACKUP, heading, "apt install")?).await?;
-    node.run(&block(BACKUP, heading, "kubeadm")?).await?;
 
-    site.fetch(&node, "etc/kubernetes/pki/etcd/ca.crt", "new-etcd-ca.crt")?;
-    site.administer(&block(BACKUP, "### 2. Make Vault trust the new node", "./vault.sh")?).await?;
+    let old_credential = Credential::new("prod-1", site.secret_id()?);
+    assert!(old_credential.log_in(&site.vault).await?.is_some());
+    revoke(&site, &block(BACKUP, "### 1. Replace the credential", "./vault.sh")?).await?;
+    assert!(old_credential.log_in(&site.vault).await?.is_none());
+    deliver_secret_id(&site, &node)?;
+    node.run(&block(BACKUP, "### 2. Prepare the first node", "apt install")?).await?;
 
     let heading = "### 3. Check that the snapshot can be decrypted";
     node.run(&block(BACKUP, heading, "systemctl")?).await?;
+    wait_for_status(&node, "credential restored").await?;
     let verify = block(BACKUP, heading, "vault-kms-proxy scan")?;
     let (code, output) = node.exit_code(&verify).await?;
     assert!(code == 2 && output.contains("which is not configured"), "{output}");
@@ -180,7 +185,6 @@ async fn restore_on_new_machines() -> lab::Result {
     // The next node finds the new CA in `cluster-info`, and cannot decrypt with the old version.
     wait_for(&node, "pods=$(kubectl -n kube-system get pods) && [[ $pods != *-cp1* ]]").await?;
     let other = boot_replacement(&site, 3).await?;
-    other.copy(&node.path(CONFIG)?, "root/vault-plugin.yaml")?;
     join(&other, &node).await?;
     other.run("vault-kms-proxy status --wait").await?;
     for node in [&node, &other] {
@@ -233,7 +237,7 @@ async fn export_key(site: &Site) -> lab::Result {
     site.administer(&step("rm")?).await.map(drop)
 }
 
-/// Replaces `keyNames` in a copy of the configuration that `vault.sh` has printed.
+/// Replaces `keyNames` in a copy of the configuration that `vault.sh` has written.
 async fn write_config(node: &Machine, path: &str, key_names: &str) -> lab::Result {
     node.write(path, key_names).await?;
     node.run(&format!("grep -v ^keyNames: vault-plugin.yaml >>{path}")).await.map(drop)
@@ -296,7 +300,7 @@ async fn recover_key_version() -> lab::Result {
     assert!(other_ciphertext.starts_with("vault:v2:"));
     let other_key = vault.read("kms/keys/prod-2").await?["data"].take();
     let own_key = vault.read("kms/keys/prod-1").await?["data"].take();
-    let policy = site.administer("vault policy read kms-prod-1.cert").await?;
+    let policy = site.administer("vault policy read kms-prod-1").await?;
 
     export_key(&site).await?;
     let heading = "### 2. Import the key under a new name";
@@ -304,7 +308,10 @@ async fn recover_key_version() -> lab::Result {
     site.administer(&block(LOST_KEY, heading, "vault policy")?).await?;
     verify_backup_with_recovered_key(&node).await?;
 
-    site.administer(&block(LOST_KEY, FIRST_PASS, "vault write")?).await?;
+    for words in ["vault write -f", "vault write kms/keys/prod-1/config"] {
+        site.administer(&block(LOST_KEY, FIRST_PASS, words)?).await?;
+    }
+    wait_for_status(&node, "prod-1:v3:").await?;
     set_key_names(&node, FIRST_PASS, "prod-1").await?;
     set_key_names(&node, FIRST_PASS, "{ name: prod-1-alias").await?;
     let (_, output) =
@@ -336,7 +343,7 @@ async fn recover_key_version() -> lab::Result {
     assert_eq!(key["keys"]["2"], own_key["keys"]["2"]);
     assert_eq!(key["exportable"], false);
     assert!(!site.administer("vault list kms/keys").await?.contains("recovered"));
-    assert_eq!(site.administer("vault policy read kms-prod-1.cert").await?, policy);
+    assert_eq!(site.administer("vault policy read kms-prod-1").await?, policy);
     Ok(())
 }
 

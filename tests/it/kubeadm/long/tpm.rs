@@ -4,7 +4,7 @@ use lab::Site;
 
 use super::survive_firmware_update_without_vault;
 use crate::DAEMON;
-use crate::kubeadm::{SECRET, encrypt, install, wait_for_status};
+use crate::kubeadm::{SECRET, encrypt, install, state_key, wait_for_status};
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
@@ -16,6 +16,7 @@ async fn secrets_survive_a_firmware_update_while_vault_is_down() -> lab::Result 
         node.init().await?;
         site.grant(&node).await?;
         install(&node).await?;
+        node.run(&state_key::persist()?).await?;
         node.run(SECRET).await?;
         node.run(&encrypt()?).await?;
         wait_for_status(&node, "; survives a reboot").await?;

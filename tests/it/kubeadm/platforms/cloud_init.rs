@@ -24,12 +24,11 @@ for _ in {1..300}; do
 done
 exit 1";
 
-/// Creates the etcd CA, prepares Vault, and returns the user data of the first node.
+/// Prepares Vault, and returns the user data of the first node.
 pub(crate) async fn first_user_data(site: &Site) -> lab::Result<String> {
     site.write("init.yaml", &example_for_site(site, "kubeadm/init.yaml")?)?;
-    for step in ["kubeadm", "./vault.sh", "ETCD_CA_CERT="] {
-        site.administer(&block(PAGE, "## Create a new cluster", step)?).await?;
-    }
+    site.administer(&block(PAGE, "## Prepare Vault", "./vault.sh")?).await?;
+    site.administer(&block(PAGE, "## Create a new cluster", "(")?).await?;
     site.administer("cat user-data").await
 }
 
@@ -43,7 +42,7 @@ pub(crate) async fn join_user_data(
     site.write("join.yaml", &replace_block(&template, ENCRYPTION, encryption)?)?;
     member.run(&block(PAGE, "## Add a node", "key=")?).await?;
     site.fetch(member, "root/join-command", "join-command")?;
-    site.administer(&block(PAGE, "## Add a node", "JOIN_COMMAND=")?).await?;
+    site.administer(&block(PAGE, "## Add a node", "(")?).await?;
     site.administer("cat user-data").await
 }
 
@@ -54,6 +53,9 @@ async fn no_unencrypted_secret_reaches_any_etcd_member() -> lab::Result {
         let site = Site::start(DAEMON).await?;
         let mut cluster = ControlPlane::new(&site, 1).await?;
         cluster.add_node(&first_user_data(&site).await?).await?;
+        let access =
+            cluster.oldest().run("stat -c '%a %U:%G' /etc/vault-kms-proxy/secret-id").await?;
+        assert_eq!(access, "640 root:vault-kms-proxy\n");
         cluster.assert_never_unencrypted().await?;
 
         let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;

@@ -27,11 +27,10 @@ async fn a_new_cluster_never_stores_an_unencrypted_secret() -> lab::Result {
         node.load_image(DAEMON).await?;
         copy_example(&node).await?;
 
-        node.run(&step("kubeadm init phase certs etcd-ca")?).await?;
-        site.fetch(&node, "etc/kubernetes/pki/etcd/ca.crt", "etcd-ca.crt")?;
-        site.administer("./vault.sh setup prod-1 etcd-ca.crt").await?;
-        node.run(&step("install")?).await?;
-        create_certificates_while_the_pod_waits(&node).await?;
+        site.grant(&node).await?;
+        for words in ["install", "kubeadm init phase certs", "chown"] {
+            node.run(&step(words)?).await?;
+        }
         let init = step("kubeadm init --config")?;
         node.run(&format!("{} --ignore-preflight-errors=all", init.trim_end())).await?;
         node.run(&step("kubectl apply")?).await?;
@@ -39,12 +38,11 @@ async fn a_new_cluster_never_stores_an_unencrypted_secret() -> lab::Result {
 
         let apiserver_ids = node.run("ps -C kube-apiserver -o uid=,gid= | xargs").await?;
         assert_eq!(apiserver_ids.trim(), "65534 65534");
-        let visible_files =
-            node.run(&format!("ls /proc/$({DAEMON_PID})/root/etc/kubernetes/pki")).await?;
-        assert_eq!(visible_files, "apiserver-etcd-client.crt\napiserver-etcd-client.key\n");
+        let visible_files = node.run(&format!("ls /proc/$({DAEMON_PID})/root/etc")).await?;
+        assert!(visible_files.contains("vault-kms-proxy") && !visible_files.contains("kubernetes"));
         SecretsOnDisk::assert_all_encrypted(&node).await?;
 
-        renew_the_certificate(&node).await?;
+        replace_the_credential(&site, &node).await?;
         change_the_image(&node).await?;
         rotate_the_key(&site, &node).await?;
         SecretsOnDisk::assert_all_encrypted(&node).await
@@ -88,37 +86,14 @@ async fn copy_example(node: &Machine) -> lab::Result {
     node.write("kubeadm.yaml", &(kubeadm + &lab_settings)).await
 }
 
-/// kubeadm starts kubelet after it has created the certificates, but other tools do not. So this starts a kubelet first.
-async fn create_certificates_while_the_pod_waits(node: &Machine) -> lab::Result {
-    node.run(
-        "systemd-run --unit=early-kubelet kubelet --pod-manifest-path=/etc/kubernetes/manifests \
-         --fail-cgroupv1=false --fail-swap-on=false --enable-server=false --read-only-port=0",
-    )
-    .await?;
-    wait_for(
-        node,
-        "journalctl --unit=early-kubelet --grep='apiserver-etcd-client.crt is not a file'",
-    )
-    .await?;
-
-    node.run(&step("kubeadm init phase certs all")?).await?;
-    node.run(&step("chown")?).await?;
-    wait_for(
-        node,
-        &format!("nsenter --mount --pid --target $({DAEMON_PID}) vault-kms-proxy status"),
-    )
-    .await?;
-    node.run("systemctl stop early-kubelet").await.map(drop)
+async fn replace_the_credential(site: &Site, node: &Machine) -> lab::Result {
+    site.administer("./vault.sh issue prod-1 second").await?;
+    site.deliver_cluster_directory(node)?;
+    node.run(&block(PAGE, "## Replace the credential", "install")?).await?;
+    wait_for(node, &format!("{} | tr -s ' \\n' ' ' | grep 'credential second'", status()?)).await
 }
 
-async fn renew_the_certificate(node: &Machine) -> lab::Result {
-    let logged = "grep 'The certificate files changed' /var/log/containers/vault-kms-proxy-*.log";
-    assert_eq!(node.exit_code(logged).await?.0, 1);
-    node.run("kubeadm certs renew apiserver-etcd-client").await?;
-    wait_for(node, logged).await
-}
-
-/// The new daemon logs in with the renewed certificate, and creates a new socket.
+/// The new daemon logs in with the new credential, and creates a new socket.
 async fn change_the_image(node: &Machine) -> lab::Result {
     node.run(&format!(
         "ctr --namespace k8s.io images tag {IMAGE} {IMAGE}-next
@@ -170,9 +145,8 @@ fn document(path: &str, fields: &[(&str, &str)]) -> lab::Result<Value> {
     None.context(format!("{path} has no document with {fields:?}"))
 }
 
-/// Changes the `spec` of a pod from the tested example into what Talos needs: one volume has all files of kube-apiserver,
-/// and no volume has a `type`.
-fn use_talos_volumes(spec: &mut Value) -> lab::Result {
+/// Changes the `spec` of the tested Job's pod so that one volume has all files of kube-apiserver, as on Talos.
+fn use_talos_secrets(spec: &mut Value) -> lab::Result {
     let is_replaced = |volume: &Value| {
         volume["name"].as_str().is_some_and(|name| name.starts_with("pki-") || name == "encryption")
     };
@@ -183,6 +157,12 @@ fn use_talos_volumes(spec: &mut Value) -> lab::Result {
     let volumes = spec["volumes"].as_array_mut().context("no volumes")?;
     volumes.retain(|volume| !is_replaced(volume));
     volumes.push(json!({ "name": "pki", "hostPath": { "path": TALOS_SECRETS } }));
+    Ok(())
+}
+
+/// Removes `type` from the volumes in the `spec` of a pod, because kubelet cannot check it on Talos.
+fn remove_volume_types(spec: &mut Value) -> lab::Result {
+    let volumes = spec["volumes"].as_array_mut().context("no volumes")?;
     for host_path in
         volumes.iter_mut().filter_map(|volume| volume.get_mut("hostPath")?.as_object_mut())
     {
@@ -203,7 +183,7 @@ fn the_examples_have_the_encryption_configuration_for_a_new_cluster() -> lab::Re
 #[test]
 fn talos_has_the_tested_pod() -> lab::Result {
     let mut expected = document("static-pod/static-pod.yaml", &[("kind", "Pod")])?;
-    use_talos_volumes(&mut expected["spec"])?;
+    remove_volume_types(&mut expected["spec"])?;
     let talos = document("talos/daemon.yaml", &[("kind", "KubeStaticPodConfig")])?;
     assert_eq!(talos["pod"], expected);
     Ok(())
@@ -212,11 +192,13 @@ fn talos_has_the_tested_pod() -> lab::Result {
 #[test]
 fn talos_has_the_tested_daemon_configuration() -> lab::Result {
     let tested = example("static-pod/vault-plugin.yaml")?;
-    let expected =
-        substitute(&tested, "/etc/kubernetes/pki/apiserver-", &format!("{TALOS_SECRETS}/"))?;
     let file = document("talos/daemon.yaml", &[("name", "vault-kms-proxy/vault-plugin.yaml")])?;
     let talos: Value = serde_saphyr::from_str(file["contents"].as_str().context("no contents")?)?;
-    assert_eq!(talos, serde_saphyr::from_str::<Value>(&expected)?);
+    assert_eq!(talos, serde_saphyr::from_str::<Value>(&tested)?);
+
+    let credential = document("talos/credential.yaml", &[("contents", "${SECRET_ID}")])?;
+    let name = credential["name"].as_str().context("no name")?;
+    assert_eq!(talos["auth"]["appRole"]["secretIDFile"], format!("/etc/{name}"));
     Ok(())
 }
 
@@ -224,7 +206,8 @@ fn talos_has_the_tested_daemon_configuration() -> lab::Result {
 fn talos_has_the_tested_cron_job() -> lab::Result {
     let mut expected = document("static-pod/reencrypt.yaml", &[("kind", "CronJob")])?;
     let spec = &mut expected["spec"]["jobTemplate"]["spec"]["template"]["spec"];
-    use_talos_volumes(spec)?;
+    use_talos_secrets(spec)?;
+    remove_volume_types(spec)?;
     spec["volumes"][3] =
         json!({ "name": "kubeconfig", "configMap": { "name": "vault-kms-proxy-reencrypt" } });
     spec["containers"][0]["volumeMounts"][3]["mountPath"] = json!("/etc/kubeconfig");

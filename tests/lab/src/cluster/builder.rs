@@ -1,6 +1,6 @@
 //! Options of a cluster, and the server configuration of each node.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -20,6 +20,7 @@ pub struct ClusterBuilder {
     pub(super) multiplier: u32,
     pub(super) audit: bool,
     pub(super) replication_proxy: bool,
+    pub(super) program: fn() -> Result<PathBuf>,
 }
 
 /// The ports for the traffic between nodes. They differ if a proxy is in front of the node.
@@ -61,6 +62,13 @@ impl ClusterBuilder {
         self
     }
 
+    /// Runs HashiCorp Vault, whichever server the environment selects.
+    #[must_use]
+    pub fn hashicorp_vault(mut self) -> Self {
+        self.program = install::vault;
+        self
+    }
+
     /// Starts the cluster and waits until all nodes are voters.
     pub async fn start(self) -> Result<Cluster> {
         let mut tries = 3;
@@ -75,7 +83,7 @@ impl ClusterBuilder {
     }
 
     async fn try_start(&self) -> Result<Cluster> {
-        let program = tokio::task::spawn_blocking(install::bao).await??;
+        let program = tokio::task::spawn_blocking(self.program).await??;
         let directory = storage_directory("lab-cluster-")?;
         let authority = Arc::new(Authority::new("lab")?);
         let ca = directory.path().join("ca.pem");

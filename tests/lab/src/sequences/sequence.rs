@@ -159,7 +159,7 @@ impl<'a> Sequence<'a> {
         let mut configs = Vec::new();
         for node in 0..NODES {
             sequence.new_token(node).await?;
-            crate::tls::replace_file(&sequence.file("seal-key", node), &"x".repeat(32))?;
+            crate::tls::replace_file(&sequence.file("state-key", node), &"x".repeat(32))?;
             configs.push(sequence.config(node));
         }
         sequence.plane =
@@ -467,7 +467,7 @@ impl Sequence<'_> {
         let outage = json!({
             "enabled": self.world.is_protected[node],
             "testInterval": "2s",
-            "sealKeyFile": self.file("seal-key", node),
+            "stateKeyFile": self.file("state-key", node),
         });
         let config = self.config.clone().keys(&names).with("retired", json!(retired));
         let config = config.addresses(&proxies).with("outage", outage);

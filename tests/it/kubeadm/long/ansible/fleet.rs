@@ -19,9 +19,6 @@ async fn create_cluster(site: &Site, number: usize) -> lab::Result<Machine> {
     .await?;
     node.init().await?;
     node.run(SECRET).await?;
-    let ca = format!("prod-{number}.crt");
-    site.fetch(&node, "etc/kubernetes/pki/etcd/ca.crt", &ca)?;
-    site.administer(&format!("./vault.sh setup prod-{number} {ca}")).await?;
     Ok(node)
 }
 
@@ -41,10 +38,11 @@ async fn each_cluster_is_encrypted_with_its_own_key() -> lab::Result {
         let (one, two) = tokio::try_join!(create_cluster(&site, 1), create_cluster(&site, 2))?;
         let hosts = [("cp1.prod-1.example", &one), ("cp1.prod-2.example", &two)];
         let project = Project::new("ansible", &hosts).await?;
-        project.edit(INVENTORY, "vault.example", "vault-0.example")?;
+        project.prepare_vault(&site, "prod-1").await?;
+        project.prepare_vault(&site, "prod-2").await?;
         // No test has slow writes.
-        let options = "  vars:\n    vault_kms_proxy_enable_options: --request-timeout=1s\n    #";
-        project.edit(INVENTORY, "\n  vars:\n    #", &format!("\n{options}"))?;
+        let options = "  vars:\n    vault_kms_proxy_enable_options: --request-timeout=1s";
+        project.edit(INVENTORY, "  children:", &format!("{options}\n  children:"))?;
         let playbook = block(PAGE, "## Encrypt an existing cluster", "ansible-playbook -i")?;
 
         // The example has three nodes in each cluster, and two of them are unreachable.
@@ -68,7 +66,9 @@ async fn each_cluster_is_encrypted_with_its_own_key() -> lab::Result {
         let before = tokio::try_join!(one.run(state), two.run(state))?;
         assert_eq!(unchanged_hosts(&project.run(&playbook).await?), 2);
         assert_eq!(tokio::try_join!(one.run(state), two.run(state))?, before);
-        Ok(())
+
+        let install = block(PAGE, "## Replace the credential", "ansible-playbook -i")?;
+        project.replace_credential(&site, &one, &install).await
     })
     .await
 }

@@ -10,8 +10,6 @@ use crate::kubeadm::{MANIFEST, READY, SECRET, TIMER, block, wait_for, wait_for_s
 
 const PAGE: &str = include_str!("../../../../../docs/get-started/kubespray.md");
 
-const VARIABLES: &str = "inventory/prod-1/group_vars/k8s_cluster/vault-kms-proxy.yml";
-
 const KUBEADM_CONFIG: &str = "--config /etc/kubernetes/kubeadm-config.yaml";
 
 const FILE: &str = "/etc/kubernetes/encryption/config.yaml";
@@ -69,10 +67,9 @@ async fn install_file(project: &Project, file: &str) -> lab::Result<(i32, String
 /// Follows "Before you begin".
 async fn prepare(site: &Site, node: &Machine) -> lab::Result<Project> {
     let project = Project::new("kubespray", &[("10.0.0.11", node)]).await?;
-    project.edit(VARIABLES, "vault.example", "vault-0.example")?;
     project.run("sed -i '/^cp[23] /d' inventory/prod-1/inventory.ini").await?;
-    site.administer("./vault.sh approle prod-1 cp1 cp2 cp3").await?;
-    project.administer(site, &block(PAGE, "## Before you begin", "mkdir")?).await?;
+    project.prepare_vault(site, "prod-1").await?;
+    project.run("ansible-vault encrypt prod-1/secret-id").await?;
     Ok(project)
 }
 
@@ -107,6 +104,7 @@ async fn the_flags_survive_an_upgrade_only_with_the_variables() -> lab::Result {
         SecretsOnDisk::assert_all_encrypted(&node).await?;
         assert_eq!(unchanged_hosts(&project.run(&playbook()?).await?), 1);
         assert_eq!(node.run("stat -c %U /etc/kubernetes").await?.trim(), "kube");
+        project.replace_credential(&site, &node, &playbook()?).await?;
 
         upgrade(&project, &node, "2h", "").await?;
         assert_eq!(has_flags(&node).await?, [true, true]);

@@ -1,9 +1,7 @@
 # Variables for the playbook vault-kms-proxy.yml.
 
-# The cluster name that you passed to vault.sh. It selects the Transit key and the auth mount.
+# The cluster name that you passed to vault.sh. It selects the cluster's directory.
 vault_kms_proxy_cluster: prod-1
-# Every Vault node, or the load balancer.
-vault_kms_proxy_addresses: [https://vault.example:8200]
 # The EncryptionConfiguration to install, from the playbook's files/ directory. Use encryption.yaml
 # for a new cluster. For an existing cluster, follow "Encrypt an existing cluster" in
 # docs/get-started/kubespray.md.
