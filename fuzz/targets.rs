@@ -11,6 +11,8 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::config::load::{self, FileFormat, Sources};
 use crate::config::settings::{KekName, WriteFormat};
+use crate::control_plane::manifest::Manifest;
+use crate::encryption_config::EncryptionConfig;
 use crate::etcd::value::Value;
 use crate::keyring::envelope::{self, Ciphertext, Envelope};
 use crate::keyring::{DecryptHints, KEK_ANNOTATION};
@@ -22,11 +24,12 @@ use crate::vault::{EndpointName, Response, Verb, health_check};
 pub type Run = fn(&[u8]);
 
 /// The targets by name. The corpus of a target is in `fuzz/corpus/<name>`.
-pub const TARGETS: [(&str, Run); 5] = [
+pub const TARGETS: [(&str, Run); 6] = [
     ("authority", authority),
     ("ciphertext", ciphertext),
     ("config", config),
     ("etcd_value", etcd_value),
+    ("kubernetes_yaml", kubernetes_yaml),
     ("vault_response", vault_response),
 ];
 
@@ -160,6 +163,14 @@ pub fn vault_response(input: &[u8]) {
     if let Ok(items) = wire::batch_results(&data, "tag", 2) {
         assert_eq!(items.len(), 2);
     }
+}
+
+/// Reads a file of Kubernetes, which must not panic.
+pub fn kubernetes_yaml(input: &[u8]) {
+    if let Err(error) = EncryptionConfig::parse(input) {
+        assert_one_line(&error.to_string());
+    }
+    let _ = Manifest::parse(input).and_then(|manifest| manifest.file());
 }
 
 /// A message must fit on one line of the log, and must not quote a long input.

@@ -21,6 +21,7 @@ use crate::control_plane::paths::DAEMON_CONFIG;
 pub mod check;
 mod control_plane;
 pub mod oracle_compat;
+mod output;
 pub mod package;
 mod persist_state_key;
 pub mod probe;

@@ -88,6 +88,14 @@ impl Deadline {
 // === impl UnixSeconds ===
 
 impl UnixSeconds {
+    /// Formats the time as an RFC 3339 timestamp in UTC. `None` outside the years 1970 to 9999.
+    pub fn to_rfc3339(self) -> Option<String> {
+        const YEAR_10000: u64 = 253_402_300_800;
+        let seconds = u64::try_from(self.0).ok().filter(|seconds| *seconds < YEAR_10000)?;
+        let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
+        Some(humantime::format_rfc3339_seconds(time).to_string())
+    }
+
     /// Returns the time since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_secs(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))

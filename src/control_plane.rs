@@ -18,6 +18,7 @@ use crate::encryption_config::ParseError;
 use crate::etcd::{Etcd, EtcdError};
 
 pub(crate) mod apiservers;
+pub(crate) mod command_line;
 pub(crate) mod daemon;
 pub(crate) mod dek_verification;
 pub(crate) mod discovery;
@@ -99,7 +100,16 @@ pub(crate) enum Error {
 
 /// Reads a text file. Returns `None` only if the file does not exist.
 pub(crate) fn read_optional(path: impl AsRef<Path>) -> Result<Option<String>, Error> {
-    match fs::read_to_string(&path) {
+    none_if_missing(fs::read_to_string(&path), path)
+}
+
+/// Like [`read_optional`], for a file that may not be UTF-8.
+fn read_optional_bytes(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+    none_if_missing(fs::read(path), path)
+}
+
+fn none_if_missing<T>(result: io::Result<T>, path: impl AsRef<Path>) -> Result<Option<T>, Error> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(Error::at(path)),
     }

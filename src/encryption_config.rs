@@ -3,11 +3,17 @@
 //!
 //! The matching rules follow `k8s.io/apiserver/pkg/server/options/encryptionconfig`.
 
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::kubernetes_yaml;
+
 pub(crate) mod header;
+pub(crate) mod resource_list;
 pub(crate) mod temporary_identity;
 mod yaml;
 
@@ -46,9 +52,8 @@ pub(crate) struct Provider(Value);
 /// it may contain static keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ParseError {
-    /// The string is a `line:column: ` prefix, or empty if the location is unknown.
-    #[error("{0}the file is not valid YAML")]
-    Syntax(String),
+    #[error(transparent)]
+    Syntax(#[from] kubernetes_yaml::Error),
     #[error(
         "the file is not an EncryptionConfiguration: expected a `resources` list whose items each \
          have a `resources` list and a `providers` list"
@@ -60,7 +65,7 @@ pub(crate) enum ParseError {
 
 /// Returns the hex-encoded SHA-256 hash of `text`. kube-apiserver's metrics use this hash for its
 /// EncryptionConfiguration, for key IDs, and for its own ID (the name of its Kubernetes Lease).
-pub(crate) fn hash(text: &str) -> String {
+pub(crate) fn hash(text: impl AsRef<[u8]>) -> String {
     hex::encode(Sha256::digest(text))
 }
 
@@ -83,13 +88,8 @@ impl EncryptionConfig {
     /// # Errors
     /// Fails if the text is not valid YAML or does not have the structure of an
     /// EncryptionConfiguration.
-    pub(crate) fn parse(text: &str) -> Result<Self, ParseError> {
-        let mut document: Value = serde_saphyr::from_str(text).map_err(|error| {
-            let prefix = error
-                .location()
-                .map(|location| format!("{}:{}: ", location.line(), location.column()));
-            ParseError::Syntax(prefix.unwrap_or_default())
-        })?;
+    pub(crate) fn parse(text: impl AsRef<[u8]>) -> Result<Self, ParseError> {
+        let mut document = kubernetes_yaml::parse_strict(text.as_ref())?;
         normalize(&mut document)?;
 
         let config: Self = serde_json::from_value(document).map_err(|_| ParseError::Structure)?;
@@ -173,13 +173,16 @@ impl EncryptionConfig {
     }
 }
 
-/// Removes null fields, which kube-apiserver ignores.
+/// Removes null fields and list items, which kube-apiserver ignores.
 ///
 /// Also rejects `name` and `secret` fields that were parsed as numbers or booleans. Writing them
 /// back could change them: `0x10` would become `16`.
 fn normalize(value: &mut Value) -> Result<(), ParseError> {
     match value {
-        Value::Array(items) => items.iter_mut().try_for_each(normalize),
+        Value::Array(items) => {
+            items.retain(|item| !item.is_null());
+            items.iter_mut().try_for_each(normalize)
+        }
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
             let mut string_fields =
@@ -285,12 +288,17 @@ impl Provider {
     ///
     /// kube-apiserver uses only the path component of the URL. In `unix://run/kms.sock`, `run` is
     /// the host, so the path is `/kms.sock`.
-    pub(crate) fn socket(&self) -> Option<&str> {
-        let url = self.0["kms"]["endpoint"].as_str()?.strip_prefix("unix:")?;
-        let path = match url.strip_prefix("//") {
+    pub(crate) fn socket(&self) -> Option<Cow<'_, str>> {
+        let (scheme, rest) = self.0["kms"]["endpoint"].as_str()?.split_once(':')?;
+        if !scheme.eq_ignore_ascii_case("unix") {
+            return None;
+        }
+        let url = rest.split(['?', '#']).next()?;
+        let encoded_path = match url.strip_prefix("//") {
             Some(host_and_path) => &host_and_path[host_and_path.find('/')?..],
             None => url,
         };
+        let path = percent_decode_str(encoded_path).decode_utf8().ok()?;
         (path.starts_with('/') && !path.starts_with("/@")).then_some(path)
     }
 
@@ -339,7 +347,7 @@ pub(crate) mod tests {
 
     /// Like [`yaml_from_shorthand`], but returns the parsed file.
     pub(crate) fn config_from_shorthand(entries: &str) -> EncryptionConfig {
-        EncryptionConfig::parse(&yaml_from_shorthand(entries)).unwrap()
+        EncryptionConfig::parse(yaml_from_shorthand(entries)).unwrap()
     }
 
     #[test]
@@ -354,7 +362,7 @@ pub(crate) mod tests {
             ("tcp://127.0.0.1:1", None),
         ] {
             let provider = Provider(json!({ "kms": { "endpoint": endpoint } }));
-            assert_eq!(provider.socket(), path, "{endpoint}");
+            assert_eq!(provider.socket().as_deref(), path, "{endpoint}");
         }
     }
 

@@ -100,6 +100,7 @@ pub mod fuzz_targets;
 #[cfg(test)]
 mod generated_page;
 pub mod keyring;
+pub(crate) mod kubernetes_yaml;
 pub(crate) mod package;
 pub(crate) mod reencrypt;
 pub(crate) mod rollout;

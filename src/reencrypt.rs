@@ -91,8 +91,9 @@ pub(crate) enum SkipReason {
 /// same EncryptionConfiguration and key ID in time.
 pub(crate) async fn run(
     options: &Options<'_>,
-    progress: Progress,
+    progress: &Progress,
 ) -> Result<Outcome, engine::Error> {
+    let _activity = progress.begin_command();
     let settings = options.settings;
     let mut run = Run { options, progress, report: ScanReport::read(&settings.state_dir) };
     let result = match Node::inspect(options.location.file.as_deref(), &settings.socket.path) {
@@ -109,11 +110,8 @@ pub(crate) async fn run(
             result
         }
         Err(error) => {
-            run.rescue(&Node::without_inspection(
-                options.location.file.as_deref(),
-                &settings.socket.path,
-            ))
-            .await;
+            run.rescue(&Node::best_effort(options.location.file.as_deref(), &settings.socket.path))
+                .await;
             Err(error.into())
         }
     };
@@ -124,7 +122,7 @@ pub(crate) async fn run(
 /// The state of one run of the command.
 struct Run<'a> {
     options: &'a Options<'a>,
-    progress: Progress,
+    progress: &'a Progress,
     /// The previous run's report, which this run updates.
     report: ScanReport,
 }
@@ -266,7 +264,7 @@ impl Run<'_> {
         }
         let mut etcd = self.options.location.etcd.client(node)?;
         let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
-        let (objects, _) = scan::scan(&mut etcd, &empty_inventory).await?;
+        let (objects, _) = scan::scan(&mut etcd, &empty_inventory, self.progress).await?;
         let drift = ClusterFacts::default().check(node, file, Some(&objects));
         if drift.found.is_empty() {
             return Ok(Outcome::Skipped(reason));
@@ -309,6 +307,8 @@ impl Run<'_> {
             return;
         }
         self.progress.report(message);
+        let _activity =
+            self.progress.begin(format_args!("Waiting for key version v{}", next.version));
         tokio::join!(tokio::time::sleep(delay + engine::POLL_INTERVAL), self.rescue(node));
     }
 
@@ -318,7 +318,7 @@ impl Run<'_> {
         let report = &mut self.report;
         let previous_baseline = report.baseline.take();
         match result {
-            Ok(Outcome::Skipped(_)) => *report = ScanReport::default(),
+            Ok(Outcome::Skipped(_)) => *report = ScanReport::skipped(now),
             Ok(Outcome::Blocked(drift)) => drift.record(report, now),
             Ok(Outcome::Finished { result, drift }) => {
                 drift.record(report, now);
@@ -399,7 +399,7 @@ fn uses_only_kms_v1(file: &ConfigFile, node: &Node) -> bool {
     let mut daemon_providers =
         file.config.providers().filter(|provider| is_daemon(provider, &node.socket));
     !daemon_providers.any(|provider| provider.is_kms_v2())
-        && header::disabled_resource(&file.text).is_none()
+        && header::disabled_resources(&file.text).is_none()
 }
 
 /// Describes the entries that the daemon encrypts with KMS v1. Their objects may still need an old

@@ -36,6 +36,7 @@ use crate::control_plane::kubernetes::ApiError;
 use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use crate::control_plane::node::Node;
 use crate::control_plane::{self, Location};
+use crate::encryption_config::resource_list::ResourceList;
 use crate::etcd::EtcdError;
 use crate::reencrypt::engine::{self, Limits};
 
@@ -54,9 +55,9 @@ pub(crate) mod rules;
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) direction: Direction,
-    /// The Kubernetes resource, such as `secrets`, whose entry in the EncryptionConfiguration
-    /// changes.
-    pub(crate) resource: String,
+    /// The Kubernetes resources, such as `secrets`, whose entries in the EncryptionConfiguration
+    /// change.
+    pub(crate) resources: ResourceList,
     /// The name of the daemon's KMS provider. `None` keeps the name that is already in the
     /// EncryptionConfiguration.
     pub(crate) provider_name: Option<String>,
@@ -143,13 +144,15 @@ control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError);
 pub(crate) struct NextFile {
     /// The next EncryptionConfiguration, which may contain static keys (such as `aescbc` keys).
     /// `None` if the rollout needs no further change to the file.
-    pub(crate) text: Option<String>,
+    pub(crate) text: Option<Vec<u8>>,
     /// Whether the next file removes a provider, in which case objects must be re-encrypted first.
     pub(crate) removes_provider: bool,
     /// The encryption flags, with their values.
     pub(crate) flags: [String; 2],
     /// The directories that the kube-apiserver pod must mount.
     pub(crate) directories: [PathBuf; 2],
+    /// Set if this node's flags cannot be read, in which case [`Self::flags`] has the default path.
+    pub(crate) inspection_error: Option<control_plane::Error>,
 }
 
 /// Computes the EncryptionConfiguration that follows the current one. The current file is read from
@@ -162,33 +165,32 @@ pub(crate) fn next_file(
     explicit_path: Option<&Path>,
     socket: &Path,
 ) -> Result<NextFile, Error> {
-    let node = Node::inspect(explicit_path, socket)
-        .unwrap_or_else(|_| Node::without_inspection(explicit_path, socket));
+    let node = match explicit_path {
+        Some(_) => Node::without_inspection(explicit_path, socket),
+        None => Node::inspect(None, socket)?,
+    };
     let current = match explicit_path {
         Some(_) => node.require_file()?.text,
-        None => node.read_file()?.map_or(files::UNENCRYPTED.to_owned(), |file| file.text),
+        None => node.read_file()?.map_or(files::UNENCRYPTED.into(), |file| file.text),
     };
 
     let plan = request.compute_plan(&current, &node)?;
     let next_stage = plan.current_stage + 1;
     let text = if next_stage <= plan.last_stage(request.removals) {
-        plan.text_at(next_stage)
+        plan.text_at(next_stage).map(String::into_bytes)
     } else {
-        plan.without_temporary_identity().map(str::to_owned)
+        plan.without_temporary_identity()
     };
 
     // A file given on the command line may be a working copy. The flags must point to the installed
     // file instead, so look up its path.
-    let installed_path = match explicit_path {
-        Some(_) => {
-            Node::inspect(None, socket)
-                .unwrap_or_else(|_| Node::without_inspection(None, socket))
-                .file
-        }
-        None => node.file,
+    let (installed_path, inspection_error) = match Node::inspect(None, socket) {
+        Ok(installed) => (installed.file, None),
+        Err(error) => (control_plane::paths::ENCRYPTION_CONFIG.into(), Some(error)),
     };
     Ok(NextFile {
         text,
+        inspection_error,
         removes_provider: next_stage > files::WRITE_STAGE || plan.has_temporary_identity(),
         flags: [
             format!("--{ENCRYPTION_CONFIG_FLAG}={}", installed_path.display()),
@@ -202,10 +204,10 @@ pub(crate) fn next_file(
 
 impl Request {
     /// Computes the rollout plan for `node`, starting from the EncryptionConfiguration `current`.
-    fn compute_plan(&self, current: &str, node: &Node) -> Result<RolloutPlan, Error> {
+    fn compute_plan(&self, current: &[u8], node: &Node) -> Result<RolloutPlan, Error> {
         let goal = Goal {
             direction: self.direction,
-            resource: &self.resource,
+            resources: &self.resources,
             socket: &node.socket.to_string_lossy(),
             provider_name: self.provider_name.as_deref(),
         };

@@ -1,18 +1,20 @@
 //! The `scan` command, which counts the objects in etcd or in an etcd snapshot, grouped by the
 //! encryption key needed to decrypt them. It never writes anything.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
+use crate::clock::UnixSeconds;
 use crate::control_plane::daemon::{self, DaemonError, Plugin};
 use crate::control_plane::dek_verification::{self, OnUndecryptable, Verification};
 use crate::control_plane::drift::{ClusterFacts, Drift};
 use crate::control_plane::expected::{Expected, Storage};
 use crate::control_plane::inventory::{Inventory, ObjectCount};
-use crate::control_plane::kubernetes::Kubernetes;
 use crate::control_plane::node::{ConfigFile, Node, is_daemon};
-use crate::control_plane::{self, Location};
+use crate::control_plane::progress::Progress;
+use crate::control_plane::{self, Clients, Location};
 use crate::encryption_config::SECRETS;
 use crate::etcd::snapshot::Snapshot;
 use crate::etcd::{EtcdError, KeyPrefix, Revision};
@@ -34,11 +36,14 @@ pub(crate) struct Options<'a> {
     pub(crate) object: Option<&'a str>,
     /// Ask Vault to decrypt every data encryption key.
     pub(crate) verify: bool,
+    /// Ask the daemon for [`Report::creation_times`]. The daemon then reads its keys from Vault.
+    pub(crate) fetch_creation_times: bool,
     /// Whether the verification looks for every object that cannot be decrypted.
     pub(crate) on_undecryptable: OnUndecryptable,
     /// Fail if any object depends on one of these (`--require-none-on`). Each is a KEK, a range of
     /// KEK versions, or `identity` (unencrypted).
     pub(crate) require_none_on: &'a [Target],
+    pub(crate) progress: &'a Progress,
 }
 
 /// The result of a scan.
@@ -47,6 +52,8 @@ pub(crate) struct Report {
     pub(crate) objects: Inventory,
     /// The etcd revision that was scanned.
     pub(crate) revision: Revision,
+    /// When Vault created each key version, by key ID. Empty if the daemon does not respond.
+    pub(crate) creation_times: BTreeMap<String, UnixSeconds>,
     /// The result of `--verify`, if requested.
     pub(crate) verification: Option<Verification>,
     /// How the objects compare with this node's EncryptionConfiguration. `None` with `--snapshot`
@@ -101,6 +108,8 @@ pub(crate) enum Error {
         "cannot read kube-apiserver's flags: {0}. Pass --etcd-prefix, which is usually /registry"
     )]
     UnknownPrefix(control_plane::Error),
+    #[error("cannot read kube-apiserver's flags: {0}. Pass the etcd members with --endpoints")]
+    UnknownEndpoints(control_plane::Error),
     #[error(
         "the etcd key {0} was not found under --etcd-prefix; specify the full key, such as \
          /registry/secrets/NAMESPACE/NAME"
@@ -115,13 +124,17 @@ control_plane::convert_errors!(Error: EtcdError, DaemonError);
 /// # Errors
 /// Fails if etcd or the snapshot cannot be read, or if `--verify` cannot connect to the daemon.
 pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
+    let _activity = options.progress.begin_command();
     // A broken manifest or EncryptionConfiguration prevents only the comparison, provided that the
-    // etcd prefix is known.
+    // options identify the objects. The default endpoint may belong to a different etcd.
     let explicit_path = options.location.file.as_deref();
     let (file, node) = match Node::inspect(explicit_path, &options.socket) {
         Ok(node) => (node.require_file(), node),
         Err(error) if options.location.etcd.prefix.is_none() => {
             return Err(Error::UnknownPrefix(error));
+        }
+        Err(error) if options.snapshot.is_none() && options.location.etcd.endpoints.is_empty() => {
+            return Err(Error::UnknownEndpoints(error));
         }
         Err(error) => (Err(error), Node::without_inspection(explicit_path, &options.socket)),
     };
@@ -129,13 +142,16 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     let prefixes = file.as_ref().map(|file| file.config.prefixes()).unwrap_or_default();
     let empty_inventory = Inventory::new(&etcd_prefix, prefixes).collect_deks(options.verify);
     let (objects, revision) = match options.snapshot {
-        Some(path) => read_snapshot(path, options.object, empty_inventory)?,
+        Some(path) => read_snapshot(path, options.object, empty_inventory, options.progress)?,
         None => read_etcd(options, &node, empty_inventory).await?,
     };
 
     let verification = if options.verify {
         let plugin = Plugin::connect(&options.socket).await?;
-        Some(dek_verification::verify(&objects, &plugin, options.on_undecryptable).await)
+        Some(
+            dek_verification::verify(&objects, &plugin, options.on_undecryptable, options.progress)
+                .await,
+        )
     } else {
         None
     };
@@ -149,6 +165,14 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
         None
     };
 
+    let mut creation_times = BTreeMap::new();
+    if options.fetch_creation_times
+        && let Some(keys) = options.keys
+        && let Some(status) = daemon::status(&keys.settings).await
+    {
+        creation_times.extend(status.keks.into_iter().flat_map(|kek| kek.creation_times));
+    }
+
     let targets = options.require_none_on.iter();
     Ok(Report {
         requirements: targets.map(|target| target.check(&objects, options.keys)).collect(),
@@ -158,6 +182,7 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
             .unwrap_or_default(),
         objects,
         revision,
+        creation_times,
         verification,
         comparison,
     })
@@ -169,14 +194,17 @@ fn read_snapshot(
     path: &Path,
     only_etcd_key: Option<&str>,
     mut objects: Inventory,
+    progress: &Progress,
 ) -> Result<(Inventory, Revision), Error> {
+    let activity = progress.begin("Reading the snapshot");
     let add = |key: &[u8], value: &[u8]| {
+        activity.advance(1);
         if only_etcd_key.is_none_or(|only_etcd_key| only_etcd_key.as_bytes() == key) {
             objects.add(key, value);
         }
     };
     let revision = Snapshot::open(path)
-        .and_then(|snapshot| snapshot.objects(add))
+        .and_then(|snapshot| snapshot.objects(|total| activity.set_total(total), add))
         .map_err(|error| Error::Snapshot { path: path.to_owned(), problem: error.to_string() })?;
     match only_etcd_key {
         Some(key) if objects.total == 0 => Err(Error::NoSuchObject(key.to_owned())),
@@ -193,6 +221,7 @@ async fn read_etcd(
     node: &Node,
     mut objects: Inventory,
 ) -> Result<(Inventory, Revision), Error> {
+    let _activity = options.progress.begin("Waiting for etcd");
     let mut etcd = options.location.etcd.client(node)?;
     if let Some(key) = options.object {
         let entry = etcd
@@ -204,7 +233,7 @@ async fn read_etcd(
         return Ok((objects, entry.mod_revision));
     }
     etcd.check_single_cluster().await?;
-    Ok(control_plane::scan::scan(&mut etcd, &objects).await?)
+    Ok(control_plane::scan::scan(&mut etcd, &objects, options.progress).await?)
 }
 
 /// Compares `objects` with the EncryptionConfiguration and the current key ID. Checks that cannot
@@ -235,14 +264,14 @@ async fn compare(
         None => Some(Bypass::NotListed),
     };
 
-    let cluster =
-        match Kubernetes::try_new(location.kubeconfig.as_deref(), node.apiserver_address()) {
-            Ok(mut kubernetes) => ClusterFacts::observe(&mut kubernetes, node, &file).await,
-            Err(error) => ClusterFacts {
-                untested: vec![format!("the state of the kube-apiservers: {error}")],
-                ..ClusterFacts::default()
-            },
-        };
+    let mut clients = Clients::try_new(location, node);
+    let cluster = match &mut clients {
+        Ok(clients) => ClusterFacts::observe(&mut clients.kubernetes, node, &file).await,
+        Err(error) => ClusterFacts {
+            untested: vec![format!("the state of the kube-apiservers: {error}")],
+            ..ClusterFacts::default()
+        },
+    };
     let drift = cluster.check(node, &file, Some(objects));
     comparison.drift = drift.found;
     comparison.skipped_checks = drift.untested;
@@ -263,6 +292,12 @@ async fn compare(
                     _ => compared.push(name),
                 }
             }
+            // A kube-apiserver that cannot be queried is already listed as a skipped check.
+            if let Ok(clients) = &clients
+                && !cluster.servers.is_empty()
+            {
+                comparison.skipped_checks.extend(remove_unscanned(&mut compared, clients).await);
+            }
             comparison.stale = Some((compared, stale));
         }
         Err(error) => comparison
@@ -270,4 +305,32 @@ async fn compare(
             .push(format!("whether objects need to be re-encrypted: {error}")),
     }
     comparison
+}
+
+/// Removes the `resources` that kube-apiserver stores in another etcd cluster, and returns the
+/// checks that were therefore skipped. As in `reencrypt`, Events do not count as a skipped check,
+/// because they expire after an hour.
+async fn remove_unscanned(resources: &mut Vec<String>, clients: &Clients) -> Vec<String> {
+    let mut apis = match clients.kubernetes.discover().await {
+        Ok(discovery) => discovery.apis,
+        Err(error) => return vec![format!("which resources this etcd stores: {error}")],
+    };
+    apis.retain(|api| resources.contains(&api.name));
+
+    let mut skipped_checks = Vec::new();
+    for api in apis {
+        let name = &api.name;
+        match clients.is_stored_here(&api).await {
+            Ok(true) => continue,
+            Ok(false) if matches!(name.as_str(), "events" | "events.events.k8s.io") => {}
+            Ok(false) => skipped_checks.push(format!(
+                "{name}, because kube-apiserver does not store them in {}. Check its \
+                 --etcd-servers and --etcd-servers-overrides flags",
+                clients.etcd.member_urls()
+            )),
+            Err(error) => skipped_checks.push(format!("whether this etcd stores {name}: {error}")),
+        }
+        resources.retain(|resource| resource != name);
+    }
+    skipped_checks
 }

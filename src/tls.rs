@@ -1,4 +1,4 @@
-//! Loads the TLS configuration for connections to Vault and etcd.
+//! Loads the TLS configuration for connections to Vault, etcd and kube-apiserver.
 
 use std::fmt;
 use std::path::Path;
@@ -9,9 +9,8 @@ use hyper_rustls::{DefaultServerNameResolver, FixedServerNameResolver, ResolveSe
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, Error, NamedGroup, RootCertStore};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, NamedGroup, RootCertStore};
+use rustls_pki_types::{CertificateDer, ServerName};
 use sha2::{Digest as _, Sha256};
 
 use crate::config::settings::{ClientIdentity, TlsSettings};
@@ -19,6 +18,7 @@ use crate::file;
 use verifier::Verifier;
 
 mod explain;
+pub(crate) mod pem;
 pub(crate) mod validity;
 mod verifier;
 
@@ -74,13 +74,17 @@ impl LoadedTls {
             Some(path) => parse_certificates(path, &read(path)?)?,
             None => Vec::new(),
         };
-        let verifier = Arc::new(build_verifier(ca_certificates, &provider)?);
+        let public_cas = || webpki_root_certs::TLS_SERVER_ROOT_CERTS.to_vec();
+        let verifier = build_verifier(ca_certificates, public_cas, &provider)
+            .ok_or_else(|| TlsError("no certificate in vaultCACert is usable".to_owned()))?;
 
         let client = match &settings.client {
             Some(identity) => {
-                let chain = parse_certificates(&identity.cert_file, &read(&identity.cert_file)?)?;
-                let key_pem = read(&identity.key_file)?;
-                Some(Arc::new(load_client_key(identity, chain, &key_pem, &provider)?))
+                let client = read_client(identity, read)?;
+                // This parses the certificate strictly, and so rejects X.509 version 1. The daemon
+                // could not warn before such a certificate expires.
+                client.keys_match().map_err(|error| unusable_key(identity, &error))?;
+                Some(Arc::new(client))
             }
             None => None,
         };
@@ -119,48 +123,64 @@ impl fmt::Debug for LoadedTls {
     }
 }
 
-/// Builds a verifier that trusts the certificates in the CA file, or the public CAs if there is no
-/// CA file.
-fn build_verifier(
-    ca_file_certificates: Vec<CertificateDer<'static>>,
-    provider: &CryptoProvider,
-) -> Result<Verifier, TlsError> {
-    let trusted = if ca_file_certificates.is_empty() {
-        webpki_root_certs::TLS_SERVER_ROOT_CERTS
-    } else {
-        &ca_file_certificates
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().cloned());
-
-    let provider = Arc::new(provider.clone());
-    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
-        .build()
-        .map_err(|error| TlsError(format!("no certificate in vaultCACert is usable: {error}")))?;
-    Ok(Verifier { webpki, ca_file_certificates })
+/// Builds the configuration for kube-apiserver or etcd. If `ca_certificates` is empty, it trusts
+/// the system's CAs, as Kubernetes does. Returns `None` if no CA is usable.
+pub(crate) fn control_plane_config(
+    ca_certificates: Vec<CertificateDer<'static>>,
+    client: Option<CertifiedKey>,
+) -> Option<Arc<ClientConfig>> {
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let system_cas = || rustls_native_certs::load_native_certs().certs;
+    let verifier = build_verifier(ca_certificates, system_cas, &provider)?;
+    Some(build_config(provider, &verifier, client.map(Arc::new).as_ref()))
 }
 
-/// Parses the client's private key, and checks that it matches the certificate.
-fn load_client_key(
-    identity: &ClientIdentity,
-    chain: Vec<CertificateDer<'static>>,
-    key_pem: &[u8],
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, TlsError> {
-    let unusable = |reason: &dyn fmt::Display| {
-        let cert_file = identity.cert_file.display();
-        let key_file = identity.key_file.display();
-        TlsError(format!("cannot use the key in {key_file} for {cert_file}: {reason}"))
+/// Reads the configuration for etcd from the files in `settings`, using blocking I/O.
+pub(crate) fn read_etcd_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsError> {
+    let ca_certificates = match &settings.ca_file {
+        Some(path) => parse_certificates(path, &read_file(path)?)?,
+        None => Vec::new(),
     };
-    let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|error| {
-        unusable(&format_args!("{error}; write it in PEM format, without a passphrase"))
-    })?;
-    CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
-        Error::InconsistentKeys(_) => {
-            unusable(&"it belongs to another certificate; replace both files together")
-        }
-        error => unusable(&error),
+    let client = settings.client.as_ref().map(|identity| read_client(identity, read_file));
+    control_plane_config(ca_certificates, client.transpose()?).ok_or_else(|| {
+        let ca_file = settings.ca_file.as_deref();
+        let source = ca_file.map_or("the system's CA store".into(), Path::to_string_lossy);
+        TlsError(format!("no certificate in {source} is usable; pass etcd's CA with --cacert"))
     })
+}
+
+/// Builds a verifier that trusts the certificates in the CA file, or `default_cas` if there is no
+/// CA file. Returns `None` if none of them is usable.
+fn build_verifier(
+    ca_file_certificates: Vec<CertificateDer<'static>>,
+    default_cas: impl FnOnce() -> Vec<CertificateDer<'static>>,
+    provider: &CryptoProvider,
+) -> Option<Arc<Verifier>> {
+    let trusted =
+        if ca_file_certificates.is_empty() { default_cas() } else { ca_file_certificates.clone() };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted);
+
+    let provider = Arc::new(provider.clone());
+    let webpki =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().ok()?;
+    Some(Arc::new(Verifier { webpki, ca_file_certificates }))
+}
+
+/// Reads the client's certificate and private key, and checks that they match.
+fn read_client(
+    identity: &ClientIdentity,
+    mut read: impl FnMut(&Path) -> Result<Vec<u8>, TlsError>,
+) -> Result<CertifiedKey, TlsError> {
+    let chain = parse_certificates(&identity.cert_file, &read(&identity.cert_file)?)?;
+    let key_pem = read(&identity.key_file)?;
+    pem::certified_key(chain, &key_pem).map_err(|error| unusable_key(identity, &error))
+}
+
+fn unusable_key(identity: &ClientIdentity, reason: &dyn fmt::Display) -> TlsError {
+    let cert_file = identity.cert_file.display();
+    let key_file = identity.key_file.display();
+    TlsError(format!("cannot use the key in {key_file} for {cert_file}: {reason}"))
 }
 
 fn build_config(
@@ -197,8 +217,9 @@ fn server_name_resolver(
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let unreadable =
-        |cause: &dyn fmt::Display| TlsError(format!("cannot read {}: {cause}", path.display()));
+    let unreadable = |cause: &dyn fmt::Display| {
+        TlsError(format!("cannot read {}: {cause}", pem::printable_path(path)))
+    };
     match file::read(path, MAX_FILE_SIZE + 1) {
         Ok((bytes, _)) if bytes.len() as u64 > MAX_FILE_SIZE => {
             Err(unreadable(&"it is larger than 4 MiB"))
@@ -208,13 +229,9 @@ fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     }
 }
 
-/// Parses the certificates in a PEM file. Malformed certificates are skipped, as in Go's standard
-/// library.
+/// Parses the certificates in a PEM file, which must contain at least one.
 fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    // Start each PEM block on a new line. If files without a final newline were concatenated, one
-    // block begins on the line where the previous block ends.
-    let pem = String::from_utf8_lossy(pem).replace("-----BEGIN", "\n-----BEGIN");
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+    let certificates = pem::parse(pem);
     if certificates.is_empty() {
         let path = path.display();
         return Err(TlsError(format!(

@@ -16,7 +16,7 @@ use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{is_legacy_rsa_key, unusable_reason};
 use crate::secret::Plaintext;
 use crate::tls::LoadedTls;
-use crate::transit::{HttpTransitKey, KeyMetadata, Refusal, TransitKey};
+use crate::transit::{HttpTransitKey, KeyMetadata, Refusal, TransitError, TransitKey};
 use crate::vault::token::{LOOKUP_SELF, NextLogin, role_name};
 use crate::vault::{Call, CallError, CallErrorKind, Cluster, Node, Verb, clone_detection};
 
@@ -144,7 +144,7 @@ impl ClusterChecker<'_> {
         };
         if let Some(refusal) = state.login_problem() {
             self.report
-                .warn(format_args!("calls work until the token expires, and then fail: {refusal}"));
+                .warn(format_args!("Vault requests will fail once the token expires: {refusal}"));
         }
         let Some(ttl) = lease.ttl else {
             return self.report.warn(format_args!(
@@ -218,7 +218,8 @@ impl ClusterChecker<'_> {
             needed.push(Operation::Hmac);
         }
 
-        let may_encrypt = match self.check_policy(kek, &needed).await.as_deref() {
+        let missing = self.check_policy(kek, &needed).await;
+        let may_encrypt = match missing.as_deref() {
             Some([]) => true,
             Some([Operation::Encrypt]) if !is_primary && !needs_local_key => {
                 self.report.warn(format_args!(
@@ -228,22 +229,31 @@ impl ClusterChecker<'_> {
                 ));
                 false
             }
-            Some(missing) => return self.report_missing_rules(kek, missing),
+            Some(missing) => return self.report_missing_rules(kek, missing, missing),
             // The capabilities are unknown, but the policy denied the request for the metadata.
             None if metadata
                 .as_ref()
                 .is_err_and(|error| error.refusal() == Some(&Refusal::PolicyDenied)) =>
             {
-                return self.report_missing_rules(kek, &needed);
+                return self.report_missing_rules(kek, &[Operation::Read], &needed);
             }
             None => true,
+        };
+
+        let has_capabilities = missing.is_some();
+        let explain = |operation: Operation, error: TransitError| {
+            if has_capabilities && error.refusal() == Some(&Refusal::PolicyDenied) {
+                policy::explain_constraints(operation, kek)
+            } else {
+                error.to_string()
+            }
         };
 
         let metadata = match metadata {
             Ok(metadata) => metadata,
             // The key may not exist. Skip the round-trip test, because an encrypt request could
             // make Vault create the key.
-            Err(error) => return self.report.fail(error),
+            Err(error) => return self.report.fail(explain(Operation::Read, error)),
         };
         if !self.check_metadata(kek, is_primary, &metadata) || !may_encrypt {
             return;
@@ -257,31 +267,40 @@ impl ClusterChecker<'_> {
         if needs_local_key && let Some((version, created)) = metadata.versions.last_key_value() {
             match key.hmac(&hmac_input(*created), *version, self.deadline()).await {
                 Ok(_) => self.report.ok("the local key for outage protection can be derived"),
-                Err(error) => self.report.fail(error),
+                Err(error) => self.report.fail(explain(Operation::Hmac, error)),
             }
         }
-        self.check_round_trip(&key, kek.pinned_version).await;
+        let version = kek.pinned_version.unwrap_or(metadata.latest_version);
+        if let Err((operation, error)) = self.check_round_trip(&key, version).await {
+            self.report.fail(format_args!("{operation}: {}", explain(operation, error)));
+        }
     }
 
-    /// Encrypts a test value and decrypts it again. Uses the latest key version if `version` is
-    /// `None`.
-    async fn check_round_trip(&mut self, key: &HttpTransitKey, version: Option<u32>) {
+    /// Encrypts a test value, decrypts it again, and reports whether it is unchanged. Like the
+    /// daemon, this names the key version, because a policy can deny that parameter.
+    ///
+    /// # Errors
+    /// Returns the request that failed, without reporting it.
+    async fn check_round_trip(
+        &mut self,
+        key: &HttpTransitKey,
+        version: u32,
+    ) -> Result<(), (Operation, TransitError)> {
         let value = Plaintext::new(TEST_VALUE.to_vec());
-        let ciphertext = match key.encrypt(&value, version, self.deadline()).await {
-            Ok(ciphertext) => ciphertext,
-            Err(error) => return self.report.fail(format_args!("encrypt: {error}")),
-        };
-
-        let version = ciphertext.version();
-        match key.decrypt(&ciphertext, Node::Any, self.deadline()).await {
-            Ok(decrypted) if decrypted == value => {
-                self.report.ok(format_args!("encrypted and decrypted a test value with v{version}"))
-            }
-            Ok(_) => {
-                self.report.fail("the decrypted test value does not match the original");
-            }
-            Err(error) => self.report.fail(format_args!("decrypt: {error}")),
+        let ciphertext = key
+            .encrypt(&value, Some(version), self.deadline())
+            .await
+            .map_err(|error| (Operation::Encrypt, error))?;
+        let decrypted = key
+            .decrypt(&ciphertext, Node::Any, self.deadline())
+            .await
+            .map_err(|error| (Operation::Decrypt, error))?;
+        if decrypted == value {
+            self.report.ok(format_args!("encrypted and decrypted a test value with v{version}"));
+        } else {
+            self.report.fail("the decrypted test value does not match the original");
         }
+        Ok(())
     }
 
     /// Returns the `needed` operations that the token is not allowed to perform on `kek`, or `None`
@@ -297,13 +316,13 @@ impl ClusterChecker<'_> {
             Ok(capabilities) => capabilities,
             Err(error) if error.is_denial() => {
                 self.report.warn(
-                    "the policy was not checked, because the token is not allowed to use \
+                    "the policy was not checked, because a policy or a proxy denies access to \
                      sys/capabilities-self",
                 );
                 return None;
             }
             Err(error) => {
-                self.report.warn(format_args!("the policy cannot be read: {error}"));
+                self.report.warn(format_args!("the policy was not checked: {error}"));
                 return None;
             }
         };
@@ -311,9 +330,8 @@ impl ClusterChecker<'_> {
         let is_missing = |operation: &Operation| !capabilities.allows(&operation.rule(kek));
         let missing: Vec<_> = needed.iter().copied().filter(is_missing).collect();
         if missing.is_empty() {
-            let encrypt = if needed.contains(&Operation::Encrypt) { "encrypt, " } else { "" };
-            let hmac = if needed.contains(&Operation::Hmac) { ", hmac" } else { "" };
-            self.report.ok(format!("the policy allows {encrypt}decrypt{hmac} and read on the key"));
+            let operations = policy::format_names(needed);
+            self.report.ok(format_args!("the token has the capabilities for {operations}"));
         }
 
         let create = Rule { capability: "create", ..Operation::Encrypt.rule(kek) };
@@ -327,8 +345,14 @@ impl ClusterChecker<'_> {
         Some(missing)
     }
 
-    /// Reports a failure that lists the policy rules for the `missing` operations.
-    fn report_missing_rules(&mut self, kek: &KekSettings, missing: &[Operation]) {
+    /// Reports a failure that lists the policy rules for the `missing` operations, of which Vault
+    /// is known to deny the `denied` ones.
+    fn report_missing_rules(
+        &mut self,
+        kek: &KekSettings,
+        denied: &[Operation],
+        missing: &[Operation],
+    ) {
         // If only `hmac` is missing, the token can already encrypt and decrypt with this key. The
         // role and the key are therefore correct, and the policy is the only thing to fix.
         if missing == [Operation::Hmac] {
@@ -339,7 +363,7 @@ impl ClusterChecker<'_> {
             ));
         }
         let auth = &self.cluster.settings.auth;
-        self.report.fail(policy::explain_denial(auth, self.role.as_deref(), kek, missing));
+        self.report.fail(policy::explain_denial(auth, self.role.as_deref(), kek, denied, missing));
     }
 
     /// Reads the token's capabilities on the paths of `rules`.

@@ -18,7 +18,8 @@ pub(super) struct Rule {
 }
 
 /// An operation that the daemon performs on a Transit key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Operation {
     Encrypt,
     Decrypt,
@@ -40,6 +41,17 @@ impl Operation {
         };
         Rule { path: format!("{}/{segment}/{}", kek.mount, kek.transit_key), capability }
     }
+
+    /// Describes the parameters that the daemon sends for this operation. It also tries
+    /// `batch_input`, but works without it.
+    const fn parameters(self) -> &'static str {
+        match self {
+            Self::Encrypt => "plaintext and key_version",
+            Self::Decrypt => "ciphertext",
+            Self::Read => "no parameters",
+            Self::Hmac => "input and key_version",
+        }
+    }
 }
 
 impl fmt::Display for Rule {
@@ -55,12 +67,32 @@ pub(super) fn format_rules(operations: &[Operation], kek: &KekSettings) -> Strin
     rules.join("; ")
 }
 
+/// Formats the names of `operations` as a list.
+pub(super) fn format_names(operations: &[Operation]) -> String {
+    let names: Vec<_> = operations.iter().map(ToString::to_string).collect();
+    names.join(", ")
+}
+
+/// Returns the advice for a request that Vault denied although the token has the capability.
+/// `sys/capabilities-self` does not report a rule's parameter constraints.
+pub(super) fn explain_constraints(operation: Operation, kek: &KekSettings) -> String {
+    let Rule { path, capability } = operation.rule(kek);
+    format!(
+        "Vault denied the request, although the token has the {capability} capability on {path}. \
+         Check the token's policies for required_parameters, allowed_parameters and \
+         denied_parameters on that path: the daemon sends {}",
+        operation.parameters()
+    )
+}
+
 /// Returns the advice for a token that is denied access to `kek`, starting with the most likely
-/// mistake. `role` is the auth role that the token was issued for, if known.
+/// mistake. `role` is the auth role that the token was issued for, if known. Vault is known to
+/// deny the `denied` operations, and the advice lists the rules for the `missing` ones.
 pub(super) fn explain_denial(
     auth: &AuthSettings,
     role: Option<&str>,
     kek: &KekSettings,
+    denied: &[Operation],
     missing: &[Operation],
 ) -> String {
     let key = format!("{}/{}", kek.mount, kek.transit_key);
@@ -74,8 +106,9 @@ pub(super) fn explain_denial(
         None => format!("Check {key_settings_hint}, and that {subject} belongs to this cluster"),
     };
     format!(
-        "{subject} is not allowed to use {key}. {likely_causes}. Only if both are correct, add \
-         these rules to the policy: {}",
+        "{subject} is not allowed to use {key} (denied: {}). {likely_causes}. Only if both are \
+         correct, add these rules to the policy: {}",
+        format_names(denied),
         format_rules(missing, kek)
     )
 }

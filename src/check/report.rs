@@ -2,17 +2,39 @@
 
 use std::fmt;
 
+use serde::Serialize;
+
 use crate::config::diagnostics::Problem;
 
-/// Streams each result to a sink as soon as it is available, and counts warnings and failures.
-#[derive(Debug)]
+/// Collects the results, and streams the text of each to a sink as soon as it is available. The
+/// serialized form is part of `check --output json`.
+#[derive(Debug, Serialize)]
 pub(crate) struct Report {
+    #[serde(skip)]
     sink: fn(&str),
-    warnings: usize,
+    /// The last [`Self::heading`].
+    #[serde(skip)]
+    section: Option<String>,
     /// The number of failed checks and configuration errors.
     pub(crate) failures: usize,
-    /// Whether [`Self::heading`] has been called.
-    has_sections: bool,
+    warnings: usize,
+    entries: Vec<Entry>,
+}
+
+#[derive(Debug, Serialize)]
+struct Entry {
+    section: Option<String>,
+    level: Level,
+    message: String,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Level {
+    Info,
+    Ok,
+    Warning,
+    Failure,
 }
 
 // === impl Report ===
@@ -20,49 +42,57 @@ pub(crate) struct Report {
 impl Report {
     /// Creates an empty report. The text passed to `sink` already includes its line breaks.
     pub(crate) fn new(sink: fn(&str)) -> Self {
-        Self { sink, warnings: 0, failures: 0, has_sections: false }
+        Self { sink, section: None, failures: 0, warnings: 0, entries: Vec::new() }
     }
 
-    /// Writes text that does not count as a result.
-    pub(crate) fn write(&self, text: impl fmt::Display) {
-        (self.sink)(&text.to_string());
+    /// Reports information that does not count as a result.
+    pub(crate) fn info(&mut self, text: impl fmt::Display) {
+        self.add(Level::Info, "", text);
     }
 
     /// Begins a section.
     pub(crate) fn heading(&mut self, text: fmt::Arguments<'_>) {
-        self.has_sections = true;
-        self.write(format_args!("\n{text}\n"));
+        self.section = Some(text.to_string());
+        (self.sink)(&format!("\n{text}\n"));
     }
 
     /// Reports a check that passed.
-    pub(crate) fn ok(&self, text: impl fmt::Display) {
-        self.write(format_args!("  ok   {text}\n"));
+    pub(crate) fn ok(&mut self, text: impl fmt::Display) {
+        self.add(Level::Ok, "  ok   ", text);
     }
 
     /// Reports something that works but should be changed.
     pub(crate) fn warn(&mut self, text: impl fmt::Display) {
-        self.warnings += 1;
-        self.write(format_args!("  warn {text}\n"));
+        self.add(Level::Warning, "  warn ", text);
     }
 
     /// Reports a check that failed.
     pub(crate) fn fail(&mut self, text: impl fmt::Display) {
-        self.failures += 1;
-        self.write(format_args!("  FAIL {text}\n"));
+        self.add(Level::Failure, "  FAIL ", text);
     }
 
     /// Reports an error or a warning about the configuration.
     pub(crate) fn problem(&mut self, problem: &Problem) {
-        let count = if problem.is_error { &mut self.failures } else { &mut self.warnings };
-        *count += 1;
-        self.write(format_args!("{problem}\n"));
+        self.add(if problem.is_error { Level::Failure } else { Level::Warning }, "", problem);
     }
 
     /// Writes the summary line, if the report has any sections.
     pub(crate) fn finish(&self) {
-        if self.has_sections {
-            self.write(format_args!("\n{}\n", self.summary()));
+        if self.section.is_some() {
+            (self.sink)(&format!("\n{}\n", self.summary()));
         }
+    }
+
+    /// Records an entry, and writes it to the sink after `label`.
+    fn add(&mut self, level: Level, label: &str, text: impl fmt::Display) {
+        match level {
+            Level::Failure => self.failures += 1,
+            Level::Warning => self.warnings += 1,
+            Level::Info | Level::Ok => {}
+        }
+        let message = text.to_string();
+        (self.sink)(&format!("{label}{message}\n"));
+        self.entries.push(Entry { section: self.section.clone(), level, message });
     }
 
     fn summary(&self) -> String {
@@ -81,7 +111,7 @@ mod tests {
 
     #[test]
     fn the_summary_counts_failures_and_warnings() {
-        let report = Report::new(|_| {});
+        let mut report = Report::new(|_| {});
         report.ok("a");
         assert_eq!(report.summary(), "All checks passed.");
         let mut report = Report::new(|_| {});

@@ -7,7 +7,7 @@ use super::report::Report;
 use crate::config::change::{differences, rejected_changes};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
-use crate::control_plane::daemon;
+use crate::control_plane::daemon::{self, AdminError};
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::text::one_line;
 
@@ -45,16 +45,27 @@ pub(crate) async fn compare(
 /// from Vault, which only the daemon can detect because it records the versions that it has seen.
 /// Each problem starts with its *subject*, as in `socket: …`. Problems whose subject is in
 /// `ignored_subjects` are skipped.
+///
+/// Reports nothing if no daemon listens, or if it uses a different configuration file.
 pub(crate) async fn check_status(
     report: &mut Report,
     sources: &Sources,
     settings: &Settings,
     ignored_subjects: &[&str],
 ) {
-    if daemon::running_config(settings, sources.file.as_deref()).await.is_some()
-        && let Some(url) = daemon::admin_url(settings)
-        && let Ok(mut status) = daemon::fetch::<DaemonStatus>(&url, "/statusz", TIMEOUT).await
-    {
+    let Some(url) = daemon::admin_url(settings) else { return };
+    let mut status: DaemonStatus = match daemon::fetch(&url, "/statusz", TIMEOUT).await {
+        Ok(status) => status,
+        Err(AdminError::Request(error)) if error.is_connect() && !error.is_timeout() => return,
+        Err(error) => {
+            report.heading(format_args!("running daemon"));
+            return report.fail(format_args!(
+                "not tested, because {url}/statusz cannot be read: {error}. Check the daemon's \
+                 log, and that no other program uses this address"
+            ));
+        }
+    };
+    if daemon::uses_file(status.file.as_deref(), sources.file.as_deref()) {
         report.heading(format_args!("running daemon (pid {})", status.pid));
         let is_ignored = |problem: &str| {
             ignored_subjects.iter().any(|subject| problem.starts_with(&format!("{subject}: ")))
@@ -113,13 +124,13 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
         );
     }
     let lines: String = changes.iter().map(|line| format!("\n  {}", one_line(line))).collect();
-    report.write(format_args!("A reload of {daemon} would change{suffix}{lines}\n"));
+    report.info(format_args!("A reload of {daemon} would change{suffix}{lines}"));
 
     if let Some(reason) = running.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
-        report.write(format_args!("The last reload was rejected: {}\n", one_line(reason)));
+        report.info(format_args!("The last reload was rejected: {}", one_line(reason)));
     }
     if !problems.is_empty() {
-        report.write("The daemon would reject the reload:\n");
+        report.info("The daemon would reject the reload:");
         problems.iter().for_each(|problem| report.fail(problem.one_line()));
     }
 }

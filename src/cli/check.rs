@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{EXIT_NEEDS_ATTENTION, block_on, config_sources, print, usage_error};
+use super::output::{Conclusion, Format, print_json};
+use super::{block_on, config_sources, print, usage_error};
 use crate::check::{self, Report, running};
 use crate::config::diagnostics::{Location, Problem};
 use crate::config::load::{self, FileFormat, LoadedConfig};
@@ -65,6 +66,9 @@ pub struct Check {
         value_parser = humantime::parse_duration
     )]
     timeout: Duration,
+    /// Output format.
+    #[arg(long, short, value_name = "FORMAT", default_value = "text")]
+    output: Format,
 }
 
 /// The permission bit that allows members of a socket's group to connect to it.
@@ -72,13 +76,19 @@ const GROUP_WRITE: u32 = 0o020;
 
 /// Runs the checks and prints the results.
 pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
-    let mut report = Report::new(|text| print(text));
-    let result = block_on(check.run(&mut report))?;
-    report.finish();
-    result.map(|()| match report.failures {
-        0 => ExitCode::SUCCESS,
-        _ => ExitCode::from(EXIT_NEEDS_ATTENTION),
-    })
+    let mut report = match check.output {
+        Format::Text => Report::new(|text| print(text)),
+        Format::Json => Report::new(|_| {}),
+    };
+    block_on(check.run(&mut report))??;
+
+    let conclusion =
+        if report.failures == 0 { Conclusion::Passed } else { Conclusion::NeedsAttention };
+    match check.output {
+        Format::Text => report.finish(),
+        Format::Json => print_json("check", conclusion, &report)?,
+    }
+    Ok(conclusion.exit_code())
 }
 
 /// Returns a warning for each setting that comes from this command's environment.
@@ -147,12 +157,12 @@ impl Check {
         }
 
         loaded.warnings.iter().for_each(|warning| report.problem(warning));
-        print(format_args!("{}\n", format_summary(sources.file.as_deref(), &loaded)));
+        report.info(format_summary(sources.file.as_deref(), &loaded));
 
         let socket = &loaded.settings.socket;
         if let Some(group) = socket.group.as_ref().filter(|_| socket.mode & GROUP_WRITE != 0) {
-            print(format_args!(
-                "Members of group {group} can use the socket, so they can decrypt every Secret.\n"
+            report.info(format_args!(
+                "Members of group {group} can use the socket, so they can decrypt every Secret."
             ));
         }
 

@@ -1,6 +1,7 @@
 //! Flags shared by the commands that operate on the control plane: `enable`, `disable`, `reencrypt`
 //! and `scan`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(super) struct LocationArgs {
     file: Option<PathBuf>,
     /// Path to an admin kubeconfig that uses a client certificate [default: the admin kubeconfig
     /// created by kubeadm, k3s or RKE2].
-    #[arg(long, value_name = "FILE", env = "KUBECONFIG")]
-    kubeconfig: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "KUBECONFIG", value_hint = clap::ValueHint::AnyPath)]
+    kubeconfig: Option<OsString>, // clap rejects an empty `PathBuf`, but kubectl treats it as unset
     /// Path to the daemon's configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml].
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     pub(super) config: Option<PathBuf>,
@@ -98,6 +99,14 @@ pub(super) struct LimitArgs {
     etcd_quota: Option<u64>,
 }
 
+/// Validates one name in the value of `--resource`.
+pub(super) fn parse_resource(name: &str) -> Result<String, &'static str> {
+    if name.is_empty() || name.contains(char::is_whitespace) {
+        return Err("separate the names with one comma and no spaces, as in secrets,configmaps");
+    }
+    Ok(name.to_owned())
+}
+
 impl LocationArgs {
     /// Converts the flags into a [`Location`]. An invalid `--endpoints` is a usage error.
     pub(super) fn location(&self) -> Result<Location, ExitCode> {
@@ -106,7 +115,7 @@ impl LocationArgs {
         let client = files.map(|(cert_file, key_file)| ClientIdentity { cert_file, key_file });
         Ok(Location {
             file: self.file.clone(),
-            kubeconfig: self.kubeconfig.clone(),
+            kubeconfig: self.kubeconfig.as_ref().filter(|path| !path.is_empty()).map(PathBuf::from),
             etcd: EtcdOptions {
                 endpoints,
                 ca_file: self.cacert.clone(),

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::control_plane::{LimitArgs, LocationArgs};
+use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
 use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_line,
     results, usage_error,
@@ -32,10 +32,10 @@ use crate::reencrypt::{self, Options, Outcome};
          decrypted; 3 skipped, because encryption is not enabled or cannot be checked on this\n\
          node; 64 invalid command line or configuration.")]
 pub(super) struct Reencrypt {
-    /// Re-encrypt only these resources, such as configmaps or deployments.apps. If the
-    /// EncryptionConfiguration covers a resource only through a wildcard, naming it here also
-    /// encrypts its unencrypted objects.
-    #[arg(long, value_name = "RESOURCE", value_delimiter = ',')]
+    /// Re-encrypt only these resources, such as configmaps or deployments.apps. Separate them with
+    /// commas, or repeat the option. If the EncryptionConfiguration covers a resource only through
+    /// a wildcard, naming it here also encrypts its unencrypted objects.
+    #[arg(long, value_name = "RESOURCE", value_delimiter = ',', value_parser = parse_resource)]
     resource: Vec<String>,
     /// Also re-encrypt objects whose key version is newer than the one that the daemon encrypts
     /// with. Without this option, that happens only if Vault has lost the newer version.
@@ -60,7 +60,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
         limits: args.limits.limits(),
     };
 
-    let outcome = block_on(reencrypt::run(&options, results::progress_reporter()))?;
+    let outcome = block_on(reencrypt::run(&options, &results::progress_reporter()))?;
     let report_error = |error| {
         fail(&error);
         results::error_exit_code(&error)

@@ -1,11 +1,13 @@
 //! Output and exit codes shared by `reencrypt`, `enable`, `disable` and `scan`.
 
 use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use indicatif::HumanCount;
+use indicatif::{HumanCount, ProgressDrawTarget};
 
+use super::output::Conclusion;
 use super::{EXIT_NEEDS_ATTENTION, print, print_line};
 use crate::config::settings::Settings;
 use crate::control_plane::dek_verification::Verdict;
@@ -25,18 +27,17 @@ const UNTESTED_ADVICE: &str =
 
 /// Returns a progress reporter that prefixes each message with the elapsed time in seconds.
 pub(super) fn progress_reporter() -> Progress {
-    Progress::new(|elapsed: Duration, message| {
+    // A program that reads standard output, such as `tee`, would write into the status line.
+    // indicatif itself checks that standard error is a terminal.
+    let target = if io::stdout().is_terminal() {
+        ProgressDrawTarget::stderr()
+    } else {
+        ProgressDrawTarget::hidden()
+    };
+    let sink = |elapsed: Duration, message: &str| {
         print_line(format_args!("{:>4} s  {message}", elapsed.as_secs()))
-    })
-}
-
-/// Maps the result of verifying that Vault can decrypt the data encryption keys to an exit code.
-pub(super) fn verdict_exit_code(verdict: Verdict) -> ExitCode {
-    match verdict {
-        Verdict::Decryptable => ExitCode::SUCCESS,
-        Verdict::NotTested => ExitCode::FAILURE,
-        Verdict::Undecryptable => ExitCode::from(EXIT_NEEDS_ATTENTION),
-    }
+    };
+    Progress::new(sink, target)
 }
 
 pub(super) fn error_exit_code(error: &engine::Error) -> ExitCode {
@@ -130,7 +131,7 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
              again.",
         );
     }
-    verdict_exit_code(verification.verdict())
+    Conclusion::from(verification.verdict()).exit_code()
 }
 
 /// Prints what a successful re-encryption did not cover, and what the operator should do next.

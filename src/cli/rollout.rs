@@ -4,6 +4,7 @@
 //! plane node. They also report *drift*: ways in which the control plane no longer matches the
 //! encryption that was enabled.
 
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanCount;
 
-use super::control_plane::{LimitArgs, LocationArgs};
+use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
 use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_error,
     print_line, results, usage_error,
@@ -87,10 +88,11 @@ struct SharedArgs {
     /// contacting any server. The output may contain static encryption keys.
     #[arg(long, conflicts_with = "apply")]
     print: bool,
-    /// Resource to encrypt or decrypt. Other resources that the same EncryptionConfiguration entry
-    /// lists by name are included.
+    /// Resources to encrypt or decrypt. Separate them with commas, or repeat the option. Other
+    /// resources that the same EncryptionConfiguration entries list by name are included.
     #[arg(long, value_name = "RESOURCE", default_value = "secrets")]
-    resource: String,
+    #[arg(value_delimiter = ',', value_parser = parse_resource)]
+    resource: Vec<String>,
     /// Remove other KMS providers once no object needs them, so that you can stop their plugins.
     #[arg(long)]
     remove_old_plugins: bool,
@@ -141,9 +143,9 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
             && sources.file.as_deref() == Some(Path::new(DAEMON_CONFIG)),
     };
 
+    let progress = results::progress_reporter();
     block_on(async {
-        let rollout = Rollout::try_new(&options, results::progress_reporter())
-            .map_err(|error| fail(&error))?;
+        let rollout = Rollout::try_new(&options, &progress).map_err(|error| fail(&error))?;
         if options.manages_units && options.request.direction == Direction::Enable {
             // Failed checks do not block a control plane node that already encrypts, because the
             // operator may need to repair that node while one Vault address is down.
@@ -185,7 +187,7 @@ async fn check_daemon_access(sources: &Sources) -> Result<bool, ExitCode> {
     let loaded =
         load::load_for_user(User::find(DAEMON_USER).as_ref(), sources).map_err(usage_error)?;
     let mut report = Report::new(|text| print(text));
-    report.write("Checking the daemon's access to Vault.\n");
+    report.info("Checking the daemon's access to Vault.");
     loaded.warnings.iter().for_each(|warning| report.problem(warning));
     check::check_vault(&mut report, &loaded.settings, CHECK_TIMEOUT).await;
     check::running::check_status(
@@ -336,6 +338,9 @@ fn print_next_configuration(
         next.directories[0].display(),
         next.directories[1].display()
     ));
+    if let Some(error) = next.inspection_error {
+        print_error(format_args!("Warning: these flags assume the default path. {error}"));
+    }
     let Some(text) = next.text else {
         print_error("The EncryptionConfiguration needs no further changes.");
         if request.direction == Direction::Enable {
@@ -347,7 +352,8 @@ fn print_next_configuration(
         return Ok(ExitCode::SUCCESS);
     };
 
-    print(text);
+    // A restored original keeps its encoding, which may be UTF-16.
+    let _ = io::stdout().write_all(&text);
     if next.removes_provider {
         print_error(
             "This file removes a provider. First rewrite the objects, as described in \
@@ -371,6 +377,11 @@ fn print_next_configuration(
 impl SharedArgs {
     fn request(&self, direction: Direction) -> Request {
         let removals = Removals { old_plugins: self.remove_old_plugins, identity: false };
-        Request { direction, resource: self.resource.clone(), provider_name: None, removals }
+        Request {
+            direction,
+            resources: self.resource.iter().collect(),
+            provider_name: None,
+            removals,
+        }
     }
 }

@@ -7,11 +7,9 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::LocationArgs;
-use super::results::verdict_exit_code;
-use super::{
-    EXIT_NEEDS_ATTENTION, block_on, config_sources, fail, format_table, print, print_error,
-    usage_error,
-};
+use super::output::{Conclusion, Format, print_json};
+use super::results::progress_reporter;
+use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
 use crate::config::load;
 use crate::config::settings::socket_path;
 use crate::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
@@ -20,6 +18,8 @@ use crate::control_plane::paths::DAEMON_SOCKET;
 use crate::scan::keys::ConfiguredKeys;
 use crate::scan::requirement::Target;
 use crate::scan::{self, Bypass, Comparison, Options, Report};
+
+mod json;
 
 const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clusters \
     (--etcd-servers-overrides). Keep the keys that a backup needs for as long as you might \
@@ -41,6 +41,7 @@ const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clu
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy scan\n  \
+    vault-kms-proxy scan --verify --output json\n  \
     vault-kms-proxy scan --object /registry/secrets/default/db --verify\n  \
     vault-kms-proxy scan --require-none-on identity\n  \
     vault-kms-proxy scan --verify --snapshot /backup/etcd.db\n  \
@@ -77,6 +78,9 @@ pub(super) struct Scan {
     /// unencrypted objects of any other resource that is partly encrypted.
     #[arg(long, value_name = "OLD")]
     require_none_on: Vec<Target>,
+    /// Output format.
+    #[arg(long, short, value_name = "FORMAT", default_value = "text")]
+    output: Format,
     #[command(flatten)]
     location: LocationArgs,
 }
@@ -96,36 +100,45 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
         snapshot: args.snapshot.as_deref(),
         object: args.object.as_deref(),
         verify: args.verify,
+        fetch_creation_times: args.output == Format::Json,
         on_undecryptable: if args.list_undecryptable {
             OnUndecryptable::Continue
         } else {
             OnUndecryptable::SkipVersion
         },
         require_none_on: &args.require_none_on,
+        progress: &progress_reporter(),
     };
 
     let report = block_on(scan::run(&options))?.map_err(|error| fail(&error))?;
-    // The report may quote command-line arguments, so replace any control characters.
-    print(args.format_report(&report).replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
-    Ok(exit_code(&report))
+    let conclusion = conclude(&report);
+    match args.output {
+        Format::Text => {
+            // The report may quote command-line arguments, so replace any control characters.
+            let text = args.format_report(&report);
+            print(text.replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
+        }
+        Format::Json => print_json("scan", conclusion, json::fields(&options, &report))?,
+    }
+    Ok(conclusion.exit_code())
 }
 
-fn exit_code(report: &Report) -> ExitCode {
+fn conclude(report: &Report) -> Conclusion {
     let has_mismatch = report.comparison.as_ref().is_some_and(|comparison| {
         comparison.secrets_bypass.is_some()
             || !comparison.drift.is_empty()
             || comparison.stale.as_ref().is_some_and(|(_, stale)| stale.objects > 0)
     });
     if has_mismatch || report.requirements.iter().any(|requirement| !requirement.is_met) {
-        return ExitCode::from(EXIT_NEEDS_ATTENTION);
+        return Conclusion::NeedsAttention;
     }
     let has_skipped_checks =
         report.comparison.as_ref().is_some_and(|comparison| !comparison.skipped_checks.is_empty());
     let verdict = report.verification.as_ref().map(|result| result.verdict());
     if has_skipped_checks && verdict != Some(Verdict::Undecryptable) {
-        return ExitCode::FAILURE;
+        return Conclusion::NotTested;
     }
-    verdict.map_or(ExitCode::SUCCESS, verdict_exit_code)
+    verdict.map_or(Conclusion::Passed, Conclusion::from)
 }
 
 // === impl Scan ===

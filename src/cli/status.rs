@@ -8,9 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::{
-    EXIT_NEEDS_ATTENTION, block_on, config_sources, fail, format_table, print, print_error,
-};
+use super::output::{Conclusion, Format, print_json};
+use super::{block_on, config_sources, fail, format_table, print, print_error};
 use crate::clock::node_time;
 use crate::config::load;
 use crate::control_plane::daemon::{self, AdminError};
@@ -50,8 +49,8 @@ const UNREACHABLE_ADVICE: &str = "See `systemctl status vault-kms-proxy` and `jo
 #[command(after_help = "Examples:\n  \
     vault-kms-proxy status\n  \
     systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
+    vault-kms-proxy status --output json\n  \
     watch vault-kms-proxy status\n\n\
-    The same information is available as JSON at /statusz on the daemon's admin address.\n\
     Exit codes: 0 all keys work (possibly with warnings); 1 the daemon is unreachable;\n\
     2 something needs attention, or a reload is in progress; 64 invalid command line.")]
 pub struct Status {
@@ -66,6 +65,9 @@ pub struct Status {
     /// Wait for a reload in progress to finish, and up to 3 more seconds for problems to clear.
     #[arg(long)]
     wait: bool,
+    /// Output format.
+    #[arg(long, short, value_name = "FORMAT", default_value = "text")]
+    output: Format,
 }
 
 /// Queries the daemon and prints its status.
@@ -85,12 +87,13 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
         )));
     }
 
-    print(format_status(&status));
-    Ok(if status.problems.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(EXIT_NEEDS_ATTENTION)
-    })
+    let conclusion =
+        if status.problems.is_empty() { Conclusion::Passed } else { Conclusion::NeedsAttention };
+    match args.output {
+        Format::Text => print(format_status(&status)),
+        Format::Json => print_json("status", conclusion, &status)?,
+    }
+    Ok(conclusion.exit_code())
 }
 
 /// Fetches the daemon's status. If `wait` is set, polls until any reload has finished, and then for
@@ -169,7 +172,7 @@ fn write_problems_and_warnings(out: &mut String, status: &DaemonStatus) {
     }
 }
 
-/// Writes the process details, the KMS v2 Status, and the result of the last reload.
+/// Writes the process details, the KMS v2 Status, the last reload and the last scan.
 fn write_overview(out: &mut String, status: &DaemonStatus) {
     let DaemonStatus { version, host, pid, .. } = status;
     let uptime = human_duration(Duration::from_secs(status.uptime_seconds));
@@ -197,6 +200,11 @@ fn write_overview(out: &mut String, status: &DaemonStatus) {
         let age = human_duration(Duration::from_secs(age_seconds));
         let _ = writeln!(out, "Last reload: {result}, {age} ago");
     }
+
+    let _ = match status.last_scan_seconds.map(Duration::from_secs) {
+        Some(age) => writeln!(out, "Last scan of etcd: completed {} ago", human_duration(age)),
+        None => writeln!(out, "Last scan of etcd: none"),
+    };
 }
 
 fn write_keks(out: &mut String, keks: &[KekStatus]) {
@@ -205,10 +213,10 @@ fn write_keks(out: &mut String, keks: &[KekStatus]) {
     out.push('\n');
     out.push_str(&truncate_lines(&format_table(header, &[], &rows)));
 
-    for KekStatus { name, archived, outage, .. } in keks {
-        let outage_note = outage.as_ref().map(|text| format!("outage protection: {text}"));
-        let notes = outage_note.iter().chain(archived);
-        out.extend(notes.map(|note| format_list_item(&format!("{name}: {note}"))));
+    for KekStatus { name, outage, .. } in keks {
+        if let Some(text) = outage {
+            out.push_str(&format_list_item(&format!("{name}: outage protection: {text}")));
+        }
     }
 }
 
@@ -293,7 +301,7 @@ fn format_list_item(text: &str) -> String {
 }
 
 /// Truncates lines to [`MAX_WIDTH`]. This shortens the errors in the last column of a table.
-/// `/statusz` has their full text.
+/// `--output json` has their full text.
 fn truncate_lines(table: &str) -> String {
     let truncate = |line: &str| match line.chars().nth(MAX_WIDTH) {
         None => format!("{line}\n"),
@@ -373,6 +381,7 @@ KMS v2 Status is ok, but this needs attention:
 
 vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 1day 1h, generation 2
 KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
+Last scan of etcd: none
 
 KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
 kube  v1       93d  kube:v1:f48ffedbca3a1862  12s ago       v2 exists, encrypts in 35s

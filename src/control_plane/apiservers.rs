@@ -31,6 +31,10 @@ pub(crate) struct ApiServers {
     pub(crate) responding: Vec<ApiServer>,
     /// The kube-apiservers that belong to the cluster but did not respond.
     pub(crate) absent: Vec<AbsentMember>,
+    /// The address and error of each failed query. `None` unless one of them reached a server, for
+    /// example one with an invalid certificate. The errors are not part of [`Self::absent`], because
+    /// an address cannot always be matched to a member.
+    pub(crate) query_errors: Option<String>,
 }
 
 /// What one kube-apiserver reports about itself.
@@ -75,13 +79,14 @@ impl ApiServers {
         let membership = Box::pin(Membership::read(kubernetes)).await?;
         let mut addresses = membership.advertised_addresses();
         addresses.extend(local_address.map(|address| address.to_string()));
-        let mut responding = query_all(kubernetes, addresses.clone()).await?;
+        let mut errors = Vec::new();
+        let mut responding = query_all(kubernetes, addresses.clone(), &mut errors).await?;
         if addresses.is_empty() {
             // With `--endpoint-reconciler-type=none`, the kubeconfig has the only known address.
             responding.push(ApiServer::query(&kubernetes.default).await?);
         }
         let guessed = membership.guessed_addresses(&responders(&responding));
-        responding.extend(query_all(kubernetes, &guessed - &addresses).await?);
+        responding.extend(query_all(kubernetes, &guessed - &addresses, &mut errors).await?);
 
         let absent = membership.absent(&responders(&responding));
         for server in &mut responding {
@@ -90,14 +95,25 @@ impl ApiServers {
             }
         }
         responding.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
-        Ok(Self { responding, absent })
+        let messages: Vec<_> = errors.iter().map(ApiError::to_string).collect();
+        let query_errors =
+            errors.iter().any(ApiError::has_reached_server).then(|| messages.join(". "));
+        Ok(Self { responding, absent, query_errors })
     }
 
     /// Queries only the kube-apiservers whose address is already known, for when [`Self::observe`]
     /// fails. The result says nothing about the other members.
     pub(crate) async fn observe_known(kubernetes: &Kubernetes) -> Self {
         let results = join_all(kubernetes.known_clients().map(ApiServer::query)).await;
-        Self { responding: results.into_iter().flatten().collect(), absent: Vec::new() }
+        Self { responding: results.into_iter().flatten().collect(), ..Self::default() }
+    }
+
+    /// Why a server is not in [`Self::responding`], as the end of a sentence about that server.
+    pub(crate) fn describe_absence(&self) -> String {
+        match &self.query_errors {
+            Some(errors) => format!("cannot be queried ({errors})"),
+            None => "is not responding".to_owned(),
+        }
     }
 
     /// Finds the kube-apiserver on this node by `address`, or by this machine's IP addresses if
@@ -110,15 +126,23 @@ impl ApiServers {
     }
 }
 
-/// Returns the kube-apiservers at `addresses` that respond.
+/// Returns the kube-apiservers at `addresses` that respond, and adds the other results to `errors`.
 async fn query_all(
     kubernetes: &mut Kubernetes,
     addresses: BTreeSet<String>,
+    errors: &mut Vec<ApiError>,
 ) -> Result<Vec<ApiServer>, ApiError> {
     let clients: Vec<_> =
         addresses.iter().map(|address| kubernetes.client(address)).collect::<Result<_, _>>()?;
     let results = join_all(clients.iter().map(ApiServer::query)).await;
-    Ok(results.into_iter().flatten().collect())
+    let mut responding = Vec::new();
+    for (client, result) in clients.iter().zip(results) {
+        match result {
+            Ok(server) => responding.push(server),
+            Err(error) => errors.push(error.context(&client.address)),
+        }
+    }
+    Ok(responding)
 }
 
 /// The addresses and Lease hashes with which [`Membership`] matches `servers` to nodes.

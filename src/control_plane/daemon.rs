@@ -167,11 +167,15 @@ pub(crate) async fn running_config(
 ) -> Option<RunningConfig> {
     let running: RunningConfig =
         fetch(&admin_url(settings)?, "/configz", CONFIGZ_TIMEOUT).await.ok()?;
-    let uses_file = match (&running.file, file) {
+    uses_file(running.file.as_deref(), file).then_some(running)
+}
+
+/// Whether a daemon that reports `used` as its configuration file was started with `file`.
+pub(crate) fn uses_file(used: Option<&str>, file: Option<&Path>) -> bool {
+    match (used, file) {
         (Some(used), Some(file)) => is_same_file(Path::new(used), file),
         (used, file) => used.is_none() && file.is_none(),
-    };
-    uses_file.then_some(running)
+    }
 }
 
 /// Fetches the key IDs of the Transit key versions that the daemon reports as lost, for example

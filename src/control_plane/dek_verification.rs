@@ -9,6 +9,7 @@ use indicatif::HumanCount;
 
 use super::daemon::{DecryptOutcome, Plugin};
 use super::inventory::{Category, Inventory, Kek, MAX_EXAMPLES};
+use super::progress::Progress;
 use crate::etcd::value::Body;
 
 /// The maximum number of concurrent requests to the daemon.
@@ -46,20 +47,20 @@ pub(crate) enum Verdict {
 
 /// The result for one version of a key encryption key (KEK).
 #[derive(Debug, Default)]
-struct KeyVersionResult {
+pub(crate) struct KeyVersionResult {
     /// The name of the KEK. Empty if the ciphertexts do not record the name.
-    kek: String,
-    version: Option<u32>,
+    pub(crate) kek: String,
+    pub(crate) version: Option<u32>,
     /// The number of objects of each resource.
     objects: BTreeMap<String, u64>,
     /// The number of DEKs that were tested.
     tested: usize,
     /// The error for a DEK that cannot be decrypted.
-    undecryptable: Option<String>,
+    pub(crate) undecryptable: Option<String>,
     /// The error for a DEK that could not be tested.
-    inconclusive: Option<String>,
+    pub(crate) inconclusive: Option<String>,
     /// The etcd keys of the objects whose DEK cannot be decrypted, by provider and error.
-    undecryptable_objects: BTreeMap<(String, String), BTreeSet<String>>,
+    pub(crate) undecryptable_objects: BTreeMap<(String, String), BTreeSet<String>>,
     /// The etcd keys of a few objects in an unknown format. Another plugin may be able to read them.
     unknown_examples: Vec<String>,
 }
@@ -76,6 +77,7 @@ pub(crate) async fn verify(
     inventory: &Inventory,
     plugin: &Plugin,
     on_undecryptable: OnUndecryptable,
+    progress: &Progress,
 ) -> Verification {
     let mut versions = BTreeMap::<_, Vec<_>>::new();
     for (category, count) in inventory.sorted() {
@@ -103,7 +105,7 @@ pub(crate) async fn verify(
                 }
             }
         }
-        result.test(deks, plugin, on_undecryptable).await;
+        result.test(deks, plugin, on_undecryptable, progress).await;
         results.push(result);
     }
     Verification(results)
@@ -146,6 +148,11 @@ pub(crate) fn static_key_objects(inventory: &Inventory) -> Vec<String> {
 // === impl Verification ===
 
 impl Verification {
+    /// The result for each KEK version, sorted by name and version.
+    pub(crate) fn key_versions(&self) -> &[KeyVersionResult] {
+        &self.0
+    }
+
     /// The worst outcome of any KEK version.
     pub(crate) fn verdict(&self) -> Verdict {
         if self.0.iter().any(|version| version.undecryptable.is_some()) {
@@ -256,13 +263,17 @@ impl KeyVersionResult {
         deks: Vec<Dek<'_>>,
         plugin: &Plugin,
         on_undecryptable: OnUndecryptable,
+        progress: &Progress,
     ) {
+        let activity = progress.begin(format_args!("Verifying DEKs of {}", self.key_label()));
+        activity.set_total(deks.len() as u64);
         let mut outcomes = stream::iter(deks)
             .map(async |dek| (plugin.decrypt(dek.body.clone()).await, dek))
             .buffer_unordered(CONCURRENCY);
         let mut inconclusive = 0;
         while let Some((outcome, dek)) = outcomes.next().await {
             self.tested += 1;
+            activity.advance(1);
             match outcome {
                 DecryptOutcome::Decrypted => {}
                 DecryptOutcome::Undecryptable(reason) => {

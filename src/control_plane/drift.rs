@@ -13,22 +13,24 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use indicatif::HumanCount;
-use serde_json::Value;
 
 use super::apiservers::{ApiServer, ApiServers};
+use super::command_line::CommandLine;
 use super::discovery::UnknownResource;
 use super::inventory::{Category, Inventory, Kek};
 use super::kubernetes::objects::ConfigMap;
 use super::kubernetes::{ApiError, Kubernetes};
-use super::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, items};
+use super::manifest::ENCRYPTION_CONFIG_FLAG;
 use super::node::{ConfigFile, Node, is_daemon};
 use super::readability::{self, Unreadable};
 use super::resource::Groups;
 use super::{MIN_MINOR_VERSION, paths};
 use crate::clock::UnixSeconds;
+use crate::encryption_config::resource_list::ResourceList;
 use crate::encryption_config::{
     EncryptionConfig, Entry, Provider, SECRETS, hash, header, temporary_identity,
 };
+use crate::kubernetes_yaml;
 use crate::telemetry::scan_report::{DriftKind, ReportedDrift, ScanReport};
 
 const ENABLE_COMMAND: &str = "`vault-kms-proxy enable --apply`";
@@ -86,13 +88,14 @@ pub(crate) enum Drift {
     /// node has on disk.
     FilesDiffer(Vec<String>),
     /// The daemon's KMS v2 provider is listed for this resource but is not first, so it only
-    /// decrypts.
-    HalfEnabled(String),
+    /// decrypts. `requested` is the `--resource` that finishes the rollout.
+    HalfEnabled { resource: String, requested: ResourceList },
     /// The EncryptionConfiguration still has the `identity` provider that `enable` added
     /// temporarily in order to read unencrypted objects.
     UnfinishedRepair,
-    /// `disable` began to change the entry of this resource, but did not finish.
-    UnfinishedDisable(String),
+    /// `disable` began to change the entries of the `requested` resources, but those of the
+    /// `unfinished` ones still list a provider that encrypts.
+    UnfinishedDisable { requested: ResourceList, unfinished: ResourceList },
     /// Some objects are unencrypted, but the EncryptionConfiguration has no `identity` provider to
     /// read them.
     UnencryptedObjects { resource: String, count: u64 },
@@ -113,7 +116,7 @@ pub(crate) fn detect(facts: Facts<'_>) -> Vec<Drift> {
 
     let mut drift = Vec::new();
     let has_lost_flags =
-        node.manifest.as_ref().is_some_and(|pod| !Manifest::has_encryption_config_flag(pod));
+        node.manifest.is_some() && node.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_none();
     if needs_flags && has_lost_flags {
         drift.push(Drift::ManifestLostFlags);
     }
@@ -173,11 +176,15 @@ fn unfinished_changes(file: &ConfigFile, socket: &Path) -> Vec<Drift> {
     if temporary_identity::remove(&file.text).is_some() {
         return vec![Drift::UnfinishedRepair];
     }
-    if let Some(resource) = header::disabled_resource(&file.text)
-        && let Some(entry) = file.config.entry(&resource)
-        && entry.providers.iter().any(|provider| is_daemon(provider, socket))
-    {
-        return vec![Drift::UnfinishedDisable(resource)];
+    if let Some(requested) = header::disabled_resources(&file.text) {
+        let lists_daemon =
+            |entry: &Entry| entry.providers.iter().any(|provider| is_daemon(provider, socket));
+        if requested.iter().filter_map(|name| file.config.entry(name)).any(lists_daemon) {
+            let was_encrypted = |entry: &Entry| !entry.providers.iter().all(Provider::is_identity);
+            let unfinished =
+                requested.filtered(|name| file.config.entry(name).is_some_and(was_encrypted));
+            return vec![Drift::UnfinishedDisable { requested, unfinished }];
+        }
     }
 
     let is_daemon_v2 = |provider: &Provider| provider.is_kms_v2() && is_daemon(provider, socket);
@@ -186,18 +193,23 @@ fn unfinished_changes(file: &ConfigFile, socket: &Path) -> Vec<Drift> {
     };
     // Nodes recognize each other's files only if they pass the same `--resource`, so prefer the
     // one with which the rollout began.
-    let preferred = header::enabled_resource(&file.text).unwrap_or_else(|| SECRETS.to_owned());
-    let resource = |entry: &Entry| {
-        entry.resources.iter().find(|name| **name == preferred).or(entry.resources.first()).cloned()
+    let preferred =
+        header::enabled_resources(&file.text).unwrap_or_else(|| ResourceList::parse(SECRETS));
+    let to_drift = |entry: &Entry| {
+        let listed = preferred.filtered(|name| entry.named_resources().any(|other| other == name));
+        if let Some(resource) = listed.representative() {
+            return Some(Drift::HalfEnabled {
+                resource: resource.to_owned(),
+                requested: preferred.clone(),
+            });
+        }
+        let resource = entry.resources.first()?;
+        Some(Drift::HalfEnabled {
+            resource: resource.clone(),
+            requested: ResourceList::parse(resource),
+        })
     };
-    let entries = file.config.entries.iter().filter(is_half_enabled);
-    entries.filter_map(resource).map(Drift::HalfEnabled).collect()
-}
-
-/// The option that selects `resource` in a quoted command, with a leading space. It is empty for
-/// the default resource.
-pub(crate) fn resource_option(resource: &str) -> String {
-    if resource == SECRETS { String::new() } else { format!(" --resource {resource}") }
+    file.config.entries.iter().filter(is_half_enabled).filter_map(to_drift).collect()
 }
 
 // === impl ClusterFacts ===
@@ -212,11 +224,14 @@ impl ClusterFacts {
         let mut facts = Self::default();
         match observe_servers(kubernetes, node).await {
             Ok(servers) => {
+                let absence = servers.describe_absence();
                 facts.servers = servers.responding;
                 let unresponsive = servers.absent.iter().filter(|absent| absent.may_be_running);
-                facts.untested.extend(unresponsive.map(|absent| {
-                    format!("kube-apiserver on {}, which is not responding", absent.name)
-                }));
+                facts.untested.extend(
+                    unresponsive.map(|absent| {
+                        format!("kube-apiserver on {}, which {absence}", absent.name)
+                    }),
+                );
             }
             Err(error) => facts.untested.push(format!("the state of the kube-apiservers: {error}")),
         }
@@ -269,15 +284,11 @@ async fn kubeadm_has_flags(kubernetes: &Kubernetes) -> Result<Option<bool>, ApiE
 }
 
 /// Whether the ClusterConfiguration in kubeadm's ConfigMap passes [`ENCRYPTION_CONFIG_FLAG`].
-/// `extraArgs` is a list in v1beta4, and a map in earlier versions.
 fn passes_encryption_config_flag(config_map: &ConfigMap) -> Option<bool> {
     let text = config_map.data.get("ClusterConfiguration")?;
-    let config: Value = serde_saphyr::from_str(text).ok()?;
-    let flags = &config["apiServer"]["extraArgs"];
-    Some(
-        flags.get(ENCRYPTION_CONFIG_FLAG).is_some()
-            || items(flags).any(|flag| flag["name"] == ENCRYPTION_CONFIG_FLAG),
-    )
+    let config = kubernetes_yaml::parse(text.as_bytes()).ok()?;
+    let flags = CommandLine::from_extra_args(&config["apiServer"]["extraArgs"]);
+    Some(flags.flag(ENCRYPTION_CONFIG_FLAG).is_some())
 }
 
 // === impl DriftCheck ===
@@ -315,10 +326,10 @@ impl Drift {
     /// in a form that a kube-apiserver cannot read.
     pub(crate) fn prevents_reencryption(&self) -> bool {
         match self {
-            Self::ManifestLostFlags | Self::ServersWithoutFlags(_) | Self::UnfinishedDisable(_) => {
-                true
-            }
-            Self::HalfEnabled(resource) => resource == SECRETS,
+            Self::ManifestLostFlags
+            | Self::ServersWithoutFlags(_)
+            | Self::UnfinishedDisable { .. } => true,
+            Self::HalfEnabled { resource, .. } => resource == SECRETS,
             _ => false,
         }
     }
@@ -330,8 +341,8 @@ impl Drift {
             Self::ManifestLostFlags | Self::ServersWithoutFlags(_) => DriftKind::ManifestLostFlags,
             Self::KubeadmLostFlags => DriftKind::KubeadmLostFlags,
             Self::FilesDiffer(_) => DriftKind::FilesDiffer,
-            Self::HalfEnabled(_) | Self::UnfinishedRepair => DriftKind::HalfEnabled,
-            Self::UnfinishedDisable(_) => DriftKind::HalfDisabled,
+            Self::HalfEnabled { .. } | Self::UnfinishedRepair => DriftKind::HalfEnabled,
+            Self::UnfinishedDisable { .. } => DriftKind::HalfDisabled,
             Self::UnencryptedObjects { .. } | Self::MissingProvider { .. } => {
                 DriftKind::UnreadableObjects
             }
@@ -372,8 +383,8 @@ impl fmt::Display for Drift {
                  or explains how to merge the files. {MANAGED_FILE_HINT}",
                 nodes.join(", ")
             ),
-            Self::HalfEnabled(resource) => {
-                let resource_flag = resource_option(resource);
+            Self::HalfEnabled { resource, requested } => {
+                let resource_flag = requested.to_option();
                 write!(
                     f,
                     "Encryption of {resource} is only half enabled: the daemon's KMS v2 provider \
@@ -382,14 +393,16 @@ impl fmt::Display for Drift {
                      node at the same time. {MANAGED_FILE_HINT}"
                 )
             }
-            Self::UnfinishedDisable(resource) => write!(
+            Self::UnfinishedDisable { requested, unfinished } => write!(
                 f,
-                "`disable` has not finished, so new {resource} may be stored unencrypted. To \
-                 decrypt them all, run `vault-kms-proxy disable{0} --apply` on every control \
+                "`disable` has not finished, so new {} may be stored unencrypted. To \
+                 decrypt them all, run `vault-kms-proxy disable{} --apply` on every control \
                  plane node at the same time. To keep encryption instead, copy this node's \
                  EncryptionConfiguration to the other nodes, and then run `vault-kms-proxy \
-                 enable{0} --apply` on all of them.",
-                resource_option(resource)
+                 enable{} --apply` on all of them.",
+                Vec::from_iter(unfinished.iter()).join(", "),
+                requested.to_option(),
+                unfinished.to_option()
             ),
             Self::UnfinishedRepair => write!(
                 f,

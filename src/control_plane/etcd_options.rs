@@ -40,12 +40,12 @@ impl EtcdOptions {
 
     /// The prefix of this Kubernetes cluster's keys.
     pub(crate) fn prefix(&self, node: &Node) -> KeyPrefix {
-        let from_flag = || node.apiserver_flag("etcd-prefix").map(|flag| KeyPrefix::new(&flag));
+        let from_flag = || node.apiserver_flags().etcd_prefix().map(KeyPrefix::new);
         self.prefix.clone().or_else(from_flag).unwrap_or_default()
     }
 
     fn settings(&self, node: &Node) -> Result<EtcdSettings, Error> {
-        let servers = node.apiserver_flag("etcd-servers");
+        let servers = node.apiserver_flags().etcd_servers();
         let endpoints = if self.endpoints.is_empty() {
             default_endpoints(servers.as_deref(), node)?
         } else {

@@ -237,7 +237,7 @@ pub(crate) mod tests {
     /// [`yaml_from_shorthand`].
     pub(crate) fn file(entries: &str) -> ConfigFile {
         ConfigFile {
-            text: yaml_from_shorthand(entries),
+            text: yaml_from_shorthand(entries).into(),
             config: config_from_shorthand(entries),
             recently_modified: false,
         }

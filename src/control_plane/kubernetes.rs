@@ -7,19 +7,22 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use reqwest::{Method, StatusCode, Url, header};
+use bytes::Bytes;
+use http::{Method, Request, StatusCode, header};
+use reqwest::Url;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::objects::{List, Status, Version, Versioned};
+use self::transport::Transport;
 use super::Error;
 use super::discovery::{Api, Discovery};
 use super::kubeconfig::Kubeconfig;
-use crate::error_chain::root_cause;
 use crate::etcd::Revision;
 
 pub(crate) mod objects;
+mod transport;
 
 /// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's
 /// manifest.
@@ -53,8 +56,6 @@ const ANNOTATION_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before a request is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The timeout for metrics, health checks and small reads. It is short so that a frozen
 /// kube-apiserver does not hold up the command for long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +66,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 /// The clients for the kube-apiservers of one Kubernetes cluster.
 #[derive(Debug)]
 pub(crate) struct Kubernetes {
-    config: Kubeconfig,
     /// The kube-apiserver or load balancer in the kubeconfig.
     pub(crate) default: Client,
     /// The clients that reach individual kube-apiservers directly. The client for this node's
@@ -78,7 +78,7 @@ pub(crate) struct Kubernetes {
 pub(crate) struct Client {
     /// The host and port.
     pub(crate) address: String,
-    http: reqwest::Client,
+    transport: Transport,
     /// The base URL, without a trailing slash.
     url: String,
 }
@@ -89,6 +89,7 @@ pub(crate) struct Client {
 pub(crate) struct ApiError {
     /// The HTTP status. `None` if there was no usable response.
     pub(crate) status: Option<StatusCode>,
+    is_tls_error: bool,
     message: String,
 }
 
@@ -102,8 +103,9 @@ impl Kubernetes {
         local_address: Option<SocketAddr>,
     ) -> Result<Self, Error> {
         let config = Kubeconfig::read(kubeconfig)?;
-        let default = Client::try_new(&config, &config.server)?;
-        let mut kubernetes = Self { config, default, direct: Vec::new() };
+        let server = config.server.clone();
+        let default = Client::new(Transport::new(config), &server);
+        let mut kubernetes = Self { default, direct: Vec::new() };
         if let Some(address) = local_address {
             kubernetes.client(&address.to_string())?;
         }
@@ -121,7 +123,7 @@ impl Kubernetes {
         }
         let url = Url::parse(&format!("https://{address}"))
             .map_err(|error| ApiError::no_response(format!("{address}: {error}")))?;
-        let client = Client::try_new(&self.config, &url)?;
+        let client = Client::new(self.default.transport.clone(), &url);
         self.direct.push(client.clone());
         Ok(client)
     }
@@ -196,22 +198,12 @@ impl Kubernetes {
 // === impl Client ===
 
 impl Client {
-    /// Creates a client for the kube-apiserver at `url`, with the CA and the credentials from the
-    /// kubeconfig.
-    fn try_new(config: &Kubeconfig, url: &Url) -> Result<Self, ApiError> {
+    /// Creates a client for the kube-apiserver at `url`.
+    fn new(transport: Transport, url: &Url) -> Self {
         let port = url.port_or_known_default().unwrap_or(443);
         let address = format!("{}:{port}", url.host_str().unwrap_or_default());
-        let mut builder = reqwest::Client::builder()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .no_proxy() // HTTPS_PROXY is not meant for the control plane
-            .redirect(reqwest::redirect::Policy::none())
-            .retry(reqwest::retry::never())
-            .identity(config.identity.clone());
-        if let Some(ca_certificates) = &config.ca_certificates {
-            builder = builder.tls_certs_only(ca_certificates.clone());
-        }
         let url = url.as_str().trim_end_matches('/').to_owned();
-        Ok(Self { address, http: builder.build()?, url })
+        Self { address, transport, url }
     }
 
     /// Asks kube-apiserver to re-encrypt the object at `path`, unless it has been modified since
@@ -262,17 +254,20 @@ impl Client {
 
     /// Fetches the metrics in the Prometheus text format.
     pub(crate) async fn metrics(&self) -> Result<String, ApiError> {
-        Ok(self.get_text("/metrics").await?.error_for_status()?.text().await?)
+        let (status, text) = self.get_text("/metrics").await?;
+        if status.is_success() { Ok(text) } else { Err(parse_error(status, text.as_bytes())) }
     }
 
     /// Whether kube-apiserver is ready, and the list of its readiness checks.
     pub(crate) async fn readyz(&self) -> Result<(bool, String), ApiError> {
-        let response = self.get_text("/readyz?verbose").await?;
-        Ok((response.status().is_success(), response.text().await?))
+        let (status, text) = self.get_text("/readyz?verbose").await?;
+        Ok((status.is_success(), text))
     }
 
-    async fn get_text(&self, path: &str) -> reqwest::Result<reqwest::Response> {
-        self.http.get(format!("{}{path}", self.url)).timeout(CHECK_TIMEOUT).send().await
+    async fn get_text(&self, path: &str) -> Result<(StatusCode, String), ApiError> {
+        let request = self.send_once(&Method::GET, path, "*/*", None);
+        let (status, body) = with_timeout(CHECK_TIMEOUT, request).await?;
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
     /// The etcd revision that kube-apiserver reports when it lists the objects of `api`. If it
@@ -345,25 +340,38 @@ impl Client {
         accept: &str,
         body: Option<&Value>,
     ) -> Result<T, ApiError> {
-        let url = format!("{}{path}", self.url);
-        let content_type =
-            if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
         let exchange = async {
             loop {
-                let mut request =
-                    self.http.request(method.clone(), &url).header(header::ACCEPT, accept);
-                if let Some(body) = body {
-                    request =
-                        request.header(header::CONTENT_TYPE, content_type).body(body.to_string());
-                }
-                let response = request.send().await?;
-                if response.status() != StatusCode::TOO_MANY_REQUESTS {
-                    return parse_response(response.status(), &response.bytes().await?);
+                let (status, response) = self.send_once(&method, path, accept, body).await?;
+                if status != StatusCode::TOO_MANY_REQUESTS {
+                    return parse_response(status, &response);
                 }
                 sleep(RETRY_DELAY).await;
             }
         };
         with_timeout(REQUEST_TIMEOUT, exchange).await
+    }
+
+    async fn send_once(
+        &self,
+        method: &Method,
+        path: &str,
+        accept: &str,
+        body: Option<&Value>,
+    ) -> Result<(StatusCode, Bytes), ApiError> {
+        let invalid = || ApiError::no_response(format!("{path} is not a valid URL path"));
+        // `Url` escapes the characters that `Request` would reject.
+        let url = Url::parse(&format!("{}{path}", self.url)).map_err(|_| invalid())?;
+        let mut builder =
+            Request::builder().method(method).uri(url.as_str()).header(header::ACCEPT, accept);
+        if body.is_some() {
+            let content_type =
+                if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
+            builder = builder.header(header::CONTENT_TYPE, content_type);
+        }
+        let text = body.map(Value::to_string).unwrap_or_default();
+        let request = builder.body(text).map_err(|_| invalid())?;
+        Box::pin(self.transport.send(request)).await
     }
 }
 
@@ -384,12 +392,12 @@ fn parse_response<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Resul
             "the response is not the expected JSON; is there a proxy in front of kube-apiserver?";
         return serde_json::from_slice(body).map_err(|_| ApiError::no_response(problem.to_owned()));
     }
+    Err(parse_error(status, body))
+}
+
+fn parse_error(status: StatusCode, body: &[u8]) -> ApiError {
     let Status { message } = serde_json::from_slice(body).unwrap_or_default();
-    let advice = match status {
-        StatusCode::UNAUTHORIZED => "; has the certificate in the kubeconfig expired?",
-        _ => "",
-    };
-    Err(ApiError { status: Some(status), message: format!("{status}: {message}{advice}") })
+    ApiError::from_status(status, &message)
 }
 
 // === impl ApiError ===
@@ -411,20 +419,23 @@ impl ApiError {
     }
 
     pub(super) fn no_response(message: String) -> Self {
-        Self { status: None, message }
+        Self { status: None, is_tls_error: false, message }
     }
-}
 
-impl From<reqwest::Error> for ApiError {
-    /// Uses the root cause as the message, because reqwest's own message omits it.
-    fn from(error: reqwest::Error) -> Self {
-        Self::no_response(root_cause(&error).to_string())
+    fn from_status(status: StatusCode, message: &str) -> Self {
+        Self { status: Some(status), is_tls_error: false, message: format!("{status}: {message}") }
+    }
+
+    /// Whether the error shows that a server is running at the address.
+    pub(super) fn has_reached_server(&self) -> bool {
+        self.status.is_some() || self.is_tls_error
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control_plane::kubeconfig::tests::{KUBECONFIG, read};
 
     #[test]
     fn an_unexpected_response_is_not_an_empty_list() {
@@ -436,13 +447,12 @@ mod tests {
 
     #[tokio::test]
     async fn retries_when_kube_apiserver_is_busy() -> lab::Result {
-        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         // `FakeVault` is a scriptable HTTP server, so it can also stand in for kube-apiserver.
         let fake = lab::FakeVault::start().await?;
         let busy = lab::FakeResponse::json(429, json!({ "message": "please try again later" }));
         fake.script("/api", [busy, lab::FakeResponse::json(200, json!({ "items": [1] }))]);
         let client =
-            Client { address: String::new(), http: reqwest::Client::new(), url: fake.address() };
+            Client::new(Transport::new(read(KUBECONFIG).unwrap()), &fake.address().parse()?);
         assert_eq!(client.list::<Value>("/api").await.unwrap(), [json!(1)]);
         assert_eq!(fake.requests(), 2);
         Ok(())

@@ -7,10 +7,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::command_line::CommandLine;
 use super::kubeconfig::Kubeconfig;
-use super::manifest::Manifest;
+use super::manifest::{Manifest, ManifestError};
 use super::process::Process;
-use super::{Error, Location, k3s, paths, read_optional};
+use super::{Error, Location, k3s, paths, read_optional_bytes};
 use crate::clock::{UnixSeconds, node_time};
 use crate::encryption_config::{EncryptionConfig, Provider};
 use crate::file::is_same_file;
@@ -37,7 +38,8 @@ pub(crate) struct Node {
 /// file may contain static keys, such as those of an `aescbc` provider.
 #[derive(Clone, Default)]
 pub(crate) struct ConfigFile {
-    pub(crate) text: String,
+    /// The exact bytes, which kube-apiserver hashes. They may be UTF-16.
+    pub(crate) text: Vec<u8>,
     pub(crate) config: EncryptionConfig,
     /// Whether the file changed so recently that the kube-apiservers may not have loaded it yet.
     pub(crate) recently_modified: bool,
@@ -45,7 +47,26 @@ pub(crate) struct ConfigFile {
 
 /// Whether `provider` is a KMS provider that points to the daemon's `socket`.
 pub(crate) fn is_daemon(provider: &Provider, socket: &Path) -> bool {
-    provider.socket().is_some_and(|path| is_same_file(Path::new(path), socket))
+    provider.socket().is_some_and(|path| is_same_file(Path::new(&*path), socket))
+}
+
+/// kube-apiserver's flags. They come from the manifest, unless variables or a wrapper may
+/// have changed them and the process is running.
+fn command_line(manifest: Option<&Manifest>, process: Option<&Process>) -> CommandLine {
+    let is_exact = |manifest: &Manifest| {
+        manifest.command_line().runs_apiserver_directly()
+            && manifest.check_flags_are_known().is_ok()
+    };
+    match (manifest, process) {
+        (Some(manifest), _) if process.is_none() || is_exact(manifest) => {
+            manifest.split_command_line()
+        }
+        _ => process.map(|process| process.command_line.clone()).unwrap_or_default(),
+    }
+}
+
+fn invalid_manifest(source: ManifestError) -> Error {
+    Error::InvalidManifest { path: paths::MANIFEST.into(), source }
 }
 
 // === impl Node ===
@@ -54,16 +75,35 @@ impl Node {
     /// Finds kube-apiserver and its EncryptionConfiguration. In order of precedence, the file's
     /// path comes from `file_override`, kube-apiserver's flags, or the default.
     pub(crate) fn inspect(file_override: Option<&Path>, socket: &Path) -> Result<Self, Error> {
-        let manifest = Manifest::read(paths::MANIFEST)?;
+        let node = Self::with_manifest(Manifest::read(paths::MANIFEST)?, file_override, socket)?;
+        if let (Some(manifest), None) = (&node.manifest, &node.process) {
+            manifest.check_flags_are_known().map_err(invalid_manifest)?;
+        }
+        Ok(node)
+    }
+
+    /// Like [`Self::inspect`], but uses whichever flags can be read, so the result may be wrong.
+    /// This suits only the rescue, which checks the file and the etcd prefix against kube-apiserver.
+    pub(crate) fn best_effort(file_override: Option<&Path>, socket: &Path) -> Self {
+        let manifest = Manifest::read(paths::MANIFEST).ok().flatten();
+        Self::with_manifest(manifest, file_override, socket)
+            .unwrap_or_else(|_| Self::without_inspection(file_override, socket))
+    }
+
+    fn with_manifest(
+        manifest: Option<Manifest>,
+        file_override: Option<&Path>,
+        socket: &Path,
+    ) -> Result<Self, Error> {
         let processes = Process::find_apiservers(socket);
         let only_process = processes.first().filter(|_| processes.len() == 1);
 
         let configured_file = match (file_override, &manifest) {
             (Some(path), _) => Some(path.to_owned()),
-            (None, Some(manifest)) => manifest.file().map_err(|source| Error::InvalidManifest {
-                path: paths::MANIFEST.into(),
-                source,
-            })?,
+            (None, Some(manifest)) => {
+                let flags = command_line(Some(manifest), only_process);
+                manifest.file_for(&flags).map_err(invalid_manifest)?
+            }
             (None, None) if processes.is_empty() => k3s::encryption_config()?,
             (None, None) => only_process.and_then(Process::file_on_host),
         };
@@ -90,16 +130,17 @@ impl Node {
     /// The IP address and port of this node's kube-apiserver. `None` if its flags do not specify an
     /// address.
     pub(crate) fn apiserver_address(&self) -> Option<SocketAddr> {
-        let in_manifest = self.manifest.as_ref().and_then(|pod| pod.split_command_line().address());
-        in_manifest.or_else(|| self.process.as_ref()?.command_line.address())
+        self.apiserver_flags().address().or_else(|| self.process.as_ref()?.command_line.address())
+    }
+
+    /// kube-apiserver's flags. Empty if there is neither a manifest nor a process.
+    pub(crate) fn apiserver_flags(&self) -> CommandLine {
+        command_line(self.manifest.as_ref(), self.process.as_ref())
     }
 
     /// The value of a kube-apiserver flag.
     pub(crate) fn apiserver_flag(&self, name: &str) -> Option<String> {
-        match &self.manifest {
-            Some(manifest) => manifest.split_command_line().flag(name).map(str::to_owned),
-            None => self.process.as_ref()?.command_line.flag(name).map(str::to_owned),
-        }
+        self.apiserver_flags().flag(name).map(str::to_owned)
     }
 
     /// The file that a kube-apiserver flag points to, as a path that this command can open.
@@ -132,7 +173,7 @@ impl Node {
 impl ConfigFile {
     /// Reads and parses the file at `path`. Returns `None` if it does not exist.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, Error> {
-        let Some(text) = read_optional(path)? else { return Ok(None) };
+        let Some(text) = read_optional_bytes(path)? else { return Ok(None) };
         let config = EncryptionConfig::parse(&text)
             .map_err(|source| Error::InvalidFile { path: path.to_owned(), source })?;
         let modified = UnixSeconds(fs::metadata(path).map_err(Error::at(path))?.mtime());

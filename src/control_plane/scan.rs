@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::inventory::Inventory;
+use super::progress::Progress;
 use crate::etcd::{Etcd, EtcdError, Header, Page, Range, Revision};
 
 /// The number of objects to request in the first page.
@@ -59,9 +60,11 @@ impl Source for Etcd {
 pub(crate) async fn scan(
     source: &mut impl Source,
     empty_inventory: &Inventory,
+    progress: &Progress,
 ) -> Result<(Inventory, Revision), EtcdError> {
     let prefix = &empty_inventory.etcd_prefix;
-    let (inventory, revision) = scan_prefix(source, prefix.as_str(), empty_inventory).await?;
+    let (inventory, revision) =
+        scan_prefix(source, prefix.as_str(), empty_inventory, progress).await?;
     if !inventory.has_kubernetes_objects() {
         return Err(EtcdError::NoObjects(prefix.clone()));
     }
@@ -73,9 +76,10 @@ pub(crate) async fn scan_prefix(
     source: &mut impl Source,
     prefix: &str,
     base: &Inventory,
+    progress: &Progress,
 ) -> Result<(Inventory, Revision), EtcdError> {
     for _ in 0..MAX_ATTEMPTS {
-        match scan_revision(source, prefix, base.clone()).await {
+        match scan_revision(source, prefix, base.clone(), progress).await {
             Err(EtcdError::Compacted) => {}
             result => return result,
         }
@@ -88,7 +92,9 @@ async fn scan_revision(
     source: &mut impl Source,
     prefix: &str,
     mut inventory: Inventory,
+    progress: &Progress,
 ) -> Result<(Inventory, Revision), EtcdError> {
+    let activity = progress.begin("Scanning etcd");
     let start = Instant::now();
     let revision = source.header().await?.revision;
     // The first page reports the total number of objects.
@@ -96,7 +102,9 @@ async fn scan_revision(
     let mut found = 0;
     let mut pages = Pages::new(prefix);
     while let Some(page) = pages.next(source, Some(revision)).await? {
-        reported.get_or_insert(page.count);
+        let total = *reported.get_or_insert(page.count);
+        activity.advance(page.entries.len() as u64);
+        activity.set_total(total);
         found += page.entries.len() as u64;
         page.entries.iter().for_each(|entry| inventory.add(&entry.key, &entry.value));
         drop(page); // do not hold unencrypted Secrets in memory while sleeping

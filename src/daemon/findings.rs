@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::notify;
 use super::shared::{Diagnostics, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
@@ -11,7 +12,7 @@ use crate::file;
 use crate::keyring::recent_calls;
 use crate::server::middleware::activity;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
-use crate::telemetry::scan_report::ScanReport;
+use crate::telemetry::scan_report::{self, ScanReport};
 
 /// How often the findings are checked for changes. This is cheap, because collecting them sends no
 /// requests to Vault.
@@ -29,12 +30,12 @@ const CONFIGURATION_SUBJECT: &str = "configuration";
 pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedState>) {
     let mut log = ProblemLog::default();
     loop {
+        let state_dir = shared.state_dir.clone();
+        if let Ok(report) = file::run_blocking(move || ScanReport::try_read(&state_dir)).await {
+            shared.apply_scan_report(report.as_ref());
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
         shared.diagnostics.lock().state_dir = state_file.finding();
-        let state_dir = shared.state_dir.clone();
-        if let Ok(report) = file::run_blocking(move || ScanReport::read(&state_dir)).await {
-            shared.apply_scan_report(&report);
-        }
 
         let mut findings = shared.findings();
         // Reload results and failed calls are logged where they occur, so do not log them again.
@@ -52,9 +53,19 @@ impl SharedState {
     /// scan of etcd found every object encrypted with the current key, passes the time of that scan
     /// to each KEK. Any object that only Vault could decrypt before the scan has since been
     /// re-encrypted or deleted, so the KEK stops reporting it.
-    fn apply_scan_report(&self, report: &ScanReport) {
-        self.diagnostics.lock().encryption = report.finding(node_time());
-        let clean_scan = report.last_scan.filter(|scan| scan.all_on_current_key);
+    fn apply_scan_report(&self, report: Option<&ScanReport>) {
+        self.diagnostics.lock().encryption = match report {
+            Some(report) => report.finding(node_time()),
+            None if notify::is_systemd_service() => {
+                scan_report::missing_report_finding(self.started.elapsed())
+            }
+            // A daemon in a container has no timer.
+            None => None,
+        };
+        let last_scan = report.and_then(|report| report.last_scan);
+        self.diagnostics.lock().last_scan = last_scan.map(|scan| scan.time);
+
+        let clean_scan = last_scan.filter(|scan| scan.all_on_current_key);
         if let Some((scan, generation)) = clean_scan.zip(self.generation()) {
             for kek in &generation.keyring.keks {
                 kek.record_clean_scan(scan.time);

@@ -211,11 +211,16 @@ impl Generation {
     /// blocked if the Transit key of a new or changed KEK was replaced, or is missing a version
     /// that this control plane node has used. Any other failure is only logged as a warning, so
     /// that one unavailable cluster cannot block every reload.
+    ///
+    /// A decrypt-only KEK that `running` has already lost is not tested, because the reload is not
+    /// the cause of that loss.
     pub(super) async fn check_readiness(
         &self,
         running: &Self,
-        deadline: Deadline,
+        timeout: Duration,
     ) -> Vec<ReadinessError> {
+        let already_lost = self.already_lost_keks(running).await;
+        let deadline = Deadline::after(timeout);
         let cluster_checks = self
             .clusters()
             .filter(|cluster| !running.contains_cluster(cluster))
@@ -227,7 +232,8 @@ impl Generation {
             let previous = running.keyring.kek(name);
             let is_reused =
                 kek.zip(previous).is_some_and(|(kek, previous)| Arc::ptr_eq(kek, previous));
-            !is_reused || (name == primary.name() && name != old_primary.name())
+            let becomes_primary = name == primary.name() && name != old_primary.name();
+            becomes_primary || (!is_reused && !already_lost.contains(&name))
         };
         let kek_checks = self.keyring.wait_until_ready(needs_check, deadline);
         let (cluster_results, kek_results) =
@@ -263,6 +269,25 @@ impl Generation {
             }
         }
         errors
+    }
+
+    /// Returns the decrypt-only KEKs whose Transit key `running` has already lost.
+    async fn already_lost_keks(&self, running: &Self) -> Vec<&KekName> {
+        let checks = self.keyring.keks[1..].iter().map(|kek| async move {
+            let previous = running.keyring.kek(kek.name())?;
+            let (old, _) = &running.clusters[&previous.settings.cluster];
+            let (new, _) = &self.clusters[&kek.settings.cluster];
+            let is_same_path = kek.settings == previous.settings
+                && new.settings.addresses == old.settings.addresses;
+            let is_lost = if is_same_path && Arc::ptr_eq(old, new) {
+                // The reload does not change how the key is reached, so Vault need not respond.
+                previous.is_replaced()
+            } else {
+                previous.is_already_lost(kek, is_same_path).await
+            };
+            is_lost.then(|| kek.name())
+        });
+        future::join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Returns an error for each KEK of `running` that would lose the last copy of a local key if

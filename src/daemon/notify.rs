@@ -29,7 +29,7 @@ pub(super) fn notify(states: &[NotifyState<'_>]) {
 /// Periodically sends the status line and a watchdog ping. If the async runtime hangs, the pings
 /// stop and systemd restarts the daemon.
 pub(super) async fn report_status(shared: Arc<SharedState>) {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+    if !is_systemd_service() {
         return;
     }
     let watchdog = sd_notify::watchdog_enabled();
@@ -53,4 +53,9 @@ fn status_line(shared: &SharedState) -> String {
     let summary =
         if descriptions.is_empty() { "Vault: ok".to_owned() } else { descriptions.join("; ") };
     one_line(&shorten(summary, MAX_STATUS_CHARS)).into_owned()
+}
+
+/// Whether systemd started this process as a service, and expects notifications from it.
+pub(super) fn is_systemd_service() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
 }

@@ -22,7 +22,7 @@ use super::notify::notify;
 use super::shared::{LastReload, SharedState};
 use super::state::StateFile;
 use super::watch::FileWatch;
-use crate::clock::{Deadline, node_time};
+use crate::clock::node_time;
 use crate::config::change;
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, LoadedConfig, Sources};
@@ -177,8 +177,7 @@ impl Reloader {
         )
         .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
         if let Some(running) = &running {
-            let deadline = Deadline::after(settings.reload.timeout);
-            let errors = next.check_readiness(running, deadline).await;
+            let errors = next.check_readiness(running, settings.reload.timeout).await;
             reject_if_any(errors.iter().map(|error| readiness_problem(&new, error)).collect())?;
             let losses = next.check_local_keys(running, settings).await;
             reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
@@ -244,8 +243,7 @@ fn cluster_problem(new: &LoadedConfig, cluster: &ClusterName, error: impl ToStri
     } else {
         "addr".to_owned()
     };
-    let advice = "correct this cluster's settings or repair the cluster; for details, run \
-                  `check --online`";
+    let advice = "correct this cluster's settings or repair the cluster";
     setting_problem(new, &setting, error, advice)
 }
 
@@ -267,8 +265,8 @@ fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
              docs/incidents/lost-key.md describes"
         }
         _ => {
-            "the first key must be able to encrypt before it takes over; run `check --online` to \
-             find the cause, or keep the current key first in the list"
+            "the first key must be able to encrypt before it takes over; correct the cause, or \
+             keep the current key first in the list"
         }
     };
     let index = new.settings.keyring.keks.iter().position(|candidate| candidate.name == *kek);

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::generation::Generation;
+use crate::clock::UnixSeconds;
 use crate::config::load::{Flags, Sources};
 use crate::config::redacted::RedactedConfig;
 use crate::keyring::Keyring;
@@ -54,6 +55,8 @@ pub(super) struct Diagnostics {
     /// The problem that the hourly `reencrypt` run reported, if any. For example, its scan of etcd
     /// failed, or the control plane's encryption settings have drifted since `enable` was run.
     pub(super) encryption: Option<Finding>,
+    /// When the last scan of etcd completed on this node.
+    pub(super) last_scan: Option<UnixSeconds>,
 }
 
 /// The result of a reload, for `/configz` and `/statusz`.
@@ -88,6 +91,7 @@ impl SharedState {
                 missing_keks: Vec::new(),
                 state_dir: None,
                 encryption: None,
+                last_scan: None,
             }),
             first_build_attempted: CancellationToken::new(),
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::shared::SharedState;
+use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
 use crate::keyring::kek::Kek;
@@ -50,7 +51,8 @@ pub struct RunningConfig {
     pub key_id: Option<String>,
 }
 
-/// The `/statusz` response.
+/// The `/statusz` response. `status --output json` prints it, so the fields that
+/// `docs/reference/json-output.md` lists must not change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DaemonStatus {
@@ -77,6 +79,8 @@ pub struct DaemonStatus {
     pub is_reloading: bool,
     /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
+    /// The time since the last scan of etcd completed on this node. `None` if none is recorded.
+    pub last_scan_seconds: Option<u64>,
     /// The KEKs, in order. The first one is the primary KEK, which is used for encryption.
     pub keks: Vec<KekStatus>,
     pub clusters: Vec<ClusterStatus>,
@@ -100,9 +104,6 @@ pub struct KekStatus {
     pub last_success_seconds: Option<u64>,
     /// What is wrong with this KEK, if anything.
     pub problem: Option<String>,
-    /// A notice about archived or trimmed versions that no Decrypt call from kube-apiserver has
-    /// needed.
-    pub archived: Option<String>,
     /// The state of outage protection, which uses derived *local keys* to keep working while Vault
     /// is unavailable. `None` if outage protection is disabled or has a problem.
     pub outage: Option<String>,
@@ -113,6 +114,9 @@ pub struct KekStatus {
     /// A newer version that is waiting to become active after a rotation. `None` if the newest
     /// version is already active.
     pub next_version: Option<NextVersion>,
+    /// When Vault created each version, by key ID.
+    #[serde(default)]
+    pub creation_times: BTreeMap<String, UnixSeconds>,
 }
 
 /// A key version that is not used for encryption yet.
@@ -202,6 +206,7 @@ impl SharedState {
         let is_reloading = self.diagnostics.lock().is_reloading;
         let RunningConfig { version, file, pid, generation, last_reload, key_id, .. } =
             self.running_config();
+        let last_scan = self.diagnostics.lock().last_scan;
         let findings = self.findings();
 
         let running = self.generation();
@@ -231,6 +236,7 @@ impl SharedState {
             generation,
             is_reloading,
             last_reload,
+            last_scan_seconds: last_scan.map(|time| node_time().since(time).as_secs()),
             keks,
             clusters,
         }
@@ -253,12 +259,12 @@ fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),
         last_success_seconds: kek.time_since_last_success().map(|elapsed| elapsed.as_secs()),
         problem: problem.map(|finding| finding.text.clone()),
-        archived: kek.archived_notice(),
         outage: protection.map(|finding| finding.text.clone()),
         can_replace_state_key: kek.can_replace_state_key(),
         next_version: kek
             .next_version()
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),
+        creation_times: kek.creation_times(),
     }
 }
 

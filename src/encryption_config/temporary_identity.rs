@@ -18,8 +18,8 @@ const ORIGINAL_PREFIX: &str = "# The file that it restores afterwards, in Base64
 
 /// Appends `identity` to every entry that lacks it. Returns `None` if there is no such entry or the
 /// file is invalid.
-pub(crate) fn add(original: &str) -> Option<String> {
-    let mut config = EncryptionConfig::parse(original).ok()?;
+pub(crate) fn add(original: impl AsRef<[u8]>) -> Option<String> {
+    let mut config = EncryptionConfig::parse(&original).ok()?;
     if config.entries.iter().all(|entry| entry.has_identity()) {
         return None;
     }
@@ -34,9 +34,10 @@ pub(crate) fn add(original: &str) -> Option<String> {
 }
 
 /// Reverses [`add`]. Returns `None` if `text` was not produced by [`add`] or has been edited since.
-pub(crate) fn remove(text: &str) -> Option<String> {
+pub(crate) fn remove(text: impl AsRef<[u8]>) -> Option<Vec<u8>> {
+    let text = str::from_utf8(text.as_ref()).ok()?;
     let (_, encoded) = text.rsplit_once(ORIGINAL_PREFIX)?;
-    let original = String::from_utf8(STANDARD.decode(encoded.trim_end()).ok()?).ok()?;
+    let original = STANDARD.decode(encoded.trim_end()).ok()?;
     (add(&original)? == text).then_some(original)
 }
 
@@ -53,8 +54,8 @@ mod tests {
         let temporary = add(&original).unwrap();
         let expected = config_from_shorthand("secrets: V2, PLAIN | configmaps: PLAIN, AES");
         assert_eq!(EncryptionConfig::parse(&temporary), Ok(expected));
-        assert_eq!(remove(&temporary), Some(original));
-        assert_eq!(remove(&temporary.replace("configmaps", "pods")), None);
-        assert_eq!(add(&yaml_from_shorthand("secrets: V2, PLAIN")), None);
+        assert_eq!(remove(&temporary), Some(original.into_bytes()));
+        assert_eq!(remove(temporary.replace("configmaps", "pods")), None);
+        assert_eq!(add(yaml_from_shorthand("secrets: V2, PLAIN")), None);
     }
 }

@@ -1,5 +1,6 @@
 //! The etcd client, which fails over between the members of a cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -8,6 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
+use rustls::ClientConfig;
 use tonic::body::Body;
 use tonic::{Request, Status};
 
@@ -23,7 +25,7 @@ use crate::proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcd::etcdserverpb::{
     MemberListRequest, RangeRequest, RangeResponse, StatusRequest,
 };
-use crate::tls::LoadedTls;
+use crate::tls::{self, LoadedTls};
 
 /// The timeout for one request to one member, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +59,7 @@ pub struct Etcd {
     members: Vec<Member>,
     /// The index of the member that responded most recently.
     current: usize,
-    tls: LoadedTls,
+    tls: Arc<ClientConfig>,
     prefix: KeyPrefix,
     /// The etcd cluster ID, and the URL of the first member that reported it.
     cluster: Option<(u64, String)>,
@@ -85,9 +87,9 @@ impl Etcd {
     /// Fails if a certificate cannot be used.
     pub fn try_new(settings: &EtcdSettings) -> Result<Self, EtcdError> {
         let tls = if settings.endpoints.iter().any(Endpoint::uses_tls) {
-            LoadedTls::read(&settings.tls)?
+            tls::read_etcd_config(&settings.tls)?
         } else {
-            LoadedTls::read(&Default::default())?
+            Arc::clone(&LoadedTls::read(&Default::default())?.snapshot().config)
         };
         let members =
             settings.endpoints.iter().map(|endpoint| Member::new(endpoint, &tls)).collect();
@@ -306,12 +308,10 @@ fn first_key(key: &[u8]) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key.to_vec() }
 }
 
-fn http_client(endpoint: &Endpoint, tls: &LoadedTls, version: HttpVersion) -> Http {
+fn http_client(endpoint: &Endpoint, tls: &ClientConfig, version: HttpVersion) -> Http {
     let is_http2 = version == HttpVersion::Http2;
     let transport = Connector::new(endpoint, TIMEOUT);
-    let builder = HttpsConnectorBuilder::new()
-        .with_tls_config(tls.snapshot().config.as_ref().clone())
-        .https_or_http();
+    let builder = HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http();
     let connector = if is_http2 {
         builder.enable_http2().wrap_connector(transport)
     } else {
@@ -323,7 +323,7 @@ fn http_client(endpoint: &Endpoint, tls: &LoadedTls, version: HttpVersion) -> Ht
 // === impl Member ===
 
 impl Member {
-    fn new(endpoint: &Endpoint, tls: &LoadedTls) -> Self {
+    fn new(endpoint: &Endpoint, tls: &ClientConfig) -> Self {
         let http = http_client(endpoint, tls, HttpVersion::Http2);
         let origin = endpoint.origin.clone();
         let kv = KvClient::with_origin(http.clone(), origin.clone());

@@ -97,11 +97,15 @@ impl Snapshot {
     }
 
     /// Calls `visit` with the etcd key and the value of every object at the latest revision, and
-    /// returns that revision.
+    /// returns that revision. Before that, calls `announce` with the number of objects.
     ///
     /// # Errors
     /// Fails if a page is corrupt, or if the snapshot contains no objects.
-    pub fn objects(&self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<Revision> {
+    pub fn objects(
+        &self,
+        announce: impl FnOnce(u64),
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> io::Result<Revision> {
         let bucket = self.key_bucket()?;
 
         // The values may not fit in memory, so the first pass only records the latest revision of
@@ -121,6 +125,7 @@ impl Snapshot {
             Ok(())
         })?;
 
+        announce(latest_by_key.len() as u64);
         self.walk(bucket, &mut |revision_key, stored| {
             let KeyValue { key, value, .. } = KeyValue::decode(stored)?;
             if latest_by_key.get(&key).is_some_and(|latest| latest == revision_key) {

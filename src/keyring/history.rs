@@ -180,12 +180,6 @@ impl History {
         self.archived_versions().filter(|version| needed.contains(&version.number)).collect()
     }
 
-    /// Returns the archived and trimmed versions that kube-apiserver has not needed.
-    pub(super) fn unneeded_archived_versions(&self) -> Vec<KeyVersion> {
-        let needed = &self.record.needed;
-        self.archived_versions().filter(|version| !needed.contains(&version.number)).collect()
-    }
-
     /// Records that kube-apiserver needs version `number`, if that version is archived or might be
     /// archived because the metadata is stale.
     ///

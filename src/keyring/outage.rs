@@ -304,6 +304,7 @@ impl LocalKeys {
     pub(super) fn inherit_from(&mut self, previous: &Self) {
         if self.protection.is_some() && self.associated_data == previous.associated_data {
             self.entries.extend(previous.entries.clone());
+            self.is_loss_reported = previous.is_loss_reported;
             if self.state_key() == previous.state_key() {
                 self.saved_fingerprints.clone_from(&previous.saved_fingerprints);
             }

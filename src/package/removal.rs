@@ -10,6 +10,7 @@ use crate::control_plane::inventory::Inventory;
 use crate::control_plane::manifest::Manifest;
 use crate::control_plane::node::{ConfigFile, Node, is_daemon};
 use crate::control_plane::process::Process;
+use crate::control_plane::progress::Progress;
 use crate::control_plane::{self, k3s, paths, scan};
 
 /// The files and directories from which k3s and RKE2 read kube-apiserver flags.
@@ -90,8 +91,9 @@ pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
 
     let mut etcd = EtcdOptions::default().client(&node)?;
     let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
-    let (objects, _) =
-        scan::scan(&mut etcd, &empty_inventory).await.map_err(control_plane::Error::from)?;
+    let (objects, _) = scan::scan(&mut etcd, &empty_inventory, &Progress::silent())
+        .await
+        .map_err(control_plane::Error::from)?;
     if objects.count(|stored| drift::needs_daemon(stored, &file.config, socket)).objects > 0 {
         return Err(refusal(Some(&objects)));
     }

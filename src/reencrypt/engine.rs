@@ -21,7 +21,7 @@ use crate::control_plane::expected::{ExpectationError, Expected};
 use crate::control_plane::inventory::{Inventory, Kek};
 use crate::control_plane::kubernetes::ApiError;
 use crate::control_plane::node::Node;
-use crate::control_plane::progress::Progress;
+use crate::control_plane::progress::{Activity, Progress};
 use crate::control_plane::{self, Clients, scan};
 use crate::encryption_config::hash;
 use crate::etcd::{EtcdError, KeyPrefix};
@@ -70,7 +70,7 @@ pub(crate) struct Engine<'a> {
     pub(crate) node: &'a Node,
     pub(crate) settings: &'a Settings,
     pub(crate) limits: &'a Limits,
-    pub(crate) progress: Progress,
+    pub(crate) progress: &'a Progress,
 }
 
 /// What to re-encrypt, along with what earlier runs have established.
@@ -276,6 +276,10 @@ impl<'a> Run<'a> {
                     "No objects are left to re-encrypt. Waiting for in-flight writes before the \
                      final scan",
                 );
+                let _activity = self.engine.progress.begin(format_args!(
+                    "Waiting up to {} for in-flight writes",
+                    humantime::format_duration(limits.request_timeout)
+                ));
                 tokio::time::sleep_until(time).await;
                 continue;
             }
@@ -291,7 +295,8 @@ impl<'a> Run<'a> {
                 let may_improve = !observation.problems.is_empty()
                     || self.read_local_state().await?.expected != observation.expected;
                 if may_improve && last_progress.elapsed() < limits.wait {
-                    self.report_waiting(&observation.problems);
+                    let activity = self.engine.progress.begin("Waiting before the next scan");
+                    self.report_waiting(&observation.problems, &activity);
                     // Retry slowly, because each scan reads all of etcd.
                     sleep(REPORT_INTERVAL).await;
                     continue;
@@ -369,13 +374,14 @@ impl<'a> Run<'a> {
     async fn wait_for_servers(&mut self) -> Result<Observation, Error> {
         let start = Instant::now();
         let mut has_rescued = false;
+        let activity = self.engine.progress.begin("Waiting for the kube-apiservers");
         loop {
             let servers = self.observe_servers().await?;
             let observation = self.compare(servers).await?;
             if !observation.problems.iter().any(Problem::blocks_reencryption) {
                 return Ok(observation);
             }
-            self.report_waiting(&observation.problems);
+            self.report_waiting(&observation.problems, &activity);
             if !has_rescued {
                 Box::pin(self.rescue()).await?;
                 has_rescued = true;
@@ -412,7 +418,8 @@ impl<'a> Run<'a> {
             if observation.problems.iter().any(Problem::is_catching_up)
                 && start.elapsed() < limits.wait
             {
-                self.report_waiting(&observation.problems);
+                let activity = progress.begin("Waiting before the next scan");
+                self.report_waiting(&observation.problems, &activity);
                 sleep(REPORT_INTERVAL).await;
                 continue;
             }
@@ -425,13 +432,17 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Prints the problems, at most once per [`REPORT_INTERVAL`].
-    fn report_waiting(&mut self, problems: &[Problem]) {
-        if !problems.is_empty()
-            && self.last_message_at.is_none_or(|last| last.elapsed() >= REPORT_INTERVAL)
-        {
+    /// Shows the problems in the status line, or prints them at most once per [`REPORT_INTERVAL`].
+    fn report_waiting(&mut self, problems: &[Problem], activity: &Activity<'_>) {
+        if problems.is_empty() {
+            return;
+        }
+        let message = format!("Waiting: {}", join_problems(problems));
+        if self.engine.progress.has_status_line() {
+            activity.describe(message);
+        } else if self.last_message_at.is_none_or(|last| last.elapsed() >= REPORT_INTERVAL) {
             self.last_message_at = Some(Instant::now());
-            self.engine.progress.report(format_args!("Waiting: {}", join_problems(problems)));
+            self.engine.progress.report(message);
         }
     }
 
@@ -454,11 +465,11 @@ impl<'a> Run<'a> {
         let scanned_scope = if let Some(directories) = directories {
             for directory in directories {
                 let prefix = format!("{}{directory}", etcd.prefix());
-                objects = scan::scan_prefix(etcd, &prefix, &objects).await?.0;
+                objects = scan::scan_prefix(etcd, &prefix, &objects, self.engine.progress).await?.0;
             }
             scope
         } else {
-            objects = scan::scan(etcd, &objects).await?.0;
+            objects = scan::scan(etcd, &objects, self.engine.progress).await?.0;
             Scope::Everything
         };
         Ok((
@@ -504,7 +515,10 @@ impl<'a> Run<'a> {
         let verifiable = objects.filtered(|category| {
             expected.includes(&category.resource) && expected.writes_with_daemon(&category.resource)
         });
-        Ok(dek_verification::verify(&verifiable, &plugin, OnUndecryptable::SkipVersion).await)
+        let progress = self.engine.progress;
+        let verification =
+            dek_verification::verify(&verifiable, &plugin, OnUndecryptable::SkipVersion, progress);
+        Ok(verification.await)
     }
 
     /// Checks that the scanned etcd cluster stores every resource that the run covers, because

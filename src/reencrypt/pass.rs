@@ -27,6 +27,7 @@ use crate::control_plane::discovery::Discovery;
 use crate::control_plane::expected::Expected;
 use crate::control_plane::inventory::{Category, Inventory};
 use crate::control_plane::kubernetes::{ApiError, Client};
+use crate::control_plane::progress::Activity;
 use crate::control_plane::scan::Pages;
 use crate::control_plane::{drift, resource};
 use crate::encryption_config::SECRETS;
@@ -138,27 +139,31 @@ impl Reencrypter<'_> {
     /// Re-encrypts all `stale` objects.
     pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
         let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
-        self.reencrypt_categories(&lost, Mode::Rescue).await?;
+        self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
         if self.pass.borrow().is_etcd_full {
             self.engine.progress.report(LOST_KEY_ADVICE);
         }
 
         let categories = stale.sorted().into_iter().map(|(category, _)| category.clone());
         let readable = categories.filter(|category| !lost.contains(category)).collect();
-        self.reencrypt_categories(&readable, Mode::Routine).await?;
+        self.reencrypt_categories(stale, &readable, Mode::Routine).await?;
         Ok(self.pass.into_inner())
     }
 
     /// Re-encrypts only those `stale` objects whose key is lost or unreachable.
     pub(super) async fn rescue(self, stale: &Inventory) -> Result<Pass, Error> {
         let OldKeys { lost, untested } = self.test_old_keys(stale).await?;
-        self.reencrypt_categories(&lost, Mode::Rescue).await?;
+        self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
 
         if !untested.is_empty() {
             let objects = stale.filtered(|category| untested.contains(category));
             // The key may come back, so the usual precautions apply.
-            self.reencrypt_categories(&self.find_unreachable(&objects).await?, Mode::Routine)
-                .await?;
+            self.reencrypt_categories(
+                stale,
+                &self.find_unreachable(&objects).await?,
+                Mode::Routine,
+            )
+            .await?;
         }
         Ok(self.pass.into_inner())
     }
@@ -200,6 +205,7 @@ impl Reencrypter<'_> {
 
     async fn reencrypt_categories(
         &self,
+        stale: &Inventory,
         categories: &BTreeSet<Category>,
         mode: Mode,
     ) -> Result<(), Error> {
@@ -207,13 +213,25 @@ impl Reencrypter<'_> {
         resources.dedup();
         // Time or space may run out, so begin with Secrets, and end with Events, which expire.
         resources.sort_by_key(|resource| (*resource != SECRETS, *resource == "events"));
+        let totals = stale.by_resource(|category| categories.contains(category));
         for resource in resources {
             self.pass.borrow_mut().resource = ResourceState::default();
+            let verb = if self.expected.writes_unencrypted(resource) {
+                "Decrypting"
+            } else {
+                "Re-encrypting"
+            };
+            let activity = self.engine.progress.begin(format_args!("{verb} {resource}"));
+            activity.set_total(totals.get(resource).copied().unwrap_or_default());
             match mode {
-                Mode::Routine => self.reencrypt_resource(resource, categories, .., mode).await?,
+                Mode::Routine => {
+                    self.reencrypt_resource(resource, categories, .., mode, &activity).await?
+                }
                 Mode::Rescue => {
-                    self.reencrypt_resource(resource, categories, ..LARGE_OBJECT, mode).await?;
-                    self.reencrypt_resource(resource, categories, LARGE_OBJECT.., mode).await?;
+                    self.reencrypt_resource(resource, categories, ..LARGE_OBJECT, mode, &activity)
+                        .await?;
+                    self.reencrypt_resource(resource, categories, LARGE_OBJECT.., mode, &activity)
+                        .await?;
                 }
             }
             self.report_count(resource);
@@ -234,6 +252,7 @@ impl Reencrypter<'_> {
         categories: &BTreeSet<Category>,
         sizes: impl RangeBounds<usize>,
         mode: Mode,
+        activity: &Activity<'_>,
     ) -> Result<(), Error> {
         let mut last_report = Instant::now();
         let mut etcd = self.etcd.clone();
@@ -260,17 +279,24 @@ impl Reencrypter<'_> {
                 }
             }
 
+            // Other nodes may have done some of the work. A rescue reads the pages twice, so this
+            // page does not tell how many of its objects remain.
+            if mode == Mode::Routine {
+                let unread = page.count.saturating_sub(page.entries.len() as u64);
+                activity.limit_remaining(targets.len() as u64 + unread);
+            }
+
             let mut remaining = &targets[..];
             while !remaining.is_empty() && !self.must_stop() {
                 let (batch, rest) = remaining.split_at(self.wait_for_space(remaining, mode).await?);
                 if !self.is_still_safe(resource, mode).await? {
                     return Ok(());
                 }
-                self.reencrypt_batch(batch, mode).await;
+                self.reencrypt_batch(batch, mode, activity).await;
                 remaining = rest;
             }
 
-            if last_report.elapsed() >= REPORT_INTERVAL {
+            if last_report.elapsed() >= REPORT_INTERVAL && !self.engine.progress.has_status_line() {
                 last_report = Instant::now();
                 self.report_count(resource);
             }
@@ -338,13 +364,14 @@ impl Reencrypter<'_> {
     }
 
     /// Re-encrypts `batch` concurrently.
-    async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode) {
+    async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode, activity: &Activity<'_>) {
         // Limit the rate by making each concurrent request take at least this long.
         let min_duration = (CONCURRENCY * Duration::from_secs(1))
             .checked_div(self.engine.limits.rate)
             .unwrap_or_default();
         let reencrypt = async |target: &Target<'_>| {
             let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
+            activity.advance(1);
             // A rescue tries every object, because a cache may have only some of them.
             if mode == Mode::Routine {
                 let failures = self.pass.borrow_mut().count_consecutive(target, &result);
@@ -444,6 +471,7 @@ impl Reencrypter<'_> {
         let timeout = self.engine.limits.wait.mul_f32(1.1);
         let start = Instant::now();
         let mut next_report = start;
+        let mut activity = None;
         loop {
             let databases = self.database_sizes(mode).await?;
             let count = self.count_objects_that_fit(&sizes, reserve, &databases).await?;
@@ -454,9 +482,12 @@ impl Reencrypter<'_> {
                 self.pass.borrow_mut().is_etcd_full = true;
                 return Ok(0);
             }
-            if Instant::now() >= next_report {
+            let message = "Waiting for a compaction: etcd is close to its quota";
+            if self.engine.progress.has_status_line() {
+                activity.get_or_insert_with(|| self.engine.progress.begin(message));
+            } else if Instant::now() >= next_report {
                 next_report += REPORT_INTERVAL;
-                self.engine.progress.report("Waiting for a compaction: etcd is close to its quota");
+                self.engine.progress.report(message);
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -30,8 +30,8 @@ pub(crate) enum Cause {
     /// The server is failing the given readiness checks.
     NotReady(String),
     /// The server is not responding, but may still be running, so it could resume writing with an
-    /// old key.
-    Unresponsive,
+    /// old key. Contains the result of [`ApiServers::describe_absence`].
+    Unresponsive(String),
 }
 
 /// The EncryptionConfigurations that a kube-apiserver is allowed to have loaded.
@@ -53,11 +53,11 @@ pub(super) fn find_problems(
     let responding = servers.responding.iter().filter_map(|server| {
         Some(Problem { node: server.name.clone(), cause: find_cause(server, files, expected)? })
     });
-    let unresponsive = servers
-        .absent
-        .iter()
-        .filter(|absent| absent.may_be_running)
-        .map(|absent| Problem { node: absent.name.clone(), cause: Cause::Unresponsive });
+    let unresponsive =
+        servers.absent.iter().filter(|absent| absent.may_be_running).map(|absent| Problem {
+            node: absent.name.clone(),
+            cause: Cause::Unresponsive(servers.describe_absence()),
+        });
     responding.chain(unresponsive).collect()
 }
 
@@ -87,7 +87,7 @@ impl Problem {
     /// this returns `false`, re-encryption proceeds, but the run cannot report success while the
     /// problem lasts.
     pub(super) fn blocks_reencryption(&self) -> bool {
-        !matches!(self.cause, Cause::NotReady(_) | Cause::Unresponsive)
+        !matches!(self.cause, Cause::NotReady(_) | Cause::Unresponsive(_))
     }
 
     /// Whether the server might write with any provider, including `identity`. Not even a rescue
@@ -122,7 +122,7 @@ impl fmt::Display for Problem {
                  `vault-kms-proxy status` on that node)"
             ),
             Cause::NotReady(checks) => write!(f, "is not ready (failed checks: {checks})"),
-            Cause::Unresponsive => write!(f, "is not responding"),
+            Cause::Unresponsive(absence) => f.write_str(absence),
         }
     }
 }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     fn single_server(server: ApiServer) -> ApiServers {
-        ApiServers { responding: vec![server], absent: Vec::new() }
+        ApiServers { responding: vec![server], ..ApiServers::default() }
     }
 
     #[test]
@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn an_unresponsive_server_is_a_problem_but_a_stopped_one_is_not() {
-        for (may_be_running, cause) in [(false, None), (true, Some(Cause::Unresponsive))] {
+        let unresponsive = Cause::Unresponsive("is not responding".to_owned());
+        for (may_be_running, cause) in [(false, None), (true, Some(unresponsive))] {
             let absent = vec![AbsentMember { name: "cp3".into(), may_be_running }];
             let servers = ApiServers { absent, ..single_server(healthy_server()) };
             assert_eq!(causes(&servers, "secrets: V2", false), Vec::from_iter(cause));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::files::{Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
 use super::rules::Step;
 use crate::control_plane::apiservers::ApiServer;
+use crate::control_plane::progress::CHECKING;
 
 /// Returns two lines: the state of the kube-apiservers and the next step. Either may be empty.
 /// `absent` lists the nodes whose kube-apiserver did not respond.
@@ -15,6 +16,21 @@ pub(super) fn progress_lines(
     step: &Step,
 ) -> [String; 2] {
     [describe_servers(plan, servers, absent), describe_step(plan, step)]
+}
+
+/// Describes what the command waits for during `step`, for the status line.
+pub(super) fn activity(step: &Step) -> String {
+    match step {
+        Step::Blocked(blocker) => {
+            // The advice after the first sentence has already been printed.
+            let message = blocker.to_string();
+            format!("Waiting: {}", message.split(". ").next().unwrap_or_default())
+        }
+        Step::Restart => {
+            "Waiting for all kube-apiservers to stay ready before the restart".to_owned()
+        }
+        _ => CHECKING.to_owned(),
+    }
 }
 
 /// Describes all kube-apiservers, grouping nodes that are in the same state.
@@ -28,7 +44,7 @@ fn describe_servers(plan: &RolloutPlan, servers: &[ApiServer], absent: &[String]
         nodes_by_state.entry(describe_server(plan, server)).or_default().push(&server.name);
     }
     for node in absent {
-        nodes_by_state.entry("not responding".to_owned()).or_default().push(node);
+        nodes_by_state.entry("unknown".to_owned()).or_default().push(node);
     }
 
     let mut groups: Vec<_> = nodes_by_state
@@ -43,7 +59,7 @@ fn describe_servers(plan: &RolloutPlan, servers: &[ApiServer], absent: &[String]
 fn describe_server(plan: &RolloutPlan, server: &ApiServer) -> String {
     let Some(hash) = &server.file_hash else { return "no encryption".to_owned() };
     let stage = plan.stage_of(hash);
-    let provider = &plan.provider_name;
+    let provider = plan.provider_names().join(", ");
     let has_switched = stage >= Some(WRITE_STAGE)
         || (plan.current_stage == START_STAGE && plan.uses_target_for_writes);
     match (plan.direction, stage) {
@@ -58,20 +74,19 @@ fn describe_server(plan: &RolloutPlan, server: &ApiServer) -> String {
 
 /// Describes the next step, or what blocks it. Returns an empty string if the rollout is done.
 fn describe_step(plan: &RolloutPlan, step: &Step) -> String {
-    let provider = match plan.direction {
-        Direction::Enable => &plan.provider_name,
-        Direction::Disable => "identity",
+    let provider = match (plan.direction, &plan.provider_names()[..]) {
+        (Direction::Enable, [name]) => format!("the {name} provider"),
+        (Direction::Enable, names) => format!("the providers {}", names.join(", ")),
+        (Direction::Disable, _) => "the identity provider".to_owned(),
     };
     let action = match step {
         Step::Restart => "restart kube-apiserver on this node with the encryption flags",
         Step::Repair => {
             "restore the missing encryption flags, and restart kube-apiserver on this node"
         }
-        Step::AdvanceTo(READ_STAGE) => {
-            &format!("configure this node to read with the {provider} provider")
-        }
+        Step::AdvanceTo(READ_STAGE) => &format!("configure this node to read with {provider}"),
         Step::AdvanceTo(WRITE_STAGE) | Step::CatchUp => {
-            &format!("configure this node to write with the {provider} provider")
+            &format!("configure this node to write with {provider}")
         }
         Step::AdvanceTo(_) => "remove a provider that is no longer needed",
         Step::AddTemporaryIdentity => {
@@ -79,9 +94,7 @@ fn describe_step(plan: &RolloutPlan, step: &Step) -> String {
              until they are encrypted"
         }
         Step::RemoveTemporaryIdentity => "remove the temporary `identity`",
-        Step::Reencrypt => {
-            &format!("scan etcd and migrate existing objects to the {provider} provider")
-        }
+        Step::Reencrypt => &format!("scan etcd and migrate existing objects to {provider}"),
         Step::Blocked(blocker) if blocker.needs_operator() => {
             return format!("Action required: {blocker}");
         }

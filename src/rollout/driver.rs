@@ -27,11 +27,11 @@ use crate::control_plane::kubernetes::KUBEADM_CONFIG;
 use crate::control_plane::manifest::ENCRYPTION_CONFIG_FLAG;
 use crate::control_plane::node::{ConfigFile, Node};
 use crate::control_plane::process::Process;
-use crate::control_plane::progress::Progress;
+use crate::control_plane::progress::{Activity, Progress};
 use crate::control_plane::readability;
 use crate::control_plane::resource::Groups;
 use crate::control_plane::{self, Clients, MIN_MINOR_VERSION, lock, scan};
-use crate::encryption_config::{EncryptionConfig, SECRETS};
+use crate::encryption_config::EncryptionConfig;
 use crate::file::{self, Access, User};
 use crate::reencrypt::engine::{self, Engine, Job, Scope};
 use crate::reencrypt::permissions::Permissions;
@@ -71,7 +71,7 @@ const MAX_STALL_FACTOR: u32 = 3;
 /// The state of a rollout on this node.
 pub(crate) struct Rollout<'a> {
     pub(super) options: &'a Options<'a>,
-    progress: Progress,
+    pub(super) progress: &'a Progress,
     pub(super) node: Node,
     pub(super) clients: Clients,
     /// The kube-apiserver static pod. `None` if this run does not manage the manifest.
@@ -127,7 +127,7 @@ impl<'a> Rollout<'a> {
     /// contact any server.
     ///
     /// # Errors Fails if those files cannot be read or cannot be changed safely.
-    pub(crate) fn try_new(options: &'a Options<'a>, progress: Progress) -> Result<Self, Error> {
+    pub(crate) fn try_new(options: &'a Options<'a>, progress: &'a Progress) -> Result<Self, Error> {
         let Options { request, location, settings, .. } = options;
         let node = Node::inspect(location.file.as_deref(), &settings.socket.path)?;
         let facts = node_facts(&node, options)?;
@@ -173,6 +173,7 @@ impl<'a> Rollout<'a> {
 
     /// Performs one step at a time until the goal is reached or the wait for a blocker times out.
     pub(crate) async fn apply(mut self) -> Result<Outcome, Error> {
+        let activity = self.progress.begin_command();
         // Taking the lock creates a file, so first give a refusal the chance to change nothing.
         if !self.pod.as_ref().is_some_and(StaticPod::is_restarting) {
             self.wait_for_api().await;
@@ -197,13 +198,13 @@ impl<'a> Rollout<'a> {
 
         self.prepare_services().await?;
         if !path.exists() {
-            file::replace(&path, self.file.text.as_bytes(), Access::PRIVATE)
+            file::replace(&path, &self.file.text, Access::PRIVATE)
                 .map_err(control_plane::Error::at(&path))?;
             host::log_change(&path.to_string_lossy(), "", &self.file.text);
             self.progress.report(format_args!("Created {}", path.display()));
         }
 
-        let result = Box::pin(self.take_steps()).await;
+        let result = Box::pin(self.take_steps(&activity)).await;
         if result.is_err() {
             self.save_scan_report(None).await;
         }
@@ -211,7 +212,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// The main loop: observes the cluster, chooses a step, and performs it.
-    async fn take_steps(&mut self) -> Result<Outcome, Error> {
+    async fn take_steps(&mut self, activity: &Activity<'_>) -> Result<Outcome, Error> {
         let mut reported_lines = [String::new(), String::new()];
         let mut unchanged_since = Instant::now();
         // Track the time of the last step separately. A crash-looping kube-apiserver keeps
@@ -228,6 +229,7 @@ impl<'a> Rollout<'a> {
                 &decision.absent,
                 &decision.step,
             );
+            activity.describe(describe::activity(&decision.step));
             if lines != reported_lines {
                 self.report_changed_lines(&lines, &reported_lines);
                 reported_lines = lines;
@@ -274,6 +276,7 @@ impl<'a> Rollout<'a> {
                         }
                         Ok(Some(_)) => {}
                     }
+                    let _activity = self.progress.begin("Waiting before the next attempt");
                     sleep(RETRY_DELAY).await;
                 }
                 step => self.change_node(step, &decision.own_name).await?,
@@ -316,13 +319,13 @@ impl<'a> Rollout<'a> {
                     self.store_flags_in_kubeadm().await?;
                 }
                 self.removed_identity |= self.plan.removes_identity(stage);
-                self.plan.text_at(stage)
+                self.plan.text_at(stage).map(String::into_bytes)
             }
-            Step::CatchUp => self.plan.text_at(WRITE_STAGE),
-            Step::AddTemporaryIdentity => self.plan.with_temporary_identity(),
-            Step::RemoveTemporaryIdentity => {
-                self.plan.without_temporary_identity().map(str::to_owned)
+            Step::CatchUp => self.plan.text_at(WRITE_STAGE).map(String::into_bytes),
+            Step::AddTemporaryIdentity => {
+                self.plan.with_temporary_identity().map(String::into_bytes)
             }
+            Step::RemoveTemporaryIdentity => self.plan.without_temporary_identity(),
             _ => {
                 let pod = self.pod.as_mut().expect("the rules only restart static pods");
                 pod.restart(own_name, self.progress).await?;
@@ -367,7 +370,8 @@ impl<'a> Rollout<'a> {
         let own_address = node.apiserver_address();
         let observed = ApiServers::observe(&mut self.clients.kubernetes, own_address).await?;
         let Some(own) = observed.local(own_address).cloned() else {
-            return Ok(Decision::unavailable(&"kube-apiserver on this node is not responding"));
+            let cause = format!("kube-apiserver on this node {}", observed.describe_absence());
+            return Ok(Decision::unavailable(&cause));
         };
         let others: Vec<_> =
             observed.responding.iter().filter(|server| **server != own).cloned().collect();
@@ -404,7 +408,19 @@ impl<'a> Rollout<'a> {
         conditions.other_lease_holder = lease_holder.filter(|_| !holds_lease);
         conditions.removal_blocker = Box::pin(self.check_removal(&proposed_step)).await?;
         let blocker = guards::find_blocker(&proposed_step, &view, &conditions);
-        let step = blocker.map_or(proposed_step, Step::Blocked);
+        let step = match blocker.map_or(proposed_step, Step::Blocked) {
+            // A server was reached, so the usual advice to start it may be wrong.
+            Step::Blocked(Blocker::Absent(nodes)) if observed.query_errors.is_some() => {
+                let cause = format!(
+                    "kube-apiserver on {} {}. If a node has been permanently removed, delete its \
+                     Node object",
+                    nodes.join(", "),
+                    observed.describe_absence()
+                );
+                Step::Blocked(Blocker::Unavailable(cause))
+            }
+            step => step,
+        };
 
         let unfinished = unfinished_nodes(&view);
         Ok(Decision {
@@ -421,10 +437,10 @@ impl<'a> Rollout<'a> {
     /// object. This covers all of etcd, whichever resources were re-encrypted.
     async fn check_removal(&self, step: &Step) -> Result<Option<Blocker>, Error> {
         let next_text = match *step {
-            Step::AdvanceTo(stage) if stage > WRITE_STAGE => self.plan.text_at(stage),
-            Step::RemoveTemporaryIdentity => {
-                self.plan.without_temporary_identity().map(str::to_owned)
+            Step::AdvanceTo(stage) if stage > WRITE_STAGE => {
+                self.plan.text_at(stage).map(String::into_bytes)
             }
+            Step::RemoveTemporaryIdentity => self.plan.without_temporary_identity(),
             _ => return Ok(None),
         };
         let text = next_text.expect("the rules only choose files in the plan");
@@ -497,8 +513,12 @@ impl<'a> Rollout<'a> {
         });
         if has_no_flags && daemon_objects.count(|_| true).objects > 0 {
             let plugin = Plugin::connect(&self.node.socket).await?;
-            let verification =
-                dek_verification::verify(&daemon_objects, &plugin, OnUndecryptable::SkipVersion);
+            let verification = dek_verification::verify(
+                &daemon_objects,
+                &plugin,
+                OnUndecryptable::SkipVersion,
+                self.progress,
+            );
             match verification.await.verdict() {
                 Verdict::Decryptable => {}
                 Verdict::Undecryptable => objects.are_undecryptable = true,
@@ -527,7 +547,7 @@ impl<'a> Rollout<'a> {
     /// EncryptionConfiguration.
     async fn select_resources(&mut self) -> Result<Vec<String>, Error> {
         let mut resources = self.plan.resources.clone();
-        if let Some(original) = self.plan.without_temporary_identity().map(str::to_owned) {
+        if let Some(original) = self.plan.without_temporary_identity() {
             let discovery = self.clients.kubernetes.discover().await?;
             let inventory = self.scan().await?;
             let next = parse_config_file(original, &self.node)?.config;
@@ -540,7 +560,7 @@ impl<'a> Rollout<'a> {
             let apis =
                 unreadable.iter().filter_map(|objects| discovery.api(&objects.category.resource));
             resources.extend(apis.map(|api| api.name.clone()));
-        } else if self.plan.has_wildcard && self.options.request.resource == SECRETS {
+        } else if self.plan.has_wildcard() && self.options.request.resources.is_only_secrets() {
             resources.clear();
         }
         Ok(resources)
@@ -550,7 +570,7 @@ impl<'a> Rollout<'a> {
     pub(super) async fn scan(&mut self) -> Result<Inventory, Error> {
         let empty_inventory =
             Inventory::new(self.clients.etcd.prefix(), self.file.config.prefixes());
-        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
+        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory, self.progress).await?.0)
     }
 
     /// Like [`Self::scan`], but also collects the encrypted data encryption keys (DEKs), so that
@@ -559,7 +579,7 @@ impl<'a> Rollout<'a> {
         let empty_inventory =
             Inventory::new(self.clients.etcd.prefix(), self.file.config.prefixes())
                 .collect_deks(true);
-        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory).await?.0)
+        Ok(scan::scan(&mut self.clients.etcd, &empty_inventory, self.progress).await?.0)
     }
 
     /// Returns whether the last re-encryption is still valid: it must be recent, and no
@@ -594,7 +614,7 @@ impl<'a> Rollout<'a> {
         let previous = self.reencryption.take();
         let decrypt: &[_] = match self.plan.direction {
             Direction::Enable => &[],
-            Direction::Disable => &self.plan.entry_resources,
+            Direction::Disable => &self.plan.entry_resources(),
         };
         let job = Job {
             resources: &resources,
@@ -670,9 +690,9 @@ impl<'a> Rollout<'a> {
         };
 
         let state_dir = &self.options.settings.state_dir;
-        let mut report = ScanReport::default();
+        let now = node_time();
+        let mut report = ScanReport::skipped(now);
         if self.file.references_daemon(&self.node.socket) || !drift.has_passed() {
-            let now = node_time();
             report = ScanReport { baseline: None, ..ScanReport::read(state_dir) };
             drift.record(&mut report, now);
             if let Some(result) = result {
@@ -694,6 +714,7 @@ impl<'a> Rollout<'a> {
     /// Waits for the Kubernetes API, in case kube-apiserver is restarting. A timeout is not an
     /// error here, because the next request reports the cause.
     async fn wait_for_api(&self) {
+        let _activity = self.progress.begin("Waiting for the Kubernetes API");
         let start = Instant::now();
         let limit = OPERATOR_GRACE_PERIOD.min(self.options.limits.wait);
         while self.clients.kubernetes.discover().await.is_err() && start.elapsed() < limit {
@@ -728,9 +749,7 @@ impl<'a> Rollout<'a> {
 
         let facts = guards::ClusterFacts {
             is_too_old: kubernetes.minor_version().await? < MIN_MINOR_VERSION,
-            unknown_resource_option: discovery
-                .unknown_resources([request.resource.as_str()].into_iter())
-                .pop(),
+            unknown_resource_options: discovery.unknown_resources(request.resources.iter()),
             unknown_resources_in_file: discovery
                 .unknown_resources(self.file.config.named_resources()),
             kubeadm_error,
@@ -749,16 +768,19 @@ impl<'a> Rollout<'a> {
     /// daemon and waits until it reports a key ID, because kube-apiserver cannot start while a
     /// configured KMS plugin is down.
     async fn prepare_services(&self) -> Result<(), Error> {
+        // systemctl writes its errors to the terminal.
+        let systemctl = |arguments| self.progress.suspend(|| host::systemctl(arguments));
         if self.options.manages_units {
-            host::systemctl("stop vault-kms-proxy-reencrypt.service")?;
+            systemctl("stop vault-kms-proxy-reencrypt.service")?;
         }
         if self.plan.direction == Direction::Disable {
             return Ok(());
         }
         if self.options.manages_units {
-            host::systemctl("enable --now vault-kms-proxy.socket vault-kms-proxy.service")?;
+            systemctl("enable --now vault-kms-proxy.socket vault-kms-proxy.service")?;
         }
 
+        let _activity = self.progress.begin("Waiting for the daemon to report its key");
         let start = Instant::now();
         while let Err(error) = daemon::current_key_id(&self.node.socket).await {
             if start.elapsed() >= DAEMON_START_TIMEOUT {
@@ -886,12 +908,12 @@ fn node_facts(node: &Node, options: &Options<'_>) -> Result<NodeFacts, Error> {
 /// file keeps new objects unencrypted, but allows kube-apiserver to read objects that the daemon
 /// has encrypted.
 fn initial_file(options: &Options<'_>, node: &Node) -> Result<ConfigFile, Error> {
-    let plan = options.request.compute_plan(files::UNENCRYPTED, node)?;
-    parse_config_file(plan.text_at(READ_STAGE).expect("every plan has this file"), node)
+    let plan = options.request.compute_plan(files::UNENCRYPTED.as_bytes(), node)?;
+    parse_config_file(plan.text_at(READ_STAGE).expect("every plan has this file").into(), node)
 }
 
 /// Parses `text` as `node`'s EncryptionConfiguration, and marks it as recently modified.
-fn parse_config_file(text: String, node: &Node) -> Result<ConfigFile, Error> {
+fn parse_config_file(text: Vec<u8>, node: &Node) -> Result<ConfigFile, Error> {
     let config = EncryptionConfig::parse(&text)
         .map_err(|source| control_plane::Error::InvalidFile { path: node.file.clone(), source })?;
     Ok(ConfigFile { text, config, recently_modified: true })

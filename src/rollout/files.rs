@@ -11,11 +11,18 @@
 //! `identity` provider (no encryption) for `disable`. A *temporary `identity`* is an `identity`
 //! provider that is added to keep unencrypted objects readable, and is removed once they have been
 //! encrypted; see [`temporary_identity`].
+//!
+//! A rollout can change several entries of the file. Each has its own target provider, and they
+//! all pass through the stages together.
+
+use std::collections::BTreeSet;
 
 use crate::encryption_config::header::{self, FileHashes, Header};
+use crate::encryption_config::resource_list::ResourceList;
 use crate::encryption_config::{
     EncryptionConfig, Entry, ParseError, Provider, SECRETS, temporary_identity,
 };
+use crate::kubernetes_yaml;
 
 /// The stage that all nodes start from: the file as it was before the rollout.
 pub(crate) const START_STAGE: usize = 0;
@@ -52,8 +59,8 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Goal<'a> {
     pub(crate) direction: Direction,
-    /// The Kubernetes resource, such as `secrets`, whose entry in the file changes.
-    pub(crate) resource: &'a str,
+    /// The Kubernetes resources, such as `secrets`, whose entries in the file change.
+    pub(crate) resources: &'a ResourceList,
     /// The path of the daemon's socket.
     pub(crate) socket: &'a str,
     /// The name of the daemon's provider. `None` keeps the name that is already in the file.
@@ -70,6 +77,18 @@ pub(crate) struct Removals {
     pub(crate) identity: bool,
 }
 
+/// An entry of the file that applies to at least one of the goal's resources.
+pub(crate) struct SelectedEntry {
+    index: usize,
+    /// The entry as it is on this node.
+    pub(crate) current: Entry,
+    /// The goal's resources to which the entry applies.
+    pub(crate) requested: ResourceList,
+    /// The name of the daemon's provider.
+    pub(crate) provider_name: String,
+    target: Provider,
+}
+
 /// The files of a rollout. Every file is identified by its hash, but only the current and later
 /// files are available as text. This type does not implement `Debug`, because the files may contain
 /// static keys.
@@ -81,30 +100,27 @@ pub(crate) struct RolloutPlan {
     ids: Vec<FileHashes>,
     /// The text of the current file and of those after it, without any temporary `identity`.
     file_texts: Vec<String>,
+    /// The first of [`Self::file_texts`] in its original encoding.
+    current_bytes: Vec<u8>,
     has_temporary_identity: bool,
     /// The last stage if no [`Removals`] are requested.
     last_required_stage: usize,
-    /// The stage that removes other KMS providers. `None` if the entry has no such providers.
+    /// The stage that removes other KMS providers. `None` if there are no such providers.
     old_plugins_removed_at: Option<usize>,
     /// The stage that removes `identity`. `None` if there is nothing to remove.
     identity_removed_at: Option<usize>,
-    /// Whether the entry for the goal's resource has a wildcard, such as `*.*`. A rollout cannot
-    /// change such an entry.
-    pub(crate) has_wildcard: bool,
-    /// Whether the file on this node already writes with the target provider.
+    /// Whether every selected entry on this node already writes with its target provider.
     pub(crate) uses_target_for_writes: bool,
-    /// Whether `disable` generated the file on this node, for the entry that this plan enables.
+    /// Whether `disable` generated the file on this node, for an entry that this plan enables.
     /// Even if the providers are still right, the file must be replaced to end that `disable`.
     cancels_disable: bool,
     /// Whether the file on this node writes every resource unencrypted.
     pub(crate) writes_unencrypted: bool,
     /// Whether the file at [`WRITE_STAGE`] and later writes every resource unencrypted.
     pub(crate) ends_unencrypted: bool,
-    /// The name of the daemon's provider.
-    pub(crate) provider_name: String,
-    /// The resources that the entry being changed lists.
-    pub(crate) entry_resources: Vec<String>,
-    /// The resources to re-encrypt: those in the entry being changed, plus any others that the
+    /// The selected entries, in the order of the file.
+    pub(crate) entries: Vec<SelectedEntry>,
+    /// The resources to re-encrypt: those in the selected entries, plus any others that the
     /// daemon encrypts.
     pub(crate) resources: Vec<String>,
 }
@@ -115,11 +131,16 @@ pub(crate) enum PlanError {
     #[error(transparent)]
     Parse(#[from] ParseError),
     #[error(
-        "the entry for this resource has a wildcard, so not all of its objects can be \
-         re-encrypted. List the resources by name, or give this resource its own entry before the \
-         wildcard"
+        "the entry for {0} has a wildcard, so not all of its objects can be re-encrypted. List the \
+         resources by name, or give each resource its own entry before the wildcard"
     )]
-    Wildcard,
+    Wildcard(ResourceList),
+    #[error(
+        "--name cannot apply to all of {0}, because they use separate entries, and kube-apiserver \
+         rejects two KMS providers with the same name. Omit --name, or run this command once for \
+         each entry"
+    )]
+    NameForSeveralEntries(ResourceList),
     #[error(
         "two providers or keys have the prefix {0:?}, so kube-apiserver cannot tell their objects \
          apart. Remove the unused one, or choose a different --name"
@@ -143,31 +164,20 @@ impl RolloutPlan {
     ///
     /// # Errors Fails if the text is invalid, or if provider names or etcd value prefixes would be
     /// ambiguous.
-    pub(crate) fn new(on_disk: &str, goal: Goal<'_>) -> Result<Self, PlanError> {
-        let original = temporary_identity::remove(on_disk);
-        let text = original.as_deref().unwrap_or(on_disk);
+    pub(crate) fn new(on_disk: impl AsRef<[u8]>, goal: Goal<'_>) -> Result<Self, PlanError> {
+        let original = temporary_identity::remove(&on_disk);
+        let text = original.as_deref().unwrap_or(on_disk.as_ref());
         let mut config = EncryptionConfig::parse(text)?;
         let writes_unencrypted = config.writes_unencrypted();
 
-        let index = config.entry_index(goal.resource).unwrap_or_else(|| {
-            // No entry covers the resource, so add one. It contains only `identity`, so it does not
-            // yet change how objects are stored.
-            let resources = vec![goal.resource.to_owned()];
-            config.entries.push(Entry { resources, providers: vec![Provider::identity()] });
-            config.entries.len() - 1
-        });
-
-        let entry = config.entries[index].clone();
-        let daemon = goal.daemon_provider(&entry);
-        let provider_name = daemon.kms_name().unwrap_or_default().to_owned();
-        let (target, command) = match goal.direction {
-            Direction::Enable => {
-                (daemon, format!("enable --resource {} --name {provider_name}", goal.resource))
-            }
-            Direction::Disable => {
-                (Provider::identity(), format!("disable --resource {}", goal.resource))
-            }
-        };
+        let entries = goal.select_entries(&mut config);
+        if goal.provider_name.is_some() && entries.len() > 1 {
+            return Err(PlanError::NameForSeveralEntries(goal.resources.clone()));
+        }
+        let mut command = format!("{} --resource {}", goal.direction, goal.resources);
+        if let (Direction::Enable, [entry]) = (goal.direction, &entries[..]) {
+            command += &format!(" --name {}", entry.provider_name);
+        }
 
         // A file that was edited, or generated for a different goal, starts a new plan.
         let header = Header::parse(text).filter(|header| header.command == command);
@@ -175,51 +185,56 @@ impl RolloutPlan {
         let current_stage = ids.len();
         ids.push(FileHashes::for_text(text));
 
-        let disabled_entry =
-            header::disabled_resource(text).and_then(|name| config.entry_index(&name));
+        let disabled = header::disabled_resources(text).unwrap_or_default();
+        let was_disabled = |entry: &SelectedEntry| {
+            disabled.iter().any(|name| config.entry_index(name) == Some(entry.index))
+        };
         let mut plan = Self {
             direction: goal.direction,
             current_stage,
             ids,
-            file_texts: vec![text.to_owned()],
+            file_texts: vec![kubernetes_yaml::decode(text).map_err(ParseError::from)?],
+            current_bytes: text.to_owned(),
             has_temporary_identity: original.is_some(),
             last_required_stage: WRITE_STAGE,
             old_plugins_removed_at: None,
             identity_removed_at: None,
-            has_wildcard: entry.has_wildcard(),
-            uses_target_for_writes: *entry.write_provider() == target,
-            cancels_disable: goal.direction == Direction::Enable && disabled_entry == Some(index),
+            uses_target_for_writes: entries.iter().all(SelectedEntry::uses_target_for_writes),
+            cancels_disable: goal.direction == Direction::Enable
+                && entries.iter().any(was_disabled),
             writes_unencrypted,
             ends_unencrypted: false,
-            provider_name,
-            entry_resources: entry.named_resources().map(str::to_owned).collect(),
-            resources: goal.affected_resources(&config, index),
+            resources: goal.affected_resources(&config, &entries),
+            entries,
         };
-        plan.append_remaining_files(config, index, &target, goal, &command)?;
+        plan.append_remaining_files(config, goal, &command)?;
         Ok(plan)
     }
 
-    /// Appends the files that follow the current one, by editing the providers of the entry at
-    /// `index`.
+    /// Appends the files that follow the current one, by editing the providers of the selected
+    /// entries.
     fn append_remaining_files(
         &mut self,
         mut config: EncryptionConfig,
-        index: usize,
-        target: &Provider,
         goal: Goal<'_>,
         command: &str,
     ) -> Result<(), PlanError> {
-        if !config.entries[index].providers.contains(target) {
-            config.entries[index].providers.push(target.clone());
+        for entry in &self.entries {
+            let providers = &mut config.entries[entry.index].providers;
+            if !providers.contains(&entry.target) {
+                providers.push(entry.target.clone());
+            }
+            check_providers_are_distinct(&config, entry.index)?;
         }
-        check_providers_are_distinct(&config, index)?;
         if self.current_stage < READ_STAGE {
             self.append_file(&config, command);
         }
 
         // Move the target provider to the front. The sort is stable, so the other providers keep
         // their order.
-        config.entries[index].providers.sort_by_key(|provider| provider != target);
+        for entry in &self.entries {
+            config.entries[entry.index].providers.sort_by_key(|provider| *provider != entry.target);
+        }
         if self.current_stage < WRITE_STAGE {
             self.append_file(&config, command);
         }
@@ -227,14 +242,16 @@ impl RolloutPlan {
 
         // Appends a file without the obsolete providers, if there are any, and returns its stage.
         let mut append_without = |is_obsolete: &dyn Fn(&Provider) -> bool| {
-            let providers = &mut config.entries[index].providers;
-            let count = providers.len();
-            providers.retain(|provider| provider == target || !is_obsolete(provider));
-            (providers.len() < count).then(|| self.append_file(&config, command))
+            let count = config.providers().count();
+            for entry in &self.entries {
+                let providers = &mut config.entries[entry.index].providers;
+                providers.retain(|provider| *provider == entry.target || !is_obsolete(provider));
+            }
+            (config.providers().count() < count).then(|| self.append_file(&config, command))
         };
         let daemon_removed_at = match goal.direction {
             Direction::Disable => {
-                append_without(&|provider| provider.socket() == Some(goal.socket))
+                append_without(&|provider| provider.socket().as_deref() == Some(goal.socket))
             }
             Direction::Enable => None,
         };
@@ -258,14 +275,36 @@ impl RolloutPlan {
 
     /// Checks that it is safe to roll out the plan with these `removals`.
     pub(crate) fn check(&self, removals: Removals) -> Result<(), PlanError> {
-        if self.has_wildcard && self.last_stage(removals) > self.current_stage {
-            return Err(PlanError::Wildcard);
+        let last_stage = self.last_stage(removals);
+        if last_stage > self.current_stage {
+            let last = EncryptionConfig::parse(&self.file_texts[last_stage - self.current_stage])?;
+            for entry in &self.entries {
+                if entry.current.has_wildcard() && last.entries[entry.index] != entry.current {
+                    return Err(PlanError::Wildcard(entry.requested.clone()));
+                }
+            }
         }
         let would_keep_plugins = self.old_plugins_removed_at.is_some() && !removals.old_plugins;
         if removals.identity && self.identity_removed_at.is_some() && would_keep_plugins {
             return Err(PlanError::IdentityBeforePlugins);
         }
         Ok(())
+    }
+
+    /// The name of the daemon's provider in each selected entry.
+    pub(crate) fn provider_names(&self) -> Vec<&str> {
+        self.entries.iter().map(|entry| entry.provider_name.as_str()).collect()
+    }
+
+    /// The resources that the selected entries list by name.
+    pub(crate) fn entry_resources(&self) -> Vec<String> {
+        let names = self.entries.iter().flat_map(|entry| entry.current.named_resources());
+        names.map(str::to_owned).collect()
+    }
+
+    /// Whether a selected entry has a wildcard, such as `*.*`. A rollout cannot change that entry.
+    pub(crate) fn has_wildcard(&self) -> bool {
+        self.entries.iter().any(|entry| entry.current.has_wildcard())
     }
 
     /// Returns the stage at which the rollout ends. Returns [`START_STAGE`] if the starting file
@@ -320,13 +359,13 @@ impl RolloutPlan {
     /// Returns the file on this node with a temporary `identity` added, or `None` if every entry
     /// already has `identity`.
     pub(crate) fn with_temporary_identity(&self) -> Option<String> {
-        temporary_identity::add(&self.file_texts[0]).filter(|_| !self.has_temporary_identity)
+        temporary_identity::add(&self.current_bytes).filter(|_| !self.has_temporary_identity)
     }
 
     /// Returns the file as it was before the temporary `identity` was added, or `None` if it has no
     /// temporary `identity`.
-    pub(crate) fn without_temporary_identity(&self) -> Option<&str> {
-        self.has_temporary_identity.then_some(&self.file_texts[0])
+    pub(crate) fn without_temporary_identity(&self) -> Option<Vec<u8>> {
+        self.has_temporary_identity.then(|| self.current_bytes.clone())
     }
 
     /// Whether the file at `stage` is the one that removes `identity`.
@@ -343,20 +382,61 @@ impl RolloutPlan {
     }
 }
 
+// === impl SelectedEntry ===
+
+impl SelectedEntry {
+    /// Whether the entry on this node already writes with its target provider.
+    pub(crate) fn uses_target_for_writes(&self) -> bool {
+        *self.current.write_provider() == self.target
+    }
+
+    /// Whether `enable` would choose [`Self::provider_name`] for a new provider.
+    pub(crate) fn has_default_name(&self) -> bool {
+        self.provider_name == default_provider_name(&self.requested)
+    }
+}
+
 // === impl Goal ===
 
 impl Goal<'_> {
+    /// Returns the entries that apply to the goal's resources. Adds any missing ones to `config`.
+    fn select_entries(&self, config: &mut EncryptionConfig) -> Vec<SelectedEntry> {
+        let mut indexes = BTreeSet::new();
+        for resource in self.resources.iter() {
+            let index = config.entry_index(resource).unwrap_or_else(|| {
+                // The new entry contains only `identity`, so it does not yet change how objects are
+                // stored. Each resource gets its own, so that it can be disabled separately.
+                let resources = vec![resource.to_owned()];
+                config.entries.push(Entry { resources, providers: vec![Provider::identity()] });
+                config.entries.len() - 1
+            });
+            indexes.insert(index);
+        }
+        indexes.into_iter().map(|index| self.select_entry(config, index)).collect()
+    }
+
+    fn select_entry(&self, config: &EncryptionConfig, index: usize) -> SelectedEntry {
+        let current = config.entries[index].clone();
+        let requested = self.resources.filtered(|name| config.entry_index(name) == Some(index));
+        let daemon = self.daemon_provider(&current, &requested);
+        let provider_name = daemon.kms_name().unwrap_or_default().to_owned();
+        let target = match self.direction {
+            Direction::Enable => daemon,
+            Direction::Disable => Provider::identity(),
+        };
+        SelectedEntry { index, current, requested, provider_name, target }
+    }
+
     /// Returns the daemon's provider for `entry`. An existing provider keeps its name and timeout.
-    fn daemon_provider(&self, entry: &Entry) -> Provider {
+    fn daemon_provider(&self, entry: &Entry, requested: &ResourceList) -> Provider {
         let has_name = |provider: &&Provider| {
             self.provider_name.is_none_or(|name| provider.kms_name() == Some(name))
         };
         let existing =
             entry.providers.iter().filter(|provider| self.is_daemon(provider)).find(has_name);
         existing.cloned().unwrap_or_else(|| {
-            let name = self
-                .provider_name
-                .map_or_else(|| default_provider_name(self.resource), str::to_owned);
+            let name =
+                self.provider_name.map_or_else(|| default_provider_name(requested), str::to_owned);
             Provider::kms_v2(&name, self.socket)
         })
     }
@@ -364,18 +444,23 @@ impl Goal<'_> {
     /// Whether `provider` is the daemon's KMS v2 provider. Socket paths are compared as text,
     /// without resolving symbolic links, because every node must compute the same plan.
     fn is_daemon(&self, provider: &Provider) -> bool {
-        provider.is_kms_v2() && provider.socket() == Some(self.socket)
+        provider.is_kms_v2() && provider.socket().as_deref() == Some(self.socket)
     }
 
-    /// Returns the resources to re-encrypt: the goal's resource, those in the entry at `index`, and
-    /// any others that the daemon encrypts.
-    fn affected_resources(&self, config: &EncryptionConfig, index: usize) -> Vec<String> {
+    /// Returns the resources to re-encrypt: the goal's resources, those in the `selected` entries,
+    /// and any others that the daemon encrypts.
+    fn affected_resources(
+        &self,
+        config: &EncryptionConfig,
+        selected: &[SelectedEntry],
+    ) -> Vec<String> {
         let entries = config.entries.iter().enumerate();
         let affected_entries = entries.filter(|(entry_index, entry)| {
-            *entry_index == index || self.is_daemon(entry.write_provider())
+            selected.iter().any(|selected| selected.index == *entry_index)
+                || self.is_daemon(entry.write_provider())
         });
 
-        let mut resources = vec![self.resource.to_owned()];
+        let mut resources: Vec<_> = self.resources.iter().map(str::to_owned).collect();
         for name in affected_entries.flat_map(|(_, entry)| entry.named_resources()) {
             if !resources.iter().any(|known| known == name) {
                 resources.push(name.to_owned());
@@ -385,9 +470,13 @@ impl Goal<'_> {
     }
 }
 
-/// The name that `enable` gives to a new provider for `resource`, unless `--name` is passed.
-pub(super) fn default_provider_name(resource: &str) -> String {
-    if resource == SECRETS { "vault-v2".to_owned() } else { format!("vault-v2-{resource}") }
+/// The name that `enable` gives to a new provider in the entry for the `requested` resources,
+/// unless `--name` is passed.
+fn default_provider_name(requested: &ResourceList) -> String {
+    match requested.representative() {
+        None | Some(SECRETS) => "vault-v2".to_owned(),
+        Some(resource) => format!("vault-v2-{resource}"),
+    }
 }
 
 /// Checks that kube-apiserver can distinguish the providers of the entry at `index`.

@@ -15,9 +15,9 @@ use super::restart::LeaseHolder;
 use super::rules::{Blocker, Step, View};
 use crate::control_plane::MIN_MINOR_VERSION;
 use crate::control_plane::apiservers::ApiServer;
+use crate::control_plane::command_line::CommandLine;
 use crate::control_plane::discovery::UnknownResource;
 use crate::control_plane::installer::Installer;
-use crate::control_plane::manifest::CommandLine;
 use crate::encryption_config::hash;
 
 /// Why a rollout cannot begin.
@@ -131,8 +131,8 @@ pub(super) struct NodeFacts {
 pub(super) struct ClusterFacts {
     /// Whether Kubernetes is older than [`MIN_MINOR_VERSION`].
     pub(super) is_too_old: bool,
-    /// The value of `--resource`, if kube-apiserver does not serve that resource.
-    pub(super) unknown_resource_option: Option<UnknownResource>,
+    /// The values of `--resource` that kube-apiserver does not serve.
+    pub(super) unknown_resource_options: Vec<UnknownResource>,
     /// Resources in the EncryptionConfiguration that kube-apiserver does not serve.
     pub(super) unknown_resources_in_file: Vec<UnknownResource>,
     /// Why the encryption flags cannot be stored in kubeadm's ConfigMap.
@@ -187,7 +187,9 @@ pub(super) fn check_cluster(direction: Direction, facts: ClusterFacts) -> Result
     let is_listed_custom = |name: &UnknownResource| {
         name.may_be_custom() && facts.unknown_resources_in_file.contains(name)
     };
-    if let Some(unknown) = facts.unknown_resource_option.filter(|name| !is_listed_custom(name)) {
+    if let Some(unknown) =
+        facts.unknown_resource_options.into_iter().find(|name| !is_listed_custom(name))
+    {
         return Err(Refusal::UnknownResourceOption(unknown));
     }
     // The remaining checks must never prevent a repair or a rollback with `disable`.
@@ -294,9 +296,10 @@ fn key_blocker(view: &View<'_>, conditions: &Conditions) -> Option<Blocker> {
         return Some(Blocker::PluginUnhealthy(view.own.name.clone()));
     };
     let key_hash = hash(key_id);
-    let provider = &view.plan.provider_name;
-    let other =
-        view.others.iter().find(|other| other.key_hashes.get(provider) != Some(&key_hash))?;
+    let providers = view.plan.provider_names();
+    let other = view.others.iter().find(|other| {
+        providers.iter().any(|provider| other.key_hashes.get(*provider) != Some(&key_hash))
+    })?;
     Some(Blocker::DifferentKey { node: other.name.clone(), key_id: key_id.clone() })
 }
 

@@ -47,11 +47,11 @@ pub(super) fn systemctl(arguments: &str) -> Result<(), Error> {
 }
 
 /// Logs a change to `subject` in the systemd journal, with the hashes of the old and new content.
-pub(super) fn log_change(subject: &str, old: &str, new: &str) {
+pub(super) fn log_change(subject: &str, old: impl AsRef<[u8]>, new: impl AsRef<[u8]>) {
     if !has_systemd_units() {
         return;
     }
-    let old_hash = if old.is_empty() { "nothing".to_owned() } else { short_hash(old) };
+    let old_hash = if old.as_ref().is_empty() { "nothing".to_owned() } else { short_hash(old) };
     let message = format!("changed {subject}: SHA-256 {old_hash} -> {}", short_hash(new));
     let entry = format!("SYSLOG_IDENTIFIER=vault-kms-proxy\nMESSAGE={}\n", one_line(&message));
     let _ = UnixDatagram::unbound()
@@ -68,7 +68,7 @@ pub(super) fn find_second_manifest() -> Result<Option<PathBuf>, control_plane::E
             continue;
         }
         let bytes = fs::read(&path).map_err(control_plane::Error::at(&path))?;
-        if Manifest::parse(String::from_utf8_lossy(&bytes).into_owned()).is_ok() {
+        if Manifest::parse(bytes).is_ok() {
             return Ok(Some(path));
         }
     }
@@ -111,7 +111,7 @@ pub(super) fn create_parent_directory(file: &Path) -> io::Result<()> {
 /// rejects the path.
 pub(super) fn replace_file(
     path: &Path,
-    text: &str,
+    text: &[u8],
     retention: BackupRetention,
     socket: &Path,
 ) -> io::Result<Option<PathBuf>> {
@@ -126,22 +126,22 @@ pub(super) fn replace_file(
 
     let path = &path.canonicalize()?;
     let access = Access::from_metadata(&fs::metadata(path)?);
-    let old_text = fs::read_to_string(path)?;
+    let old_text = fs::read(path)?;
     let old_hash = short_hash(&old_text);
     let backup =
         PathBuf::from(format!("{}.before-{}", path.display(), &old_hash[..BACKUP_HASH_DIGITS]));
-    file::replace(&backup, old_text.as_bytes(), access)?;
+    file::replace(&backup, &old_text, access)?;
 
     if Process::find_apiservers(socket).iter().any(|process| process.mounts_file(path)) {
         // The pod mounts the file rather than its directory, so the pod would not see a new file
         // that is renamed into place. Overwrite the existing file instead. This is not atomic:
         // after a power failure, the backup may be the only complete copy.
         let mut file = OpenOptions::new().write(true).open(path)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(text)?;
         file.set_len(text.len() as u64)?;
         file.sync_all()?;
     } else {
-        file::replace(path, text.as_bytes(), access)?;
+        file::replace(path, text, access)?;
     }
     match retention {
         BackupRetention::Keep => Ok(Some(backup)),
@@ -168,7 +168,7 @@ mod tests {
         let path = world_writable.join("encryption/config.yaml");
         lock::acquire(&path).await.unwrap_err();
         create_parent_directory(&path).unwrap_err();
-        replace_file(&path, "new", BackupRetention::Keep, Path::new("/nowhere")).unwrap_err();
+        replace_file(&path, b"new", BackupRetention::Keep, Path::new("/nowhere")).unwrap_err();
         assert_eq!(fs::read_dir(&victim).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(victim.join("config.yaml")).unwrap(), "old");
     }

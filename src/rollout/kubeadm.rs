@@ -2,12 +2,15 @@
 //! join` generate the kube-apiserver manifest. If the [encryption flags](super) were missing there,
 //! an upgraded or newly joined kube-apiserver would be unable to read Secrets.
 
+use std::mem::discriminant;
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use super::manifest::to_yaml;
+use crate::control_plane::command_line::{CommandLine, is_true};
 use crate::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, RELOAD_FLAG};
+use crate::kubernetes_yaml;
 
 /// The ConfigMap annotation that lists the flags and volumes added by `enable`, so that `disable`
 /// removes only those.
@@ -77,8 +80,8 @@ fn compute_change(
     let text = config_map["data"]["ClusterConfiguration"]
         .as_str()
         .ok_or_else(|| error("the ConfigMap kube-system/kubeadm-config does not exist"))?;
-    let mut config: Value =
-        serde_saphyr::from_str(text).map_err(|_| error("it is not valid YAML"))?;
+    let mut config =
+        kubernetes_yaml::parse(text.as_bytes()).map_err(|source| error(source.to_string()))?;
     let annotation =
         config_map["metadata"]["annotations"][ADDED_ANNOTATION].as_str().unwrap_or_default();
     let mut added: Vec<_> = annotation.split_whitespace().map(str::to_owned).collect();
@@ -103,34 +106,41 @@ fn add_flags_and_volumes(
     manifest: &Manifest,
     socket: &Path,
 ) -> Result<Vec<String>, KubeadmError> {
-    if config["apiVersion"] != "kubeadm.k8s.io/v1beta4" {
-        return Err(error("its version is not v1beta4"));
-    }
+    let no_flags = match config["apiVersion"].as_str() {
+        Some("kubeadm.k8s.io/v1beta3") => json!({}),
+        Some("kubeadm.k8s.io/v1beta4") => json!([]),
+        _ => return Err(error("its `apiVersion` is neither v1beta3 nor v1beta4")),
+    };
     let command_line = manifest.split_command_line();
     let file = command_line.flag(ENCRYPTION_CONFIG_FLAG).unwrap_or_default();
 
-    let mut added = add_missing_flags(list_mut(config, FLAGS_FIELD)?, file)?;
-    let volumes = list_mut(config, VOLUMES_FIELD)?;
+    let mut added = add_missing_flags(field_mut(config, FLAGS_FIELD, no_flags)?, file)?;
+    let volumes = field_mut(config, VOLUMES_FIELD, json!([]))?
+        .as_array_mut()
+        .expect("`field_mut` has checked the type");
     added.extend(add_missing_volumes(volumes, manifest, Path::new(file), socket)?);
     Ok(added)
 }
 
 /// Adds the encryption flags that are missing from `flags`, and returns their names.
-fn add_missing_flags(flags: &mut Vec<Value>, file: &str) -> Result<Vec<String>, KubeadmError> {
+fn add_missing_flags(flags: &mut Value, file: &str) -> Result<Vec<String>, KubeadmError> {
+    let command_line = CommandLine::from_extra_args(flags);
     let mut added = Vec::new();
     for (name, value) in [(ENCRYPTION_CONFIG_FLAG, file), (RELOAD_FLAG, "true")] {
-        match flags.iter().rfind(|flag| flag["name"] == name) {
-            Some(existing) if existing["value"] == value => {}
-            Some(existing) => {
-                return Err(error(format!(
-                    "it sets --{name}={}, which differs from the manifest",
-                    existing["value"]
-                )));
+        // Some versions of kubeadm sort the values of a repeated flag, so any of them may win.
+        let existing = command_line.values(name);
+        let agrees = |other: &str| other == value || (is_true(other) && is_true(value));
+        if let Some(other) = existing.iter().find(|other| !agrees(other)) {
+            return Err(error(format!(
+                "it sets --{name}={other:?}, which differs from the manifest"
+            )));
+        }
+        if existing.is_empty() {
+            match flags {
+                Value::Array(list) => list.push(json!({ "name": name, "value": value })),
+                _ => flags[name] = value.into(),
             }
-            None => {
-                flags.push(json!({ "name": name, "value": value }));
-                added.push(name.to_owned());
-            }
+            added.push(name.to_owned());
         }
     }
     Ok(added)
@@ -151,7 +161,10 @@ fn add_missing_volumes(
             .ok_or_else(|| error("the manifest is missing a required volume"))?;
         let desired = json!(manifest_volume);
 
-        let same_field = |volume: &Value, field: &str| volume[field] == desired[field];
+        // Comparing as paths ignores a trailing slash.
+        let same_field = |volume: &Value, field: &str| {
+            volume[field].as_str().map(Path::new) == desired[field].as_str().map(Path::new)
+        };
         match volumes
             .iter()
             .find(|volume| same_field(volume, "name") || same_field(volume, "mountPath"))
@@ -179,8 +192,12 @@ fn remove_flags_and_volumes(config: &mut Value, added: &[String]) {
     let Some(api_server) = config.get_mut("apiServer").and_then(Value::as_object_mut) else {
         return;
     };
-    api_server.retain(|field, value| match value.as_array_mut() {
-        Some(list) if field == FLAGS_FIELD || field == VOLUMES_FIELD => {
+    api_server.retain(|field, value| match value {
+        Value::Object(flags) if field == FLAGS_FIELD => {
+            flags.retain(|name, _| !added.contains(name));
+            !flags.is_empty()
+        }
+        Value::Array(list) if field == FLAGS_FIELD || field == VOLUMES_FIELD => {
             list.retain(|item| !added.iter().any(|name| item["name"] == *name));
             !list.is_empty()
         }
@@ -188,16 +205,24 @@ fn remove_flags_and_volumes(config: &mut Value, added: &[String]) {
     });
 }
 
-/// Returns the list at `apiServer.<field>`, creating it if it is missing.
-fn list_mut<'a>(config: &'a mut Value, field: &str) -> Result<&'a mut Vec<Value>, KubeadmError> {
+/// Returns `apiServer.<field>`, which must have the type of `empty`. Creates it if it is missing.
+fn field_mut<'a>(
+    config: &'a mut Value,
+    field: &str,
+    empty: Value,
+) -> Result<&'a mut Value, KubeadmError> {
     let api_server = &mut config["apiServer"];
     if !api_server.is_object() && !api_server.is_null() {
         return Err(error("`apiServer` is not a mapping"));
     }
-    if api_server[field].is_null() {
-        api_server[field] = json!([]);
+    let value = &mut api_server[field];
+    if value.is_null() {
+        *value = empty;
+    } else if discriminant(value) != discriminant(&empty) {
+        let expected = if empty.is_array() { "list" } else { "mapping" };
+        return Err(error(format!("`{field}` is not a {expected}")));
     }
-    api_server[field].as_array_mut().ok_or_else(|| error(format!("`{field}` is not a list")))
+    Ok(value)
 }
 
 fn error(problem: impl Into<String>) -> KubeadmError {

@@ -6,17 +6,20 @@ use std::time::Duration;
 use similar::TextDiff;
 
 use super::driver::Rollout;
-use super::files::{Direction, WRITE_STAGE, default_provider_name};
+use super::files::{Direction, SelectedEntry, WRITE_STAGE};
 use super::guards::Warning;
+use super::manifest::to_yaml;
 use super::rules::{Blocker, Step};
 use super::{Error, describe};
-use crate::control_plane::drift::{DriftCheck, resource_option};
+use crate::control_plane::drift::DriftCheck;
 use crate::control_plane::expected::Expected;
 use crate::control_plane::inventory::Inventory;
+use crate::control_plane::manifest::Manifest;
 use crate::control_plane::node::is_daemon;
 use crate::control_plane::paths::MANIFEST;
 use crate::control_plane::{daemon, resource, webhooks};
 use crate::encryption_config::EncryptionConfig;
+use crate::encryption_config::resource_list::ResourceList;
 
 /// The typical duration of a kube-apiserver restart, including the preceding wait for the cluster
 /// to be stable.
@@ -33,7 +36,7 @@ pub(crate) struct Preview {
     pub(crate) diff: String,
     /// The nodes whose kube-apiserver will probably restart.
     pub(crate) restarts: Vec<String>,
-    /// The resources of the entry that changes.
+    /// The resources of the entries that change.
     pub(crate) resources: Vec<String>,
     /// The maximum number of objects that will be re-encrypted.
     pub(crate) objects: u64,
@@ -70,6 +73,7 @@ pub(crate) enum RollbackAdvice {
 impl Rollout<'_> {
     /// Computes what [`Self::apply`] would do, without changing anything.
     pub(crate) async fn preview(mut self) -> Result<Preview, Error> {
+        let _activity = self.progress.begin_command();
         let warning = self.check_cluster().await?;
         let decision = Box::pin(self.decide()).await?;
         let last = self.plan.last_stage(self.options.request.removals);
@@ -77,7 +81,7 @@ impl Rollout<'_> {
         let mut diff = String::new();
         let mut restarts = Vec::new();
         if let Some(pod) = &self.pod {
-            diff += &unified_diff(MANIFEST, &pod.current.text, &pod.desired.text);
+            diff += &manifest_diff(&pod.current, &pod.desired);
             // Other nodes' manifests are not visible from here, so infer which nodes will restart.
             // A kube-apiserver that does not reload its EncryptionConfiguration automatically lacks
             // at least the reload flag, and must restart to get that flag.
@@ -144,7 +148,7 @@ impl Rollout<'_> {
             warning,
             diff,
             restarts,
-            resources: self.plan.entry_resources,
+            resources: self.plan.entry_resources(),
             objects,
             duration,
         })
@@ -171,34 +175,43 @@ impl Rollout<'_> {
         if self.has_switched_provider() {
             return None;
         }
-        let resource = &self.options.request.resource;
-        let mut options = resource_option(resource);
-        let provider = self.file.config.entry(resource).map(|entry| entry.write_provider());
-        let opposite = match self.plan.direction {
+        // The rollback must leave out the entries that had reached the goal before. Otherwise, it
+        // could decrypt Secrets that this rollout did not encrypt.
+        let switching: Vec<_> =
+            self.plan.entries.iter().filter(|entry| !entry.uses_target_for_writes()).collect();
+        if !switching.iter().all(|entry| self.is_reversible(entry, inventory)) {
+            return Some(RollbackAdvice::Manual);
+        }
+
+        let resources: ResourceList =
+            switching.iter().flat_map(|entry| entry.requested.iter()).collect();
+        let option = resources.to_option();
+        let has_default_names = switching.iter().all(|entry| entry.has_default_name());
+        let command = match (self.plan.direction, &switching[..]) {
+            (Direction::Enable, _) => format!("disable{option}"),
+            (Direction::Disable, _) if has_default_names => format!("enable{option}"),
+            (Direction::Disable, [entry]) => {
+                format!("enable{option} --name {}", entry.provider_name)
+            }
+            (Direction::Disable, _) => return Some(RollbackAdvice::Manual),
+        };
+        Some(RollbackAdvice::Command(format!("{command} --apply")))
+    }
+
+    /// Whether the objects of `entry` are stored as the opposite command would store them.
+    fn is_reversible(&self, entry: &SelectedEntry, inventory: &Inventory) -> bool {
+        let provider = entry.current.write_provider();
+        match self.plan.direction {
             Direction::Enable => {
-                let names = stored_names(&self.plan.entry_resources);
+                let names: Vec<_> =
+                    entry.current.named_resources().flat_map(resource::stored_names).collect();
                 let encrypted = inventory.count(|category| {
                     names.contains(&category.resource) && !category.is_unencrypted()
                 });
-                if encrypted.objects > 0 || provider.is_some_and(|provider| !provider.is_identity())
-                {
-                    return Some(RollbackAdvice::Manual);
-                }
-                Direction::Disable
+                encrypted.objects == 0 && provider.is_identity()
             }
-            Direction::Disable => {
-                if !provider.is_some_and(|provider| {
-                    provider.is_kms_v2() && is_daemon(provider, &self.node.socket)
-                }) {
-                    return Some(RollbackAdvice::Manual);
-                }
-                if self.plan.provider_name != default_provider_name(resource) {
-                    options += &format!(" --name {}", self.plan.provider_name);
-                }
-                Direction::Enable
-            }
-        };
-        Some(RollbackAdvice::Command(format!("{opposite}{options} --apply")))
+            Direction::Disable => provider.is_kms_v2() && is_daemon(provider, &self.node.socket),
+        }
     }
 }
 
@@ -213,8 +226,41 @@ fn unified_diff(name: &str, before: &str, after: &str) -> String {
     if text.is_empty() { text } else { text + "\n" }
 }
 
+/// The changes to the manifest. A change of the layout is only mentioned, because it would show
+/// every line, including any credentials in `env`.
+fn manifest_diff(current: &Manifest, desired: &Manifest) -> String {
+    let [before, after] = [current, desired].map(Manifest::text);
+    let mut new_lines = after.split('\n');
+    let keeps_layout = before.split('\n').all(|line| new_lines.any(|new_line| new_line == line));
+    if keeps_layout {
+        return unified_diff(MANIFEST, &before, &after);
+    }
+    let diff = unified_diff(MANIFEST, &to_yaml(&current.pod), &to_yaml(&desired.pod));
+    format!("{MANIFEST} will be reformatted, and may lose its comments.\n{diff}")
+}
+
 /// Formats an EncryptionConfiguration without its static keys. Comments are dropped too, because
 /// they may contain keys.
-fn to_redacted_yaml(text: &str) -> String {
+fn to_redacted_yaml(text: impl AsRef<[u8]>) -> String {
     EncryptionConfig::parse(text).map(|config| config.to_redacted_yaml()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rollout::manifest::with_flags;
+
+    #[test]
+    fn a_reformatted_manifest_is_not_shown_in_full() {
+        let text = "metadata: {annotations: {proxy: hunter2}}\n\
+                    spec: {containers: [{command: [kube-apiserver]}]}\n";
+        let current = Manifest::parse(text).unwrap();
+        let desired = with_flags(&current, "/a/b.yaml".as_ref(), "/c/d.sock".as_ref()).unwrap();
+        let diff = manifest_diff(&current, &desired);
+        assert!(
+            diff.contains("will be reformatted") && diff.contains("config=/a/b.yaml"),
+            "{diff}"
+        );
+        assert!(!diff.contains("hunter2"), "{diff}");
+    }
 }

@@ -157,7 +157,7 @@ impl StaticPod {
     pub(super) async fn restart(
         &mut self,
         node_name: &str,
-        progress: Progress,
+        progress: &Progress,
     ) -> Result<(), Error> {
         if !self.acquire_lease(node_name).await? {
             return Ok(());
@@ -167,7 +167,7 @@ impl StaticPod {
             return Err(RestartError::ManifestChanged.into());
         }
 
-        file::replace(Path::new(BACKUP_PATH), self.current.text.as_bytes(), Access::PRIVATE)
+        file::replace(Path::new(BACKUP_PATH), &self.current.bytes, Access::PRIVATE)
             .map_err(control_plane::Error::at(BACKUP_PATH))?;
         replace_manifest(&self.current, &self.desired)?;
         progress.report(format_args!("Added the encryption flags to {MANIFEST}"));
@@ -191,7 +191,7 @@ impl StaticPod {
 
     /// If an earlier run was interrupted during a restart, waits for that restart to finish. Never
     /// rolls back, because the operator may have made other changes in the meantime.
-    pub(super) async fn resume_restart(&self, progress: Progress) -> Result<(), Error> {
+    pub(super) async fn resume_restart(&self, progress: &Progress) -> Result<(), Error> {
         if !self.is_restarting() {
             return Ok(());
         }
@@ -237,14 +237,14 @@ impl StaticPod {
 
     /// Waits for a new kube-apiserver process, and returns whether it became ready. The old process
     /// keeps responding for a few seconds, so the two are distinguished by their start times.
-    async fn wait_for_restart(&self, progress: Progress) -> Result<bool, Error> {
+    async fn wait_for_restart(&self, progress: &Progress) -> Result<bool, Error> {
         progress.report(
             "kubelet is restarting kube-apiserver on this node, which takes about a minute",
         );
         // The backup was written just before the manifest, so its modification time is the time of
         // the edit.
         let edited_at = time_before_modification(BACKUP_PATH)?;
-        if !self.wait_until_ready(|started| started >= edited_at).await {
+        if !self.wait_until_ready(progress, |started| started >= edited_at).await {
             return Ok(false);
         }
         progress.report("kube-apiserver on this node is ready");
@@ -254,7 +254,7 @@ impl StaticPod {
 
     /// Restores the old manifest, unless another program has changed the manifest since this
     /// command edited it.
-    async fn roll_back(&self, progress: Progress) -> Result<Rollback, Error> {
+    async fn roll_back(&self, progress: &Progress) -> Result<Rollback, Error> {
         if Manifest::read(MANIFEST).ok().flatten().as_ref() != Some(&self.desired) {
             return Ok(Rollback::ManifestChanged);
         }
@@ -266,13 +266,19 @@ impl StaticPod {
         // Accept any kube-apiserver process that was not started from the failed manifest. That
         // includes the original process, which never stopped if kubelet is down.
         let failed_period = edited_at..time_before_modification(MANIFEST)?;
-        let is_ready = self.wait_until_ready(|started| !failed_period.contains(&started)).await;
+        let is_ready =
+            self.wait_until_ready(progress, |started| !failed_period.contains(&started)).await;
         Ok(if is_ready { Rollback::Succeeded } else { Rollback::StillNotReady })
     }
 
     /// Waits for a ready kube-apiserver whose start time (since the Unix epoch) satisfies
     /// `is_expected`. Returns `false` on timeout.
-    async fn wait_until_ready(&self, is_expected: impl Fn(Duration) -> bool) -> bool {
+    async fn wait_until_ready(
+        &self,
+        progress: &Progress,
+        is_expected: impl Fn(Duration) -> bool,
+    ) -> bool {
+        let _activity = progress.begin("Waiting for kube-apiserver on this node to become ready");
         let start = Instant::now();
         while start.elapsed() < START_TIMEOUT {
             if let Ok(server) = ApiServer::query(&self.client).await
@@ -304,13 +310,9 @@ fn remove_backup() -> Result<(), Error> {
 fn replace_manifest(old: &Manifest, new: &Manifest) -> Result<(), Error> {
     fs::metadata(MANIFEST)
         .and_then(|metadata| {
-            file::replace(
-                Path::new(MANIFEST),
-                new.text.as_bytes(),
-                Access::from_metadata(&metadata),
-            )
+            file::replace(Path::new(MANIFEST), &new.bytes, Access::from_metadata(&metadata))
         })
         .map_err(control_plane::Error::at(MANIFEST))?;
-    host::log_change(MANIFEST, &old.text, &new.text);
+    host::log_change(MANIFEST, &old.bytes, &new.bytes);
     Ok(())
 }

@@ -37,6 +37,10 @@ pub(crate) const SUBJECT: &str = "encryption";
 /// leaves room for one failed hourly run, or for a run that is still in progress.
 const SCAN_OVERDUE_AFTER: Duration = Duration::from_secs(2 * 3_600);
 
+/// The effect of an overdue scan, and how to find its cause.
+const OVERDUE_ADVICE: &str = "Without it, drift goes unnoticed, and objects are not re-encrypted \
+    after a key rotation. See `systemctl status vault-kms-proxy-reencrypt.timer`.";
+
 /// The explanation of [`ScanReport::is_etcd_full`].
 pub(crate) const ETCD_FULL_MESSAGE: &str = "Re-encryption stopped because etcd is close to its \
     quota. Run `etcdctl defrag` on one member at a time. If that does not help, check that \
@@ -49,7 +53,7 @@ pub(crate) struct ScanReport {
     /// When a run first found encryption to be enabled. Scans are expected from then on. `None` if
     /// encryption is not enabled, or if this node cannot run scans.
     pub(crate) expected_since: Option<UnixSeconds>,
-    /// When the node was last checked for drift.
+    /// When the node was last checked for drift, or was found to need no scan.
     pub(crate) checked_at: Option<UnixSeconds>,
     /// The drift that the last check found.
     pub(crate) drift: Vec<ReportedDrift>,
@@ -125,21 +129,36 @@ pub(crate) enum DriftKind {
     NeverScanned,
 }
 
+/// Returns the finding for a node that should have a timer, but has no report. The timer writes
+/// one even if encryption is not enabled. `uptime` is how long the daemon has been running.
+pub(crate) fn missing_report_finding(uptime: Duration) -> Option<Finding> {
+    let text = format!("The hourly scan of etcd has left no result on this node. {OVERDUE_ADVICE}");
+    (uptime >= SCAN_OVERDUE_AFTER).then(|| Finding::new(SUBJECT, Level::Notice, text))
+}
+
 // === impl ScanReport ===
 
 impl ScanReport {
+    /// The report of a run that found that no scan is expected on this node.
+    pub(crate) fn skipped(now: UnixSeconds) -> Self {
+        Self { checked_at: Some(now), ..Self::default() }
+    }
+
     /// Reads the report. Returns the default if the file is missing or corrupt.
     pub(crate) fn read(state_dir: &Path) -> Self {
-        let Ok((json, metadata)) = file::read(&state_dir.join(FILE_NAME), MAX_BYTES) else {
-            return Self::default();
-        };
-        let mut report: Self = serde_json::from_slice(&json).unwrap_or_default();
+        Self::try_read(state_dir).unwrap_or_default()
+    }
+
+    /// Reads the report. Returns `None` if the file is missing or corrupt.
+    pub(crate) fn try_read(state_dir: &Path) -> Option<Self> {
+        let (json, metadata) = file::read(&state_dir.join(FILE_NAME), MAX_BYTES).ok()?;
+        let mut report: Self = serde_json::from_slice(&json).ok()?;
         // Ignore the baseline if another user owns the file. Otherwise, the daemon's user could
         // replace the file so that the next scan, which runs as root, skips objects.
         if metadata.uid() != rustix::process::geteuid().as_raw() {
             report.baseline = None;
         }
-        report
+        Some(report)
     }
 
     /// Writes the report, replacing the previous one.
@@ -206,6 +225,13 @@ impl ScanReport {
         if let Some(error) = self.error.as_ref().filter(|_| is_overdue) {
             sentences.push(format!("The hourly scan of etcd keeps failing: {error}."));
         }
+        // An operator may have turned the timer off, so an overdue scan alone is not a problem.
+        let level = if sentences.is_empty() { Level::Notice } else { Level::Warning };
+        let has_timer_stopped =
+            self.checked_at.is_some_and(|time| now >= time.plus(SCAN_OVERDUE_AFTER));
+        if has_timer_stopped && self.error.is_none() {
+            sentences.push(format!("The hourly scan of etcd is overdue. {OVERDUE_ADVICE}"));
+        }
         if sentences.is_empty() {
             return None;
         }
@@ -217,7 +243,7 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
-        Some(Finding::new(SUBJECT, Level::Warning, sentences.join(" ")))
+        Some(Finding::new(SUBJECT, level, sentences.join(" ")))
     }
 
     /// Publishes the report as metrics. The scan gauges are removed if no scan has completed.
@@ -311,6 +337,14 @@ mod tests {
         assert_eq!(ScanReport::read(state_dir.path()), report);
         std::os::unix::fs::chown(state_dir.path().join(FILE_NAME), Some(65_534), None).unwrap();
         assert_eq!(ScanReport::read(state_dir.path()).baseline, None);
+    }
+
+    #[test]
+    fn a_timer_that_stops_before_encryption_is_enabled_is_noticed() {
+        let ran = UnixSeconds(1_000);
+        let report = ScanReport::skipped(ran);
+        assert_eq!(report.finding(ran), None);
+        assert_eq!(report.finding(ran.plus(SCAN_OVERDUE_AFTER)).unwrap().level, Level::Notice);
     }
 
     #[test]

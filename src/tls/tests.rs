@@ -8,7 +8,8 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ServerConfig, SignatureAlgorithm, SupportedProtocolVersion};
-use rustls_pki_types::UnixTime;
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{PrivateKeyDer, UnixTime};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::testing::{Authority, ValidityPeriod, write};

@@ -26,7 +26,7 @@ const MAX_NAME_LENGTH: usize = 63;
 
 /// Used in place of Vault's error message if a proxy in front of Vault replaced the response to a
 /// rejected login.
-pub(super) const HIDDEN_REJECTION: &str = "a proxy has replaced Vault's error message (HTTP 400)";
+pub(super) const HIDDEN_REJECTION: &str = "the response has no error message from Vault (HTTP 400)";
 
 /// Appended to the error for a wrong secret ID or password. It explains why a correction in Vault
 /// does not take effect immediately.
@@ -63,7 +63,7 @@ const WRONG_SECRET_HINTS: [Hint; 2] = [
 ];
 
 /// Hints for all other rejected logins. The first match applies.
-const OTHER_LOGIN_HINTS: [Hint; 9] = [
+const OTHER_LOGIN_HINTS: [Hint; 11] = [
     Hint {
         patterns: &["source address"],
         advice: "if this is the address of a proxy, do not allow it, because that would admit all \
@@ -72,9 +72,9 @@ const OTHER_LOGIN_HINTS: [Hint; 9] = [
     },
     Hint {
         // Matches `HIDDEN_REJECTION`.
-        patterns: &["a proxy has replaced"],
-        advice: "check the credentials. To see the reason, configure the proxy to pass on Vault's \
-                 error responses (in nginx, set `proxy_intercept_errors off`)",
+        patterns: &["no error message from vault"],
+        advice: "check the credentials. If a proxy replaces Vault's error responses, configure it \
+                 to pass them on (in nginx, set `proxy_intercept_errors off`)",
     },
     Hint {
         patterns: &["namespace not authorized"],
@@ -88,10 +88,22 @@ const OTHER_LOGIN_HINTS: [Hint; 9] = [
                  the correct path",
     },
     Hint {
-        patterns: &["certificate", "tls connection"],
-        advice: "check clientCert against the certificates and names that the role allows. If a \
-                 proxy in front of Vault terminates TLS, Vault never receives the certificate: use \
-                 an address that bypasses the proxy",
+        patterns: &["tls connection"],
+        advice: "the request reached Vault without TLS. If a proxy in front of Vault terminates \
+                 TLS, use an address that bypasses the proxy",
+    },
+    Hint {
+        patterns: &["certificate must be supplied", "no client certificate found"],
+        advice: "Vault received no client certificate. Check that its listener does not set \
+                 tls_disable_client_certs. If a proxy in front of Vault terminates TLS, use an \
+                 address that bypasses the proxy",
+    },
+    Hint {
+        // Any other message about the certificate may mean that it is wrong, or that it is missing.
+        patterns: &["certificate"],
+        advice: "check clientCert against the certificates and names that the role allows. Vault \
+                 does not receive the certificate if its listener sets tls_disable_client_certs, \
+                 or if a proxy in front of Vault terminates TLS",
     },
     Hint {
         patterns: &["expired", "not yet valid"],
@@ -307,9 +319,9 @@ impl AuthError {
     pub(super) fn invalid_token(auth: &AuthSettings) -> Self {
         let remedy = remedy_for_invalid_token(auth);
         Self::InvalidToken(format!(
-            "Vault does not accept the token: it has expired, was revoked or is used up, its \
-             entity is disabled, or it is not allowed from this machine (token_bound_cidrs); \
-             {remedy}"
+            "Vault does not accept the token: check whether it is wrong, expired, revoked or used \
+             up, its entity is disabled, or it is not allowed from this machine \
+             (token_bound_cidrs); {remedy}"
         ))
     }
 

@@ -32,8 +32,9 @@ pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(2
 const VAULT_QUOTA: &str = "a rate limit quota in Vault rejects this node's requests; find it with \
     `vault list sys/quotas/rate-limit`, and raise it or stop the client that exhausts it";
 
-const PROXY_LIMIT: &str =
-    "a proxy in front of Vault limits the request rate; raise the limit in the proxy";
+const PROXY_LIMIT: &str = "the request was rate limited, without an error message from Vault; \
+    raise the limit in the proxy in front of Vault, or check whether it replaces Vault's error \
+    responses";
 
 /// A call that failed, with the errors of its attempts.
 #[derive(Debug, thiserror::Error)]
@@ -130,8 +131,8 @@ pub enum Fault {
     /// front of Vault may have blocked the request, or replaced the error that Vault returned for
     /// an invalid token or a policy denial.
     #[error(
-        "forbidden, without a known Vault error message: {0}. A proxy or firewall blocks the \
-         request, or replaces Vault's error responses (in nginx, set `proxy_intercept_errors off`)"
+        "forbidden, without a known Vault error message: {0}. A proxy or firewall may block the \
+         request, or replace Vault's error responses (in nginx, set `proxy_intercept_errors off`)"
     )]
     #[strum(serialize = "retry")]
     Forbidden(String),
@@ -159,8 +160,8 @@ pub enum Fault {
     #[error("the HSM, or Vault's connection to it, rejected the request: {0}")]
     Hsm(String),
     #[error(
-        "the token was rejected (HTTP 403); it has expired, was revoked, its entity is disabled, \
-         or it is not allowed from this machine (token_bound_cidrs)"
+        "the token was rejected (HTTP 403); check whether it is wrong, expired or revoked, its \
+         entity is disabled, or it is not allowed from this machine (token_bound_cidrs)"
     )]
     TokenRejected,
 }
@@ -196,8 +197,9 @@ pub enum Refusal {
     #[error("the key was soft-deleted; restore it in Vault")]
     KeyDeleted,
     #[error(
-        "the token's policy does not allow it; `vault-kms-proxy check --online` shows the role \
-         and what to correct"
+        "the token's policy does not allow it; check that the role and the key belong to this \
+         cluster, and then the policy's capabilities, required_parameters, allowed_parameters and \
+         denied_parameters"
     )]
     PolicyDenied,
     #[error("the version is below min_encryption_version")]
@@ -211,7 +213,7 @@ pub enum Refusal {
     )]
     Misconfigured(String),
     /// Any other rejection. Contains Vault's error message, truncated and with secrets redacted.
-    #[error("Vault rejected the request: {0}")]
+    #[error("the request was rejected: {0}")]
     BadRequest(String),
 }
 

@@ -33,8 +33,9 @@ const RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The reason given for a response that is not in Vault's format.
-pub(crate) const NOT_FROM_VAULT: &str = "the response is not from Vault; check the address and its \
-    scheme (http:// or https://), and make sure that no proxy replaces Vault's error responses";
+pub(crate) const NOT_FROM_VAULT: &str = "the response is not in Vault's format; check the address \
+    and its scheme (http:// or https://), and make sure that no proxy replaces Vault's error \
+    responses";
 
 /// Selects the responses to which a [`KnownError`] applies, by their HTTP status and the request's
 /// [`Verb`].
@@ -109,7 +110,9 @@ const KNOWN_ERRORS: &[KnownError] = &[
 ];
 
 const UNKNOWN_INDEX: &str = "does not understand the X-Vault-Index header";
-const LAGGING: &str = "lags behind the active node";
+const LAGGING: &str = "declines the request, probably because it lags behind the active node";
+const TOO_LARGE: &str = "too large, probably for a proxy in front of Vault (HTTP 413)";
+const UNEXPLAINED: &str = "declines the request, without an error message from Vault";
 
 /// A complete, classified response.
 pub struct Response {
@@ -221,8 +224,11 @@ impl Response {
             }
             (404 | 405, true) => Fault::Stale(Refusal::Misconfigured(self.error_summary())),
             (408, _) => self.declined("timed out waiting for the request", ELECTION_DELAY),
-            (412, _) => self.declined(LAGGING, Some(REPLICATION_LAG_DELAY)),
-            (413, _) => self.bad_request(verb), // the server may accept a smaller batch
+            (412, true) => self.declined(LAGGING, Some(REPLICATION_LAG_DELAY)),
+            (412, false) => self.declined(UNEXPLAINED, Some(REPLICATION_LAG_DELAY)),
+            // The server may accept a smaller batch.
+            (413, true) => self.bad_request(verb),
+            (413, false) => Fault::Refused(Refusal::BadRequest(TOO_LARGE.to_owned())),
             // An OpenBao standby sends 429 if it has not reached the index in `X-Vault-Index`.
             // Vault sends 412 in that case.
             (429, true) if !mentions("quota") => {
@@ -240,8 +246,8 @@ impl Response {
             }
             (530, _) => self.cannot_serve(Role::Removed),
             (502..=504, false) => failed(
-                "a load balancer responds instead of Vault; it cannot reach a working node, limits \
-                 the request rate, or replaces Vault's error responses",
+                "the response is not in Vault's format; a load balancer may have no working node, \
+                 limit the request rate, or replace Vault's error responses",
             ),
             (500.., true) => {
                 let errors = redact(errors.as_deref().unwrap_or_default());

@@ -255,7 +255,7 @@ impl TokenState {
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
             (true, Some(error), _) => (
                 Level::Warning,
-                format!("calls work until the token expires, and then fail: {error}"),
+                format!("Vault requests will fail once the token expires: {error}"),
             ),
             (true, None, _) if self.use_limit_warning.is_some() => {
                 (Level::Warning, self.use_limit_warning.clone().unwrap_or_default())
@@ -459,6 +459,7 @@ impl TokenManager {
             None => self.describe_pending_login(&state),
         };
         let reason = match state.token {
+            Some(_) if state.has_token() => format!("the token could not be verified: {cause}"),
             Some(_) => format!("the previous token has expired and was not replaced yet: {cause}"),
             None => cause,
         };

@@ -74,7 +74,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 3;
 
 const HANDSHAKE_TIMED_OUT: &str = "TCP connects, but the TLS handshake gets no response; the server \
-    is hanging, or a firewall drops its packets";
+    may be hanging, or a firewall may drop its packets";
 
 const X_VAULT_REQUEST: HeaderName = HeaderName::from_static("x-vault-request");
 const X_VAULT_TOKEN: HeaderName = HeaderName::from_static("x-vault-token");
@@ -380,8 +380,8 @@ async fn connect_tcp(
         let advice = match response.status() {
             StatusCode::PROXY_AUTHENTICATION_REQUIRED => "add USER:PASSWORD@ to its URL",
             status if status.is_server_error() => {
-                "it cannot reach Vault. Check that Vault is running, and if this node can reach Vault \
-                 directly, add the address to NO_PROXY"
+                "it probably cannot reach Vault. Check that Vault is running, and if this node can \
+                 reach Vault directly, add the address to NO_PROXY"
             }
             _ => "allow this address in the proxy, or add it to NO_PROXY",
         };

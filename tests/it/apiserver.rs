@@ -1,8 +1,10 @@
 //! Tests with real kube-apiservers. Each test runs in its own network namespace; see [`lab::with_kubernetes`].
 
+mod credentials;
 mod decrypt_script;
 mod demo;
 mod migration;
+mod progress;
 mod reencrypt;
 mod robustness;
 mod rollout;

@@ -132,7 +132,10 @@ async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
     let half = &whole[..whole.find("-----BEGIN PRIVATE").unwrap_or_default()];
     replace(&bao.combined(), half)?;
     let line = daemon.wait_for_log_after(mark, "not in use yet", WAIT_TIMEOUT).await?;
-    assert!(line.contains("client.pem: no items found; write it in PEM format"), "{line}");
+    assert!(
+        line.contains("client.pem: it is missing or malformed; write it in PEM format"),
+        "{line}"
+    );
     force_login(&bao, &daemon).await?;
     let failed = daemon.metric("vault_kms_proxy_tls_reloads_total", "result=\"failed\"").await?;
     assert!(failed >= 1.0, "{failed}");

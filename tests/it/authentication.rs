@@ -181,7 +181,7 @@ async fn a_policy_error_is_explained_and_clears_automatically() -> lab::Result {
     for answer in calls.join_all().await {
         let denied = answer.unwrap_err();
         assert_eq!(denied.code(), Code::PermissionDenied, "{denied}");
-        let hint = "the token's policy does not allow it; `vault-kms-proxy check --online` shows";
+        let hint = "the token's policy does not allow it; check that the role and the key";
         assert!(denied.message().contains(hint), "{denied}");
     }
     // kube-apiserver must not store a ciphertext that cannot be decrypted.

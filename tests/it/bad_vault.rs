@@ -222,7 +222,8 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
         let token = bao.admin().create_token(options).await?;
         Daemon::start(DAEMON, config.clone().token(&token)).await
     };
-    let denied = ["key `transit/kube`: the token's policy does not allow it", "check --online"];
+    let denied =
+        ["key `transit/kube`: the token's policy does not allow it", "the policy's capabilities"];
 
     let daemon = without("/encrypt/").await?;
     let kms = daemon.kms();
@@ -285,7 +286,8 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 async fn a_huge_response_uses_little_memory() -> lab::Result {
     // Each error proves that the daemon received the response. It parses the first one, which is just below its
     // limit, and stops reading the second one.
-    for (size, error) in [(1 << 19, "is not from Vault"), (8 << 20, "length limit exceeded")] {
+    for (size, error) in [(1 << 19, "is not in Vault's format"), (8 << 20, "length limit exceeded")]
+    {
         let vault = FakeVault::start().await?;
         vault.on("auth/", FakeResponse::json(200, json!({ "data": { "ttl": 0 } })));
         let item = r#"{"":0},"#; // in memory, it is a hundred times larger

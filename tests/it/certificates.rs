@@ -11,7 +11,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 use vault_kms_proxy::clock::node_time;
 
-use crate::support::{Run as _, cli};
+use crate::support::{Run as _, cli, contains_key};
 use crate::{DAEMON, write_private};
 
 const HERE: &[&str] = &["127.0.0.1"];
@@ -117,12 +117,19 @@ async fn an_unusable_client_key_is_explained() -> lab::Result {
         .with("clientCert", cert_file.display().to_string())
         .with("clientKey", key_file.display().to_string());
 
-    for key in [PKCS_8.as_bytes(), PKCS_1.as_bytes(), binary.secret_der(), other.key_pem.as_bytes()]
-    {
+    let one_line = client.key_pem.replace('\n', " ");
+    for key in [
+        one_line.as_bytes(),
+        PKCS_8.as_bytes(),
+        PKCS_1.as_bytes(),
+        binary.secret_der(),
+        other.key_pem.as_bytes(),
+    ] {
         fs::write(&cert_file, &client.cert_pem)?;
         fs::write(&key_file, key)?;
         let printed = check(folder.path(), &config).await?;
         let expected = format!("cannot use the key in {}", key_file.display());
+        assert!(!contains_key(&printed, &client.key_pem), "the output contains the key");
         assert!(printed.contains(&expected), "no {expected:?} in:\n{printed}");
     }
     Ok(())

@@ -87,7 +87,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
             "  ok   AppRole: token TTL is 1h, renewable\n  ok   role: kms-",
             "; policies: kms-",
             "\nKEK kube (transit/kube)\n",
-            "  ok   the policy allows encrypt, decrypt and read on the key\n",
+            "  ok   the token has the capabilities for encrypt, decrypt, read\n",
             "  ok   aes256-gcm96, latest version v1",
             "  ok   encrypted and decrypted a test value with v1\n",
             "\nKEK old (transit/old)\n",

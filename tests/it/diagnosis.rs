@@ -11,8 +11,10 @@ use crate::{DAEMON, write_private};
 mod access;
 mod addresses;
 mod lost_key;
+mod old_keys;
 mod proxies;
 mod responses;
+mod running_daemon;
 
 const KEY: &str = "kube";
 const DEK: [u8; 32] = [7; 32];

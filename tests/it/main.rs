@@ -34,6 +34,7 @@ mod http2_frames;
 mod incidents;
 mod independent_client;
 mod install;
+mod json_output;
 mod key_loss;
 mod kubeadm;
 mod lab_self_tests;

@@ -98,7 +98,7 @@ fn invalid_variants(config: &Config, folder: &Path, closed: &str) -> lab::Result
             "a first key that Vault does not have",
             first("kube-lost"),
             "keyNames:",
-            &["keyNames[0]: KEK `kube-lost`", "run `check --online` to find the cause"],
+            &["keyNames[0]: KEK `kube-lost`", "correct the cause, or keep the current key first"],
         ),
         invalid(
             "a first key that cannot encrypt",

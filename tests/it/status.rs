@@ -55,6 +55,7 @@ All keys work.
 
 vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 3s, generation 1
 KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
+Last scan of etcd: none
 
 KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
 kube  v1       4s   kube:v1:f48ffedbca3a1862  2s ago        -
@@ -76,6 +77,40 @@ async fn status_reports_a_healthy_daemon() -> lab::Result {
     assert_eq!(without_numbers(&text), without_numbers(HEALTHY));
     assert_eq!(code, 0);
     Ok(())
+}
+
+#[tokio::test]
+async fn status_shows_the_last_scan_and_warns_when_it_is_overdue() -> lab::Result {
+    let (_bao, daemon) = healthy_daemon().await?;
+    let url = daemon.admin_url().await?;
+    let now = std::time::UNIX_EPOCH.elapsed()?.as_secs();
+    for (hours, is_overdue) in [(3, true), (1, false)] {
+        let time = now - hours * 3_600;
+        let scan = json!({ "time": time, "staleObjects": 0, "allOnCurrentKey": true });
+        let report = json!({ "expectedSince": time, "checkedAt": time, "lastScan": scan });
+        std::fs::write(daemon.directory().join("state/scan.json"), report.to_string())?;
+
+        let line = format!("\nLast scan of etcd: completed {hours}h");
+        let (code, text) = eventually("status shows the scan", WAIT_TIMEOUT, || async {
+            Ok(Some(status(&["--running", &url]).await?).filter(|(_, text)| text.contains(&line)))
+        })
+        .await?;
+        let warns = text.contains("Warnings:\n- encryption: The hourly scan of etcd is overdue.");
+        assert_eq!((code, warns), (0, is_overdue), "{text}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs libfaketime"]
+async fn status_warns_if_the_timer_has_never_run() -> lab::Result {
+    let daemon = Daemon::builder(DAEMON)
+        .config(without_vault("127.0.0.1:0"))
+        .env("NOTIFY_SOCKET", "/nowhere/notify")
+        .env("LD_PRELOAD", lab::install::faketime()?)
+        .env("FAKETIME", "+0 x2000")
+        .spawn()?;
+    daemon.wait_for_log("The hourly scan of etcd has left no result", WAIT_TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]

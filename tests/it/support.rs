@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use lab::{Context as _, WAIT_TIMEOUT, fail};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -122,6 +123,14 @@ impl GrpcCallers {
         }
         Ok(())
     }
+}
+
+/// Whether `output` contains a private key as text, as a list of bytes, or in Base64.
+pub(crate) fn contains_key(output: &str, key_pem: &str) -> bool {
+    let line = key_pem.lines().nth(2).expect("a key has several lines");
+    let bytes = format!("{:?}", line.as_bytes());
+    let encoded = BASE64_STANDARD.encode(key_pem);
+    [line, bytes.trim_matches(['[', ']']), &encoded].iter().any(|form| output.contains(form))
 }
 
 /// Returns the fenced code blocks of a Markdown text, without their fences and indentation.

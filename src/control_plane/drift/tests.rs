@@ -7,6 +7,7 @@ use super::*;
 use crate::control_plane::apiservers::tests::server;
 use crate::control_plane::expected::tests::file;
 use crate::control_plane::inventory::tests::v1;
+use crate::control_plane::manifest::Manifest;
 use crate::encryption_config::header::Header;
 use crate::encryption_config::tests::SOCKET;
 
@@ -24,7 +25,7 @@ fn node(has_flags: bool) -> Node {
 
 /// A healthy cluster in which all nodes have `file`.
 fn cluster(file: &ConfigFile) -> ClusterFacts {
-    let servers = ["cp1", "cp2"].map(|name| server(name, Some(&file.text))).into();
+    let servers = ["cp1", "cp2"].map(|name| server(name, str::from_utf8(&file.text).ok())).into();
     ClusterFacts { servers, kubeadm_has_flags: Some(true), ..ClusterFacts::default() }
 }
 
@@ -88,16 +89,51 @@ fn different_files_are_drift_unless_recently_modified() {
 fn a_daemon_that_only_decrypts_is_an_unfinished_enable_or_disable() {
     assert_eq!(node_drift(&node(true), &file("secrets: V1, V2"), None).len(), 1);
     let mut file = file("secrets: PLAIN, V2");
-    assert_eq!(node_drift(&node(true), &file, None), [Drift::HalfEnabled("secrets".into())]);
+    let secrets = || ResourceList::parse("secrets");
+    assert_eq!(
+        node_drift(&node(true), &file, None),
+        [Drift::HalfEnabled { resource: "secrets".into(), requested: secrets() }]
+    );
     let header = Header { command: "disable --resource secrets".into(), earlier: Vec::new() };
-    file.text = header.prepend_to(&file.text);
-    assert_eq!(node_drift(&node(true), &file, None), [Drift::UnfinishedDisable("secrets".into())]);
+    file.text = header.prepend_to(str::from_utf8(&file.text).unwrap()).into();
+    assert_eq!(
+        node_drift(&node(true), &file, None),
+        [Drift::UnfinishedDisable { requested: secrets(), unfinished: secrets() }]
+    );
+}
+
+/// Returns the first drift of a file that `command` has generated.
+fn drift_after(command: &str, entries: &str) -> Drift {
+    let mut file = file(entries);
+    file.text = Header { command: command.into(), earlier: Vec::new() }
+        .prepend_to(str::from_utf8(&file.text).unwrap())
+        .into();
+    node_drift(&node(true), &file, None).remove(0)
+}
+
+#[test]
+fn an_unfinished_enable_is_resumed_with_the_whole_list() {
+    let command = "enable --resource configmaps,pods,secrets";
+    let drift = drift_after(command, "configmaps, secrets: PLAIN, V2 | pods: V2");
+    assert!(drift.to_string().contains(&format!("{command} --apply")), "{drift}");
+    assert!(drift.prevents_reencryption());
+}
+
+#[test]
+fn an_unfinished_disable_is_canceled_for_exactly_what_was_encrypted() {
+    let command = "disable --resource configmaps,pods";
+    let message = drift_after(command, "pods: PLAIN, V2 | configmaps: PLAIN").to_string();
+    assert!(message.contains(&format!("{command} --apply")), "{message}");
+    assert!(message.contains("enable --resource pods --apply"), "{message}");
+
+    let message = drift_after(command, "pods: PLAIN, V2 | configmaps: PLAIN, AES").to_string();
+    assert!(message.contains("enable --resource configmaps,pods --apply"), "{message}");
 }
 
 #[test]
 fn a_temporary_identity_is_an_unfinished_repair() {
     let mut file = file(ENABLED);
-    file.text = temporary_identity::add(&self::file("secrets: V2").text).unwrap();
+    file.text = temporary_identity::add(&self::file("secrets: V2").text).unwrap().into();
     assert_eq!(node_drift(&node(true), &file, None), [Drift::UnfinishedRepair]);
 }
 

@@ -74,7 +74,7 @@ impl Source for FakeEtcd {
 }
 
 async fn run(etcd: &mut FakeEtcd) -> Result<(Inventory, Revision), EtcdError> {
-    scan(etcd, &Inventory::default()).await
+    scan(etcd, &Inventory::default(), &Progress::silent()).await
 }
 
 #[tokio::test(start_paused = true)]

@@ -134,19 +134,19 @@ async fn tracks_archived_versions() {
         versions.iter().map(|version| version.number).collect()
     };
     let needed = |history: &History| numbers(history.needed_archived_versions());
-    let unneeded = |history: &History| numbers(history.unneeded_archived_versions());
+    let archived = |history: &History| numbers(history.archived_versions().collect());
 
     let mut history = history_with(&[&[(1, 10), (2, 20), (3, 30)]]);
     history.mark_needed(1, false);
     observe_active(&mut history, &[(3, 30)]);
-    assert_eq!(unneeded(&history), [1, 2]);
+    assert_eq!((archived(&history), needed(&history)), (vec![1, 2], vec![]));
     history.mark_needed(2, false);
-    assert_eq!((unneeded(&history), needed(&history)), (vec![1], vec![2]));
+    assert_eq!((archived(&history), needed(&history)), (vec![1, 2], vec![2]));
     history.retire(|version| version.number == 2);
-    assert_eq!(unneeded(&history), [1, 2]);
+    assert_eq!((archived(&history), needed(&history)), (vec![1, 2], vec![]));
     history.mark_needed(2, false);
     observe_active(&mut history, &[(2, 20), (3, 30)]);
-    assert_eq!((unneeded(&history), needed(&history)), (vec![1], vec![]));
+    assert_eq!((archived(&history), needed(&history)), (vec![1], vec![]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,15 +12,16 @@ use futures_util::future::{join_all, select_ok};
 use tokio::time::sleep;
 
 use super::{
-    Kek, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, has_time_to_retry,
+    Kek, METADATA_TIMEOUT, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, has_time_to_retry,
     record_associated_data,
 };
 use crate::clock::{Deadline, UnixSeconds};
 use crate::keyring::local_key::LocalKey;
-use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey};
+use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyringError};
 use crate::telemetry::findings::{Finding, Level};
+use crate::transit::{Node, Refusal, TransitError};
 
 /// A reload would discard local keys that Vault did not supply when the daemon asked for them.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +74,47 @@ impl Kek {
             Some(source) => Err(LastCopyError { key_ids, source }),
             None => Ok(()),
         }
+    }
+
+    /// Whether the daemon has confirmed that the Transit key was deleted or replaced.
+    pub fn is_replaced(&self) -> bool {
+        self.state.lock().history.is_replaced()
+    }
+
+    /// Whether Vault has already lost the Transit key, so that a reload which replaces this KEK
+    /// with `next` need not find that key. [`Self::check_no_local_key_is_lost`] still applies.
+    /// `is_same_path` is whether `next` refers to the same key at the same Vault addresses.
+    pub async fn is_already_lost(&self, next: &Self, is_same_path: bool) -> bool {
+        if !self.is_replaced() || next.settings.epoch != self.settings.epoch {
+            return false;
+        }
+        // The key may have been restored since the last fetch.
+        self.refresh_metadata(Deadline::after(METADATA_TIMEOUT)).await;
+        if self.could_erase_local_keys(next).await {
+            return false;
+        }
+
+        let state = self.state.lock();
+        // If there is another key at the current path, other nodes may have encrypted with it.
+        let refusal = state.metadata_error.as_ref().and_then(TransitError::refusal);
+        let is_path_empty =
+            matches!(refusal, Some(Refusal::KeyNotFound | Refusal::Misconfigured(_)));
+        state.history.is_replaced() && (is_same_path || is_path_empty)
+    }
+
+    /// Whether Vault may deny `next` access to this KEK's local keys, which would erase them.
+    async fn could_erase_local_keys(&self, next: &Self) -> bool {
+        // Policies apply to paths, so one local key is enough for the test.
+        let wrapped = {
+            let state = self.state.lock();
+            let mut entries = state.local_keys.usable_for_decrypt().map(|(entry, _)| entry);
+            entries
+                .find(|entry| entry.verdict != Verdict::Denied)
+                .map(|entry| entry.wrapped.clone())
+        };
+        let Some(wrapped) = wrapped else { return false };
+        let result = next.decrypt(&wrapped, Node::Any, Deadline::after(METADATA_TIMEOUT)).await;
+        result.is_err_and(|error| matches!(error.refusal(), None | Some(Refusal::PolicyDenied)))
     }
 
     /// Returns `next`, the state of a KEK with a new epoch, with only those sealed records that

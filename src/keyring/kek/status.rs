@@ -27,13 +27,13 @@ use crate::transit::{KeyMetadata, Refusal, TransitError};
 
 /// Reported when the Vault policy denies fetching the key's metadata.
 const READ_DENIED: &str = "the token is not allowed to read the key. KMS v1 encrypts with the \
-    latest version in Vault, but KMS v2 does not work. Run `vault-kms-proxy check --online` to see \
-    the missing policy rule";
+    latest version in Vault, but KMS v2 does not work. Check that the policy grants read on the \
+    key's path under keys/";
 
 /// Reported instead of [`READ_DENIED`] if the daemon was able to fetch the metadata earlier.
-const READ_NO_LONGER_ALLOWED: &str = "the token is no longer allowed to read the key. Calls still \
-    succeed, but the daemon cannot detect a rotation or a lost key, and KMS v2 may stop working \
-    after a restart. Run `vault-kms-proxy check --online` to see the missing policy rule";
+const READ_NO_LONGER_ALLOWED: &str = "the token is no longer allowed to read the key. The daemon \
+    cannot detect a rotation or a lost key, and KMS v2 may stop working after a restart. Check \
+    that the policy grants read on the key's path under keys/";
 
 /// How to recover the data after a key version is lost. Always follows [`DO_NOT_RESTART`].
 const REENCRYPT_NOW: &str = "Run `vault-kms-proxy reencrypt` now to save the cached objects.";
@@ -181,16 +181,8 @@ impl Kek {
         }
     }
 
-    /// Describes the archived and trimmed versions that kube-apiserver has not needed, if any. A
+    /// Describes the archived and trimmed versions that kube-apiserver still needs, if any. A
     /// version is archived if it is below `min_decryption_version`.
-    pub fn archived_notice(&self) -> Option<String> {
-        let state = self.state.lock();
-        let archived =
-            self.describe_archived(&state, &state.history.unneeded_archived_versions())?;
-        Some(format!("{archived}. No action is required unless an object or a backup needs it"))
-    }
-
-    /// Describes the archived and trimmed versions that kube-apiserver still needs, if any.
     fn describe_needed_versions(&self, state: &State) -> Option<String> {
         let needed = state.history.needed_archived_versions();
         let archived = self.describe_archived(state, &needed)?;
@@ -415,8 +407,8 @@ impl Kek {
 fn describe_lost_version(state: &State) -> Option<String> {
     let number = state.history.lost_version()?.number;
     Some(format!(
-        "Vault was restored from an older backup, and version v{number} is lost. {DO_NOT_RESTART} \
-         {REENCRYPT_NOW}"
+        "version v{number} is lost, probably because Vault was restored from an older backup. \
+         {DO_NOT_RESTART} {REENCRYPT_NOW}"
     ))
 }
 

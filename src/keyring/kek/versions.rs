@@ -5,8 +5,10 @@
 //! rules that select it, and [`crate::keyring::outage`] for local keys, which encrypt without
 //! Vault.
 
+use std::collections::BTreeMap;
+
 use super::{Kek, State};
-use crate::clock::node_time;
+use crate::clock::{UnixSeconds, node_time};
 use crate::keyring::rotation::{
     KeyVersion, detects_wrong_key, is_legacy_rsa_key, unusable_reason, usable_versions,
 };
@@ -30,6 +32,21 @@ impl Kek {
     pub fn active_version_and_key_id(&self) -> Option<(u32, KeyId)> {
         let version = self.status_version().ok()?;
         Some((version.number, self.current_key_id(&self.state.lock(), version)))
+    }
+
+    /// Returns when Vault created each version that this node has recorded, by key_id. Unlike a
+    /// version number, a key_id is not reused when a key is recreated or restored from a backup.
+    pub fn creation_times(&self) -> BTreeMap<String, UnixSeconds> {
+        let versions = self.state.lock().history.record.versions.clone();
+        let mut times = BTreeMap::new();
+        // Vault reports no creation time for a key in an HSM.
+        for (number, created) in versions.into_iter().filter(|(_, created)| created.0 > 0) {
+            for encrypter in [Encrypter::Vault, Encrypter::LocalKey] {
+                let key_id = self.key_id(KeyVersion { number, created }, encrypter);
+                times.insert(key_id.as_str().to_owned(), created);
+            }
+        }
+        times
     }
 
     /// Returns the version and the encrypter (Vault or a local key) that correspond to the key_id

@@ -17,7 +17,6 @@ async fn explains_archived_and_trimmed_versions_separately() {
     let harness = Harness::start(&["kube"], |_| ());
     harness.fake_vault(0).key = Some(key_with_version_count(3));
     harness.wait_seconds(30).await;
-    assert_eq!(harness.keyring.keks[0].archived_notice(), None);
     {
         let mut vault = harness.fake_vault(0);
         let key = vault.key.as_mut().unwrap();
@@ -26,8 +25,11 @@ async fn explains_archived_and_trimmed_versions_separately() {
         key.min_available_version = 2;
     }
     harness.wait_seconds(30).await;
-    let text = harness.keyring.keks[0].archived_notice().unwrap();
-    assert!(text.starts_with("v1: this key version was trimmed"), "{text}");
+    assert_eq!(problem_text(&harness, "kek kube"), None);
+    harness.decrypt(b"kube:v1:AAEC").await.unwrap_err();
+    harness.decrypt(b"kube:v2:AAEC").await.unwrap_err();
+    let text = problem_text(&harness, "kek kube").unwrap();
+    assert!(text.contains("needs v1: this key version was trimmed"), "{text}");
     let advice = "; v2: this key version is below min_decryption_version; lower it with `vault write \
         transit/keys/kube/config";
     assert!(text.contains(advice), "{text}");

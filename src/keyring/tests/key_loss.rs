@@ -20,7 +20,9 @@ async fn detects_a_lost_version_within_30_seconds() {
     harness.wait_seconds(30).await;
     assert_eq!((harness.status_version().as_str(), harness.healthz().as_str()), ("v1", "ok"));
     let warning = problem_text(&harness, "kek kube").unwrap();
-    assert!(warning.contains("version v2 is lost. Do not restart kube-apiserver"), "{warning}");
+    let expected = "version v2 is lost, probably because Vault was restored from an older backup. \
+        Do not restart kube-apiserver";
+    assert!(warning.contains(expected), "{warning}");
     assert!(harness.encrypt_v2().await.unwrap().ciphertext.starts_with(b"kube:v1:"));
     harness.wait_seconds(600).await;
     assert_eq!(harness.status_version(), "v1", "a standby must not reactivate the lost version");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{problem_text, start_protected, start_with_state_key};
+use super::{HOUR, problem_text, start_protected, start_with_state_key};
 use crate::clock::Deadline;
 use crate::config::settings::KeyringSettings;
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
@@ -58,6 +58,15 @@ async fn a_lost_key_does_not_block_other_reloads() {
     harness.fake_vault(0).key = None;
     let raise_max_age: Change = |settings| settings.outage.as_mut().unwrap().max_age *= 2;
     assert!(accepts_reload(&harness, raise_max_age, &[]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_last_copy_is_protected_immediately_after_a_reload() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).key = None;
+    harness.wait_seconds(13 * HOUR).await;
+    let reloaded = harness.reload(harness.settings.clone());
+    assert!(!accepts_reload(&reloaded, TURN_OFF, &[]).await);
 }
 
 #[tokio::test(start_paused = true)]

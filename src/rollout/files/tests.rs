@@ -4,11 +4,10 @@ use super::*;
 use crate::encryption_config::hash;
 use crate::encryption_config::tests::{SOCKET, yaml_from_shorthand};
 
+mod lists;
+
 pub(in crate::rollout) const ALL_REMOVALS: Removals =
     Removals { old_plugins: true, identity: true };
-
-const ENABLE: Goal<'static> =
-    Goal { direction: Direction::Enable, resource: "secrets", socket: SOCKET, provider_name: None };
 
 /// Builds a file with a single entry for Secrets. Each letter stands for a provider: `i` for
 /// `identity`, `v` for the daemon, `k` for another KMS plugin, and `a` for a static key.
@@ -38,11 +37,21 @@ pub(in crate::rollout) fn letters(text: &str) -> String {
 }
 
 pub(in crate::rollout) fn compute_plan(text: &str, direction: Direction) -> RolloutPlan {
-    RolloutPlan::new(text, Goal { direction, ..ENABLE }).unwrap()
+    plan_for(text, direction, SECRETS).unwrap()
+}
+
+/// Computes the plan for a comma-separated `list` of resources.
+pub(in crate::rollout) fn plan_for(
+    text: &str,
+    direction: Direction,
+    list: &str,
+) -> Result<RolloutPlan, PlanError> {
+    let resources = &ResourceList::parse(list);
+    RolloutPlan::new(text, Goal { direction, resources, socket: SOCKET, provider_name: None })
 }
 
 fn plan_error(text: &str, removals: Removals) -> Option<PlanError> {
-    RolloutPlan::new(text, ENABLE).and_then(|plan| plan.check(removals)).err()
+    plan_for(text, Direction::Enable, SECRETS).and_then(|plan| plan.check(removals)).err()
 }
 
 /// Walks a whole rollout, computing each file from its predecessor alone, and returns the provider
@@ -93,28 +102,32 @@ fn a_generated_file_identifies_its_predecessors() {
     assert_eq!((plan.current_stage, later.current_stage), (START_STAGE, WRITE_STAGE));
     assert_eq!(later.ids, plan.ids);
     assert_eq!(later.stage_of(&hash(&start)), Some(START_STAGE));
-    assert_eq!(later.stage_of(&hash(&plan.with_temporary_identity().unwrap())), Some(START_STAGE));
+    assert_eq!(later.stage_of(&hash(plan.with_temporary_identity().unwrap())), Some(START_STAGE));
 }
 
 #[test]
 fn a_different_goal_or_an_edit_starts_a_new_plan() {
-    let disable = Goal { direction: Direction::Disable, ..ENABLE };
     let text = compute_plan(&file("vi"), Direction::Disable).text_at(WRITE_STAGE).unwrap();
-    assert_eq!(RolloutPlan::new(&text, disable).unwrap().current_stage, WRITE_STAGE);
-    for (text, goal) in [
-        // Two different goals, followed by two edits of the file.
-        (text.clone(), ENABLE),
-        (text.clone(), Goal { resource: "configmaps", ..disable }),
-        (format!("{text}# a comment\n"), disable),
-        (text.replace("- \"secrets\"", "- \"secrets\"\n      - \"pods\""), disable),
+    assert_eq!(compute_plan(&text, Direction::Disable).current_stage, WRITE_STAGE);
+    for (text, direction, list) in [
+        // Three different goals, followed by two edits of the file.
+        (text.clone(), Direction::Enable, SECRETS),
+        (text.clone(), Direction::Disable, "configmaps"),
+        (text.clone(), Direction::Disable, "configmaps,secrets"),
+        (format!("{text}# a comment\n"), Direction::Disable, SECRETS),
+        (
+            text.replace("- \"secrets\"", "- \"secrets\"\n      - \"pods\""),
+            Direction::Disable,
+            SECRETS,
+        ),
     ] {
-        assert_eq!(RolloutPlan::new(&text, goal).unwrap().current_stage, START_STAGE, "{text}");
+        assert_eq!(plan_for(&text, direction, list).unwrap().current_stage, START_STAGE, "{text}");
     }
 }
 
 #[test]
 fn a_new_resource_gets_its_own_entry() {
-    let plan = RolloutPlan::new(&file("vi"), Goal { resource: "configmaps", ..ENABLE }).unwrap();
+    let plan = plan_for(&file("vi"), Direction::Enable, "configmaps").unwrap();
     let last = plan.text_at(WRITE_STAGE).unwrap();
     let expected = Entry {
         resources: vec!["configmaps".to_owned()],
@@ -135,7 +148,7 @@ fn a_core_resource_may_end_with_a_dot() {
 #[test]
 fn a_provider_keeps_its_name() {
     let plan = compute_plan(&file("iv").replace("vault-v2", "corp"), Direction::Enable);
-    assert_eq!(plan.provider_name, "corp");
+    assert_eq!(plan.provider_names(), ["corp"]);
     assert!(!plan.text_at(WRITE_STAGE).unwrap().contains("vault-v2"));
 }
 
@@ -150,7 +163,7 @@ fn ambiguous_files_are_rejected() {
         (file("ki").replace("name: other", "name: vault-v2"), prefix("kms:v2:vault-v2")),
         // Two entries use the same KMS provider name.
         (yaml_from_shorthand("secrets: V2 | configmaps: V2"), DuplicateName("vault-v2".into())),
-        (yaml_from_shorthand("'*.*': AES"), Wildcard),
+        (yaml_from_shorthand("'*.*': AES"), Wildcard(ResourceList::parse(SECRETS))),
     ] {
         assert_eq!(plan_error(&text, Removals::default()), Some(expected));
     }
@@ -189,4 +202,16 @@ resources:
         compute_plan(UNENCRYPTED, Direction::Enable).ids[WRITE_STAGE].hash,
         "910ae72b153f7381"
     );
+}
+
+#[test]
+fn a_utf16_file_is_recognized_and_restored_by_its_bytes() {
+    let resources = &ResourceList::parse(SECRETS);
+    let goal =
+        Goal { direction: Direction::Enable, resources, socket: SOCKET, provider_name: None };
+    let original = kubernetes_yaml::tests::utf16(&file("v"), u16::to_le_bytes);
+    let plan = RolloutPlan::new(&original, goal).unwrap();
+    assert_eq!(plan.stage_of(&hash(&original)), Some(START_STAGE));
+    let repair = RolloutPlan::new(plan.with_temporary_identity().unwrap(), goal).unwrap();
+    assert_eq!(repair.without_temporary_identity(), Some(original));
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::control_plane::apiservers::tests::server;
-use crate::rollout::files::tests::{compute_plan, file};
+use crate::rollout::files::tests::{compute_plan, file, plan_for};
 use crate::rollout::rules::tests::view;
 
 const KEY_ID: &str = "kube:v1:aa";
@@ -74,7 +74,7 @@ fn rejects_a_rollout_that_cannot_finish() {
         (ClusterFacts { is_too_old: true, ..ClusterFacts::default() }, Err(Refusal::OldKubernetes)),
         (
             ClusterFacts {
-                unknown_resource_option: Some(unknown("secret")),
+                unknown_resource_options: vec![unknown("secret")],
                 ..ClusterFacts::default()
             },
             Err(Refusal::UnknownResourceOption(unknown("secret"))),
@@ -195,6 +195,16 @@ fn does_not_write_a_file_that_a_server_would_not_load() {
     ] {
         assert_eq!(blocker_for(Step::AdvanceTo(WRITE_STAGE), other, conditions), Some(blocker));
     }
+}
+
+#[test]
+fn every_provider_of_a_list_must_report_the_key() {
+    let plan = plan_for(&file("vi"), Direction::Enable, "secrets,pods").unwrap();
+    let own = healthy_server("cp1");
+    let mut others = [healthy_server("cp2")];
+    assert!(key_blocker(&view(&plan, &own, &others), &healthy_conditions()).is_some());
+    others[0].key_hashes.insert("vault-v2-pods".to_owned(), hash(KEY_ID));
+    assert_eq!(key_blocker(&view(&plan, &own, &others), &healthy_conditions()), None);
 }
 
 #[test]

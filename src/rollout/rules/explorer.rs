@@ -366,7 +366,7 @@ impl Model {
             Step::CatchUp => write(plan.text_at(WRITE_STAGE)),
             Step::AddTemporaryIdentity => write(plan.with_temporary_identity()),
             Step::RemoveTemporaryIdentity => {
-                write(plan.without_temporary_identity().map(str::to_owned))
+                write(plan.without_temporary_identity().map(|bytes| bytes.try_into().unwrap()))
             }
             Step::Reencrypt => Activity::Reencrypting,
             Step::Restart | Step::Repair => Activity::Restarting,

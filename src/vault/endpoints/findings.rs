@@ -14,8 +14,7 @@ pub(crate) const OTHER_CLUSTER: &str = "belongs to a different Vault cluster tha
     out which one has your key, and remove the other one from `addr`";
 
 /// The advice if no endpoint works, and at least one does not respond at all.
-const UNREACHABLE_ADVICE: &str = ". Check that Vault is running, and that this node can reach it; \
-    `vault-kms-proxy check --online` tests each endpoint";
+const UNREACHABLE_ADVICE: &str = ". Check that Vault is running, and that this node can reach it";
 
 impl Endpoints {
     /// Returns a finding for each endpoint and host name that has a problem. If no endpoint works,
@@ -67,8 +66,8 @@ impl Endpoints {
         let (failing, working, record) =
             if is_ipv6 { ("IPv6", "IPv4", "AAAA") } else { ("IPv4", "IPv6", "A") };
         Some(format!(
-            "The same host name responds over {working}, so calls work, but not over {failing}. \
-             Make Vault reachable over {failing}, or remove the {record} record"
+            "The same host name responds over {working}, but not over {failing}. Make Vault \
+             reachable over {failing}, or remove the {record} record"
         ))
     }
 

@@ -323,7 +323,7 @@ async fn an_hsm_error_fails_over_to_another_node() {
     let started = Instant::now();
     let error = vault.call().await.unwrap_err().to_string();
     assert!(
-        error.contains("Vault rejected the request: failed to decrypt with external key"),
+        error.contains("the request was rejected: failed to decrypt with external key"),
         "{error}"
     );
     assert!(started.elapsed() <= ms(300), "a call must not repeat this until its deadline");

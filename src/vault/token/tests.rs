@@ -193,9 +193,9 @@ async fn a_static_token_is_renewed_and_its_revocation_is_explained() {
     let error = cluster.call(decrypt(default_deadline())).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "cluster bao: no token: Vault does not accept the token: it has expired, was revoked or is \
-         used up, its entity is disabled, or it is not allowed from this machine \
-         (token_bound_cidrs); set a new token in the configuration and reload"
+        "cluster bao: no token: Vault does not accept the token: check whether it is wrong, \
+         expired, revoked or used up, its entity is disabled, or it is not allowed from this \
+         machine (token_bound_cidrs); set a new token in the configuration and reload"
     );
     assert_eq!(scripted.count(Verb::Login), 0);
 }

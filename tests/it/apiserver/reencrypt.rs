@@ -13,7 +13,9 @@ use tokio::process::Command;
 use crate::DAEMON;
 use crate::support::Run as _;
 
+mod audit;
 mod drift;
+mod files;
 mod keys;
 mod prefix;
 mod resources;

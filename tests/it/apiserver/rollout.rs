@@ -19,6 +19,7 @@ use crate::support::{COMMAND_TIMEOUT, Run as _};
 use crate::{DAEMON, replace};
 
 mod advice;
+mod lists;
 mod removal;
 
 const OBJECTS: usize = 40;

@@ -3,7 +3,10 @@
 use lab::{Authority, Config, Daemon, DevNode, Validity, WAIT_TIMEOUT, policy_for};
 use serde_json::{Value, json};
 
-use super::{APPROLE_LOGIN, KEY, check, status_with, vault, wait_for_round_trip};
+use super::{
+    APPROLE_LOGIN, KEY, check, check_beside, status_with, vault, wait_for_round_trip,
+    with_admin_port,
+};
 use crate::{DAEMON, replace};
 
 /// The smallest policy for `keys`, without the rules that contain one of `omitted`.
@@ -133,7 +136,7 @@ async fn check_warns_about_a_token_that_will_not_be_renewed() -> lab::Result {
     let config = config.token(&vault.admin().create_token(options).await?);
     check(&config)
         .await?
-        .expect(0, &["warn calls work until the token expires", "cannot be renewed"]);
+        .expect(0, &["warn Vault requests will fail once the token expires", "cannot be renewed"]);
     Ok(())
 }
 
@@ -156,4 +159,65 @@ async fn a_rejected_source_address_is_not_blamed_on_the_role_name() -> lab::Resu
         with_approle(&vault, config, json!({ "secret_id_bound_cidrs": ["192.0.2.1/32"] })).await?;
     check(&config).await?.expect(2, &["if this is the address of a proxy, do not allow it"]);
     Ok(())
+}
+
+#[tokio::test]
+async fn check_names_the_listener_setting_that_ignores_client_certificates() -> lab::Result {
+    let vault = DevNode::start_with("tls_disable_client_certs = true").await?;
+    let authority = Authority::new("clients")?;
+    vault.admin().write("sys/auth/cert", json!({ "type": "cert" })).await?;
+    vault.admin().write("auth/cert/certs/kms", json!({ "certificate": authority.pem() })).await?;
+    let files = authority.client("node", Validity::Now)?.write(vault.directory(), "client")?;
+    let config = Config::new()
+        .keys(&[KEY])
+        .addresses(&[vault.address()])
+        .with("vaultCACert", vault.ca_file().display().to_string())
+        .with("clientCert", files.cert.display().to_string())
+        .with("clientKey", files.key.display().to_string())
+        .with("auth", json!({ "cert": {} }));
+    check(&config)
+        .await?
+        .expect(2, &["FAIL no token", "tls_disable_client_certs", "terminates TLS"])
+        .expect_none_of(&["the role allows"]);
+    Ok(())
+}
+
+const CONSTRAINTS: &str = "required_parameters, allowed_parameters and denied_parameters";
+
+/// The smallest policy for [`KEY`], with `constraint` in the rule for `operation`.
+fn constrained_policy(operation: &str, constraint: &str) -> String {
+    let rule = format!("/{operation}/{KEY}\" {{");
+    policy_for(&[KEY]).replace(&rule, &format!("{rule}\n{constraint}\n"))
+}
+
+#[tokio::test]
+async fn a_denial_despite_the_capability_points_to_parameter_constraints() -> lab::Result {
+    let (vault, config) = vault().await?;
+    for operation in ["encrypt", "decrypt", "keys"] {
+        let policy = constrained_policy(operation, r#"required_parameters = ["context"]"#);
+        let config = with_policy(&vault, config.clone(), &policy).await?;
+        let daemon = Daemon::start(DAEMON, with_admin_port(config)?).await?;
+        daemon.wait_readyz("not allow", WAIT_TIMEOUT).await?;
+        let capability = format!("capability on transit/{operation}/{KEY}");
+        check_beside(&daemon)
+            .await?
+            .expect(2, &["FAIL", &capability, CONSTRAINTS, "running daemon", "FAIL"])
+            .expect_none_of(&["the policy allows", "check --online"]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn check_sends_the_same_parameters_as_the_daemon() -> lab::Result {
+    let (vault, config) = vault().await?;
+    let denied = constrained_policy("encrypt", r#"denied_parameters = { "key_version" = [] }"#);
+    let config = with_policy(&vault, config, &denied).await?;
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_readyz("policy does not allow it", WAIT_TIMEOUT).await?;
+    check(&config).await?.expect(2, &[CONSTRAINTS, "the daemon sends plaintext and key_version"]);
+
+    let allowed = r#"allowed_parameters = { "plaintext" = [], "key_version" = [] }"#;
+    vault.admin().write_policy("only", &constrained_policy("encrypt", allowed)).await?;
+    check(&config).await?.expect(0, &[]);
+    wait_for_round_trip(&daemon).await
 }

@@ -68,7 +68,7 @@ async fn hidden_login_failures_do_not_lock_the_role() -> lab::Result {
     daemon.wait_readyz("no token, so Vault requests fail", WAIT_TIMEOUT).await?;
     let logins = vault.count_requests(APPROLE_LOGIN);
     assert!(logins <= 2, "{logins} logins");
-    status_with(&daemon, "a proxy has replaced Vault's error message").await?;
+    status_with(&daemon, "the response has no error message from Vault").await?;
 
     replace(file, &secret_id)?;
     wait_for_round_trip(&daemon).await
@@ -86,7 +86,7 @@ async fn a_valid_token_is_kept_while_a_proxy_denies_everything() -> lab::Result 
     std::fs::write(&switch, "")?;
     status_with(&daemon, "The last login did not help")
         .await?
-        .expect(2, &["A proxy or firewall blocks the request"]);
+        .expect(2, &["A proxy or firewall may block the request"]);
 
     std::fs::remove_file(&switch)?;
     round_trip(&daemon).await?;
@@ -180,5 +180,17 @@ async fn a_rate_limit_of_the_proxy_is_not_blamed_on_vault() -> lab::Result {
         .await?
         .expect(2, &["raise the limit in the proxy"])
         .expect_none_of(&["sys/quotas"]);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn a_token_that_cannot_be_looked_up_is_not_reported_as_expired() -> lab::Result {
+    let (vault, config) = vault().await?;
+    let nginx = ReverseProxy::nginx(vault.address(), "location /v1/auth/ { return 403; }").await?;
+    check(&config.token(vault.root_token()).addresses(&[nginx.address()]))
+        .await?
+        .expect(2, &["the token could not be verified", "HTTP 403"])
+        .expect_none_of(&["has expired"]);
     Ok(())
 }

@@ -203,6 +203,11 @@ pub fn vault() -> Result<PathBuf> {
     }
 }
 
+/// Returns `jq` from PATH, or else from conda-forge.
+pub fn jq() -> Result<PathBuf> {
+    on_path("jq").map_or_else(|| conda("jq=1.8.1", "bin/jq"), Ok)
+}
+
 /// Returns a program from one or more conda-forge packages, such as `vault=2.0.1`. `micromamba` installs
 /// them on first use.
 pub fn conda(packages: &str, program: &str) -> Result<PathBuf> {

@@ -73,6 +73,11 @@ impl Authority {
         &self.pem
     }
 
+    /// The CA certificate and its private key, for tests that issue certificates with other tools.
+    pub fn identity(&self) -> Identity {
+        Identity { cert_pem: self.pem.clone(), key_pem: self.issuer.key().serialize_pem() }
+    }
+
     /// Issues a server certificate for 127.0.0.1, `::1` and localhost, and for the names by which a
     /// [`Machine`](crate::Machine) reaches a node.
     pub fn server(&self) -> Result<Identity> {

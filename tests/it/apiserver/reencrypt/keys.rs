@@ -5,6 +5,7 @@ use lab::{Config, Daemon, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use super::files::with_manifest;
 use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
 use crate::DAEMON;
 
@@ -57,7 +58,7 @@ async fn an_undecryptable_object_is_removed(bed: &Testbed) -> lab::Result {
 
 /// Makes all objects unreadable: their key version is lost, and their data keys are no longer in
 /// memory. The objects still are.
-async fn lose_the_key(bed: &Testbed) -> lab::Result {
+pub(super) async fn lose_the_key(bed: &Testbed) -> lab::Result {
     bed.rotate().await?;
     let latest = bed.bao.admin().key("kube").await?.latest_version;
     bed.bao.admin().set_min_decryption_version("kube", latest).await?;
@@ -107,13 +108,7 @@ async fn a_lost_version_number_is_used_again(bed: &Testbed) -> lab::Result {
 pub(super) fn reencrypt_on_kubeadm_node(bed: &Testbed, has_flags: bool) -> Command {
     let flag = if has_flags { ", --encryption-provider-config=/a" } else { "" };
     let manifest = format!("spec: {{containers: [command: [kube-apiserver{flag}]]}}");
-    let script = r#"mount -t tmpfs tmpfs /etc && mkdir -p /etc/kubernetes/manifests &&
-        echo "$0" >/etc/kubernetes/manifests/kube-apiserver.yaml && exec "$@""#;
-    let inner = reencrypt(bed).into_std();
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script, &manifest]);
-    command.arg(inner.get_program()).args(inner.get_args());
-    command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let mut command = with_manifest(reencrypt(bed), &manifest);
     command.env("VAULT_KMS_PROXY_ADMIN__LISTEN", "off");
     command
 }

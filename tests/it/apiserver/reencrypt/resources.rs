@@ -81,6 +81,9 @@ async fn a_resource_in_a_second_etcd_is_reported(bed: &Testbed) -> lab::Result {
     }
     let (code, text) = run(&mut reencrypt(bed)).await?;
     assert!(code == 1 && text.contains("does not store configmaps in"), "{text}");
+    let mut scan = bed.command("scan");
+    let (_, text) = run(scan.arg("--file").arg(bed.kubernetes.encryption_file(0))).await?;
+    assert!(text.contains("Not tested: configmaps, because kube-apiserver does not"), "{text}");
     for n in 0..2 {
         bed.kubernetes.restart(n, &[]).await?;
     }

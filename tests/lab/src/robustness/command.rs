@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use tokio::time::{Instant, sleep};
 
 use super::clients::PAYLOAD;
-use super::layout::{RESOURCES, Resource, STATIC_KEY};
+use super::layout::{RESOURCES, Resource, SECRETS, STATIC_KEY};
 use super::site::Site;
 use crate::process::{Process, temporary_directory};
 use crate::{Result, Signal, fail};
@@ -86,9 +86,14 @@ impl CommandLine {
         self.0.split([' ', '=']).skip_while(|word| *word != option).nth(1)
     }
 
-    /// The value of `--resource`.
-    pub(super) fn resource(&self) -> Option<Resource> {
-        RESOURCES.into_iter().find(|resource| self.value("--resource") == Some(resource.name))
+    /// The values of every `--resource`, or Secrets if there is no such option.
+    pub(super) fn resources(&self) -> Vec<Resource> {
+        if !self.has("--resource") {
+            return vec![SECRETS];
+        }
+        let lists = self.0.split("--resource ").skip(1).filter_map(|rest| rest.split(' ').next());
+        let names: Vec<_> = lists.flat_map(|list| list.split(',')).collect();
+        RESOURCES.into_iter().filter(|resource| names.contains(&resource.name)).collect()
     }
 
     pub(super) fn is_rollout(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::command::{CommandLine, Output, REDACTED};
-use super::layout::{RESOURCES, SECRETS};
+use super::layout::{RESOURCES, Resource, SECRETS};
 use super::state::{Object, Provider, State};
 
 /// What must always hold. docs/development/testing.md describes each invariant.
@@ -60,9 +60,9 @@ pub(super) fn check_changes(line: &CommandLine, before: &State, after: &State) -
 }
 
 fn may_decrypt(line: &CommandLine, state: &State, object: &Object) -> bool {
-    let selected = line.resource().unwrap_or(SECRETS);
-    line.name() == "disable"
-        && state.nodes.iter().any(|node| node.share_entry(selected, object.resource))
+    let shares_entry =
+        |selected| state.nodes.iter().any(|node| node.share_entry(selected, object.resource));
+    line.name() == "disable" && line.resources().into_iter().any(shares_entry)
 }
 
 /// Checks that a command left a fifth of etcd's quota free. The sizes are bytes in use.
@@ -88,7 +88,10 @@ pub(super) fn check_output(output: &Output, state: &State) -> Option<Violation> 
     let contradiction = match code {
         0 if has_line("Not tested:") => "a check was skipped".to_owned(),
         0 if has_line("Drift:") => "it reported drift".to_owned(),
-        0 => refute_success(output, state)?,
+        0 => {
+            let mut resources = output.line.resources().into_iter();
+            resources.find_map(|selected| refute_success(output, state, selected))?
+        }
         1..=3 if has_line("Done.") => "it printed \"Done\"".to_owned(),
         1..=3 => return None,
         _ => "the command line is valid".to_owned(),
@@ -99,8 +102,8 @@ pub(super) fn check_output(output: &Output, state: &State) -> Option<Violation> 
     ))
 }
 
-/// Returns a fact that contradicts exit code 0.
-fn refute_success(output: &Output, state: &State) -> Option<String> {
+/// Returns a fact that contradicts exit code 0. `selected` is one of the command's resources.
+fn refute_success(output: &Output, state: &State, selected: Resource) -> Option<String> {
     let line = &output.line;
     let node = &state.nodes[output.node];
     let any = |fact: &str, predicate: &dyn Fn(&Object) -> bool| {
@@ -115,8 +118,8 @@ fn refute_success(output: &Output, state: &State) -> Option<String> {
         })
     };
 
-    match (line.name(), line.resource()) {
-        ("scan", _) => {
+    match line.name() {
+        "scan" => {
             let unmet = match line.value("--require-none-on") {
                 Some("identity") => any("is unencrypted", &|object| {
                     object.resource == SECRETS && !object.is_encrypted()
@@ -132,12 +135,11 @@ fn refute_success(output: &Output, state: &State) -> Option<String> {
             };
             unmet.or_else(|| unverified().filter(|_| line.has("--verify")))
         }
-        ("reencrypt", None) => unreadable().or_else(stale).or_else(unverified),
-        ("reencrypt", Some(selected)) => any("is stale", &|object| {
+        "reencrypt" if !line.has("--resource") => unreadable().or_else(stale).or_else(unverified),
+        "reencrypt" => any("is stale", &|object| {
             object.resource == selected && !state.is_current(node, object)
         }),
-        ("enable" | "disable", resource) if line.has("--apply") => {
-            let selected = resource.unwrap_or(SECRETS);
+        "enable" | "disable" if line.has("--apply") => {
             let mut providers = state.nodes.iter().map(|node| node.write_provider(selected));
             let is_target = |provider: &Provider| {
                 matches!(
@@ -153,9 +155,9 @@ fn refute_success(output: &Output, state: &State) -> Option<String> {
                     if object.resource == selected {
                         return !state.is_current(node, object);
                     }
-                    // Only a rollout for Secrets includes what the entry's wildcard matches.
+                    // Only a rollout for Secrets alone includes what the entry's wildcard matches.
                     node.share_entry(selected, object.resource)
-                        && (selected == SECRETS || node.names(object.resource))
+                        && (line.resources() == [SECRETS] || node.names(object.resource))
                         && state.is_stale(node, object)
                 })
             })

@@ -6,7 +6,7 @@
 
 use super::NODES;
 use super::command::{CommandLine, Interruption, Moment, Run};
-use super::layout::{Layout, RESOURCES};
+use super::layout::{Layout, RESOURCES, Resource};
 use crate::Signal;
 use crate::random::Random;
 
@@ -155,7 +155,7 @@ impl Generator<'_> {
 
     fn rollback(&mut self) {
         let line = if self.random.percent(50) {
-            format!("enable --resource {}", self.random.pick(&RESOURCES[1..]).name)
+            format!("enable {}", self.resource_options(&RESOURCES[1..]))
         } else {
             self.rollout_line()
         };
@@ -235,7 +235,7 @@ impl Generator<'_> {
 
     fn reencrypt(&mut self) {
         let line = match self.random.below(8) {
-            0 => format!("reencrypt --resource {}", self.random.pick(&RESOURCES).name),
+            0 => format!("reencrypt {}", self.resource_options(&RESOURCES)),
             1 => "reencrypt --rate 20".to_owned(),
             _ => "reencrypt".to_owned(),
         };
@@ -273,12 +273,24 @@ impl Generator<'_> {
         }
     }
 
+    /// Returns `--resource` with one of the `choices`, and up to two more of any resources.
+    fn resource_options(&mut self, choices: &[Resource]) -> String {
+        let mut options = format!("--resource {}", self.random.pick(choices).name);
+        // With a separate generator, the length of the list does not affect a seed's other steps.
+        let mut random = Random(!self.random.0);
+        for _ in 0..random.below(3) {
+            options += random.pick(&[",", " --resource "]);
+            options += random.pick(&RESOURCES).name;
+        }
+        options
+    }
+
     /// Returns `enable` or `disable` with random options, but without `--apply`.
     fn rollout_line(&mut self) -> String {
         let is_enable = self.random.percent(45);
         let mut line = if is_enable { "enable" } else { "disable" }.to_owned();
         if self.random.percent(if is_enable { 50 } else { 15 }) {
-            line += &format!(" --resource {}", self.random.pick(&RESOURCES[1..]).name);
+            line += &format!(" {}", self.resource_options(&RESOURCES[1..]));
         }
         if is_enable && self.random.percent(25) {
             line += &format!(" --name renamed-{}", self.steps.len());

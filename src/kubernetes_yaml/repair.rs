@@ -1,0 +1,56 @@
+//! Corrects the common violations of the YAML specification that Kubernetes tolerates.
+
+use std::ops::Range;
+
+use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScanError, StructureStyle};
+
+/// Limits the work, because the text is parsed again after each repair.
+const MAX_REPAIRS: usize = 1000;
+
+/// A range of bytes, and its replacement.
+type Repair = (Range<usize>, &'static str);
+
+/// Repairs the first document, up to the first error of another kind. Line numbers do not change.
+pub(super) fn repair(original: &str) -> String {
+    let mut text = original.to_owned();
+    for _ in 0..MAX_REPAIRS {
+        let Some((range, replacement)) = next_repair(&text) else { break };
+        text.replace_range(range, replacement);
+    }
+    text
+}
+
+fn next_repair(text: &str) -> Option<Repair> {
+    let mut styles = Vec::new();
+    for result in Parser::new_from_str_with_options(text, super::parser_options()) {
+        match result.map(|(event, _)| event) {
+            Ok(Event::SequenceStart(style, ..) | Event::MappingStart(style, ..)) => {
+                styles.push(style)
+            }
+            Ok(Event::SequenceEnd | Event::MappingEnd) => drop(styles.pop()),
+            Ok(Event::DocumentEnd) => break,
+            Ok(_) => {}
+            Err(error) => return repair_for(&error, text, styles.contains(&StructureStyle::Flow)),
+        }
+    }
+    None
+}
+
+fn repair_for(error: &ScanError, text: &str, is_in_brackets: bool) -> Option<Repair> {
+    let offset = error.marker().byte_offset()?;
+    let (before, after) = text.split_at_checked(offset)?;
+    match error.kind() {
+        ErrorKind::CommentNotSeparated => Some((offset..offset, " ")),
+        ErrorKind::TabInBlockIndentation if is_in_brackets => {
+            let tab = before.rfind('\t')?;
+            Some((tab..tab + 1, " "))
+        }
+        // The escape sequence `\'`. The error points to the opening quote.
+        ErrorKind::UnknownQuotedScalarEscape => {
+            let without_escaped_backslashes = after.replace(r"\\", "  ");
+            let backslash = offset + without_escaped_backslashes.find(r"\'")?;
+            Some((backslash..backslash + 1, ""))
+        }
+        _ => None,
+    }
+}

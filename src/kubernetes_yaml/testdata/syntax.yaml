@@ -1,0 +1,25 @@
+# Variations that do not change the meaning of a file. They apply to each of the other tables.
+- {name: unchanged}
+- {name: leading separator, prefix: "# comment\n---\n"}
+- {name: trailing separator, suffix: "---\n"}
+- {name: trailing separators and comment, suffix: "---\n# comment\n---"}
+- {name: end marker, suffix: "...\n"}
+- {name: second document, suffix: "---\nkind: Other\n"}
+- {name: invalid second document, suffix: "---\na: b\nc: [\n"}
+- {name: version directive, prefix: "%YAML 1.1\n---\n"}
+- {name: byte order mark, prefix: "\uFEFF"}
+- {name: UTF-16LE, format: utf16le}
+- {name: UTF-16BE, format: utf16be}
+- {name: CRLF, replace: {"\n": "\r\n"}}
+- {name: CR, replace: {"\n": "\r"}}
+- {name: NEL, replace: {"\n": "\N"}}
+- {name: comments, replace: {"\n": " # ü\n"}}
+- {name: tabs after keys, replace: {": ": ":\t"}}
+- {name: trailing tabs, replace: {"\n": "\t\n"}}
+- {name: explicit key, replace: {"kind: ": "? kind\n: "}}
+- {name: escaped key, replace: {"kind: ": '"\x6bind": '}}
+- {name: block scalar, replace: {"kind: ": "kind: >-\n  "}}
+- {name: standard tags, prefix: "--- !!map\n", replace: {"kind: ": "kind: !!str "}}
+- {name: custom tags, prefix: "--- !mine\n", replace: {"kind: ": "kind: !unsafe "}}
+- {name: merge key, replace: {"kind: ": "<<:\n  kind: "}}
+- {name: JSON, format: json}
