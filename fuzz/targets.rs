@@ -9,11 +9,11 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, StatusCode, Uri};
 use tokio::io::AsyncReadExt as _;
 
+use crate::commands::control_plane::manifest::Manifest;
+use crate::commands::encryption_config::EncryptionConfig;
+use crate::commands::etcd::value::Value;
 use crate::config::load::{self, FileFormat, Sources};
 use crate::config::settings::{KekName, WriteFormat};
-use crate::control_plane::manifest::Manifest;
-use crate::encryption_config::EncryptionConfig;
-use crate::etcd::value::Value;
 use crate::keyring::envelope::{self, Ciphertext, Envelope};
 use crate::keyring::{DecryptHints, KEK_ANNOTATION};
 use crate::server::authority::RewriteAuthority;

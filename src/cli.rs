@@ -15,8 +15,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
+use crate::commands::control_plane::paths::DAEMON_CONFIG;
 use crate::config::load::{FileFormat, Flags, Sources};
-use crate::control_plane::paths::DAEMON_CONFIG;
 
 pub mod check;
 mod control_plane;

@@ -39,17 +39,8 @@
 //! | [`transit`] | Vault's Transit API, and request batching |
 //! | [`vault`] | Authentication, failover, circuit breaking, and HTTP over TLS |
 //!
-//! **The operator commands** are short-lived, and also talk to kube-apiserver and etcd.
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `rollout` | `enable` and `disable`, which change the EncryptionConfiguration on every node |
-//! | `reencrypt` | `reencrypt`, which re-encrypts objects with the current key |
-//! | `scan` | `scan`, which reports which keys are needed to decrypt etcd or a snapshot |
-//! | `check` | `check --online`, which tests the configuration against Vault |
-//! | `package` | Helpers that the systemd units and the deb and rpm scripts run as root |
-//! | `control_plane` | Observing this node, the kube-apiservers and etcd, and detecting drift |
-//! | [`etcd`] | A read-only etcd client, and the parsers for stored values and snapshots |
+//! **The operator commands** are in [`commands`]. They are short-lived, and also talk to
+//! kube-apiserver and etcd.
 //!
 //! Both halves use [`config`], [`telemetry`], [`tls`], and a few small utility modules.
 //!
@@ -84,15 +75,12 @@
 //!
 //! `ARCHITECTURE.md` explains the design decisions, and lists the guarantees and their tests.
 
-pub(crate) mod check;
 pub mod cli;
 pub mod clock;
+pub mod commands;
 pub mod config;
-pub(crate) mod control_plane;
 pub mod daemon;
-pub(crate) mod encryption_config;
 pub(crate) mod error_chain;
-pub mod etcd;
 pub(crate) mod file;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/targets.rs"]
@@ -100,11 +88,6 @@ pub mod fuzz_targets;
 #[cfg(test)]
 mod generated_page;
 pub mod keyring;
-pub(crate) mod kubernetes_yaml;
-pub(crate) mod package;
-pub(crate) mod reencrypt;
-pub(crate) mod rollout;
-pub(crate) mod scan;
 pub mod secret;
 pub mod server;
 pub mod task;

@@ -8,10 +8,10 @@ use clap::Args;
 
 use super::output::{Conclusion, Format, print_json};
 use super::{block_on, config_sources, print, usage_error};
-use crate::check::{self, Report, running};
+use crate::commands::check::{self, Report, running};
+use crate::commands::control_plane::paths::DAEMON_USER;
 use crate::config::diagnostics::{Location, Problem};
 use crate::config::load::{self, FileFormat, LoadedConfig};
-use crate::control_plane::paths::DAEMON_USER;
 use crate::file::User;
 
 /// Check a configuration before the daemon uses it.

@@ -9,11 +9,11 @@ use std::time::Duration;
 use clap::Args;
 
 use super::usage_error;
+use crate::commands::control_plane::Location;
+use crate::commands::control_plane::etcd_options::EtcdOptions;
+use crate::commands::etcd::{Endpoint, KeyPrefix};
+use crate::commands::reencrypt::engine::Limits;
 use crate::config::settings::ClientIdentity;
-use crate::control_plane::Location;
-use crate::control_plane::etcd_options::EtcdOptions;
-use crate::etcd::{Endpoint, KeyPrefix};
-use crate::reencrypt::engine::Limits;
 
 /// Where to find kube-apiserver, etcd and the daemon. The etcd flags match etcdctl's.
 #[derive(Args, Clone, Debug)]

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{EXIT_NEEDS_ATTENTION, fail};
 use crate::clock::node_time;
-use crate::control_plane::dek_verification::Verdict;
+use crate::commands::control_plane::dek_verification::Verdict;
 
 /// Increase this when a documented field is removed or changes its meaning.
 const FORMAT_VERSION: u32 = 1;

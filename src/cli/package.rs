@@ -8,13 +8,13 @@ use clap::Subcommand;
 use sd_notify::NotifyState;
 
 use super::{block_on, config_sources, fail, print};
+use crate::commands::control_plane::daemon;
+use crate::commands::control_plane::paths::{DAEMON_SOCKET, DAEMON_USER};
+use crate::commands::package::removal;
+use crate::commands::package::state_key::{self, OnDecryptFailure, Outcome};
 use crate::config::load;
 use crate::config::settings::Settings;
-use crate::control_plane::daemon;
-use crate::control_plane::paths::{DAEMON_SOCKET, DAEMON_USER};
 use crate::file::User;
-use crate::package::removal;
-use crate::package::state_key::{self, OnDecryptFailure, Outcome};
 
 /// How long to delay the start of the daemon while waiting for the TPM.
 const TPM_TIMEOUT: Duration = Duration::from_secs(25);

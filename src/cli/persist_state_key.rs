@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::{block_on, config_sources, fail, print_line, usage_error};
+use crate::commands::package::state_key::{self, CREDENTIAL_FILE, KEY_FILE, Persisted};
 use crate::config::load;
-use crate::package::state_key::{self, CREDENTIAL_FILE, KEY_FILE, Persisted};
 
 /// Use the TPM to let outage protection survive a reboot.
 ///

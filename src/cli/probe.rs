@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::{block_on, fail, print, usage_error};
+use crate::commands::control_plane::daemon::Plugin;
 use crate::config::settings::socket_path;
-use crate::control_plane::daemon::Plugin;
 
 /// Check that the daemon responds on its socket. Does not depend on Vault.
 #[derive(Args, Clone, Debug)]

@@ -9,8 +9,8 @@ use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_line,
     results, usage_error,
 };
+use crate::commands::reencrypt::{self, Options, Outcome};
 use crate::config::load;
-use crate::reencrypt::{self, Options, Outcome};
 
 /// Re-encrypt objects that use an old key or provider, and check for drift.
 ///

@@ -9,14 +9,14 @@ use indicatif::{HumanCount, ProgressDrawTarget};
 
 use super::output::Conclusion;
 use super::{EXIT_NEEDS_ATTENTION, print, print_line};
+use crate::commands::control_plane::dek_verification::Verdict;
+use crate::commands::control_plane::drift::DriftCheck;
+use crate::commands::control_plane::expected::Storage;
+use crate::commands::control_plane::progress::Progress;
+use crate::commands::control_plane::resource;
+use crate::commands::reencrypt::engine::{self, LOST_KEY_ADVICE, Outcome};
+use crate::commands::reencrypt::pass::Failure;
 use crate::config::settings::Settings;
-use crate::control_plane::dek_verification::Verdict;
-use crate::control_plane::drift::DriftCheck;
-use crate::control_plane::expected::Storage;
-use crate::control_plane::progress::Progress;
-use crate::control_plane::resource;
-use crate::reencrypt::engine::{self, LOST_KEY_ADVICE, Outcome};
-use crate::reencrypt::pass::Failure;
 use crate::telemetry::scan_report::ETCD_FULL_MESSAGE;
 
 /// The maximum number of failed objects to list, in addition to those whose key is lost.

@@ -17,17 +17,17 @@ use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_error,
     print_line, results, usage_error,
 };
-use crate::check::{self, Report};
+use crate::commands::check::{self, Report};
+use crate::commands::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
+use crate::commands::rollout::driver::Rollout;
+use crate::commands::rollout::files::{Direction, Removals};
+use crate::commands::rollout::guards::Refusal;
+use crate::commands::rollout::manifest::HOST_PATH_TYPE;
+use crate::commands::rollout::preview::{Preview, RollbackAdvice};
+use crate::commands::rollout::rules::Blocker;
+use crate::commands::rollout::{self, Options, Outcome, Request, host};
 use crate::config::load::{self, Sources};
-use crate::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
 use crate::file::User;
-use crate::rollout::driver::Rollout;
-use crate::rollout::files::{Direction, Removals};
-use crate::rollout::guards::Refusal;
-use crate::rollout::manifest::HOST_PATH_TYPE;
-use crate::rollout::preview::{Preview, RollbackAdvice};
-use crate::rollout::rules::Blocker;
-use crate::rollout::{self, Options, Outcome, Request, host};
 use crate::telemetry::scan_report;
 
 /// The timeout for each step of [`check_daemon_access`].

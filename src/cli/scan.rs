@@ -10,14 +10,14 @@ use super::control_plane::LocationArgs;
 use super::output::{Conclusion, Format, print_json};
 use super::results::progress_reporter;
 use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
+use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
+use crate::commands::control_plane::inventory::{Category, Inventory, Kek};
+use crate::commands::control_plane::paths::DAEMON_SOCKET;
+use crate::commands::scan::keys::ConfiguredKeys;
+use crate::commands::scan::requirement::Target;
+use crate::commands::scan::{self, Bypass, Comparison, Options, Report};
 use crate::config::load;
 use crate::config::settings::socket_path;
-use crate::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
-use crate::control_plane::inventory::{Category, Inventory, Kek};
-use crate::control_plane::paths::DAEMON_SOCKET;
-use crate::scan::keys::ConfiguredKeys;
-use crate::scan::requirement::Target;
-use crate::scan::{self, Bypass, Comparison, Options, Report};
 
 mod json;
 

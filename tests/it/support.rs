@@ -1,5 +1,7 @@
 //! Fixtures that the integration tests share. The `lab` crate starts the servers and the daemon.
 
+pub(crate) mod vault_fixtures;
+
 use std::ffi::OsStr;
 use std::fmt;
 use std::path::Path;
@@ -78,7 +80,7 @@ impl fmt::Display for Output {
 /// Returns the command that runs `independent_client.py` against `socket`, with pipes for its standard input
 /// and output.
 pub(crate) async fn python_client(socket: &Path) -> lab::Result<Command> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/independent_client.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/support/independent_client.py");
     let grpcio = tokio::task::spawn_blocking(lab::install::grpcio).await??;
     let mut command = Command::new("python3");
     command.arg(script).arg("--socket").arg(socket).env("PYTHONPATH", grpcio);

@@ -1,14 +1,14 @@
 //! The fields of `scan --output json`, which `docs/reference/json-output.md` describes. They are
-//! separate from the types of [`crate::scan`], so that those can change without breaking scripts.
+//! separate from the types of [`crate::commands::scan`], so that those can change without breaking scripts.
 
 use serde::Serialize;
 
 use crate::cli::output::Conclusion;
-use crate::control_plane::dek_verification::{self, KeyVersionResult};
-use crate::control_plane::drift::Drift;
-use crate::control_plane::inventory::{Category, Kek};
-use crate::etcd::value::Api;
-use crate::scan::{self, Bypass, Report};
+use crate::commands::control_plane::dek_verification::{self, KeyVersionResult};
+use crate::commands::control_plane::drift::Drift;
+use crate::commands::control_plane::inventory::{Category, Kek};
+use crate::commands::etcd::value::Api;
+use crate::commands::scan::{self, Bypass, Report};
 use crate::telemetry::scan_report::ReportedDrift;
 
 #[derive(Serialize)]

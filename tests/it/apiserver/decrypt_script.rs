@@ -34,7 +34,7 @@ async fn check(outage_protection: bool) -> lab::Result {
     vault.create_keys(&["prod-1"]).await?;
     let mut config = vault.config(&["prod-1"]).await?;
     if outage_protection {
-        (config, _) = crate::outage::protect(vault.admin(), config, "1h").await?;
+        (config, _) = crate::daemon::keyring::outage::protect(vault.admin(), config, "1h").await?;
     }
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;

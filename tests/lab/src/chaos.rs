@@ -5,7 +5,7 @@
 //! with kube-apiserver's 3-second deadline, and returns an [`Outcome`] with the measurements and
 //! any violations. [`table`] lists all rows.
 //!
-//! `cargo run --bin lab -- chaos` runs every row at full length, and `tests/it/chaos.rs` runs a
+//! `cargo run --bin lab -- chaos` runs every row at full length, and `tests/it/daemon/vault/chaos.rs` runs a
 //! short version.
 //!
 //! The first fault after a long idle time is tested elsewhere, in a unit test with a paused clock.

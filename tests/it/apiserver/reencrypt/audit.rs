@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use super::{OBJECTS, SECRETS, reencrypt, rotate};
 use crate::DAEMON;
-use crate::json_output::{PAGE, assert_documented_fields, run_json};
+use crate::commands::json_output::{PAGE, assert_documented_fields, run_json};
 use crate::support::{Run as _, code_blocks};
 
 #[tokio::test]

@@ -203,7 +203,8 @@ async fn reencrypt_notices_an_emergency_rotation_before_the_daemon_does() -> lab
         let mut bed = Testbed::start(DAEMON, 1, &all("V2, PLAIN")).await?;
         let rotation = json!({ "refresh": "1h", "activationDelay": "24h" });
         let config = bed.bao.config(&["kube"]).await?.with("rotation", rotation);
-        let (config, _) = crate::outage::protect(bed.bao.admin(), config, "12h").await?;
+        let (config, _) =
+            crate::daemon::keyring::outage::protect(bed.bao.admin(), config, "12h").await?;
         // The command cannot find this admin address, whose `/statusz` would also read the key.
         let config = config
             .with("admin", json!({ "listen": "127.0.0.1:0" }))

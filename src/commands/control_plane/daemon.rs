@@ -1,0 +1,241 @@
+//! Clients for the KMS socket and the admin endpoints of the daemon on this node.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use http::Uri;
+use serde::de::DeserializeOwned;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request};
+
+use crate::commands::etcd::value::Body;
+use crate::config::settings::Settings;
+use crate::daemon::statusz::{DaemonStatus, RunningConfig};
+use crate::error_chain::root_cause;
+use crate::file::is_same_file;
+use crate::keyring::{SELF_TEST_UID, TEST_UID};
+use crate::proto::{v1beta1, v2};
+
+/// The timeout for the KMS Status and Version calls, and for `/statusz`.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout for Encrypt and Decrypt. It is longer because the daemon has to contact Vault.
+const VAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for `/configz`. It is short because the daemon may not be running.
+const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum size of a response from an admin endpoint. A typical one is a few kilobytes.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// A connection to a KMS plugin, which is usually the daemon.
+#[derive(Clone, Debug)]
+pub(crate) struct Plugin(Channel);
+
+/// The outcome of asking the daemon to decrypt a data encryption key (DEK).
+pub(crate) enum DecryptOutcome {
+    Decrypted,
+    /// The DEK cannot be decrypted, for the given reason. Retrying will not help.
+    Undecryptable(String),
+    /// The call failed for a reason that may be temporary, so the DEK may still be valid.
+    Inconclusive(String),
+}
+
+/// An error from a call on the KMS socket.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DaemonError {
+    #[error(
+        "{socket}: {cause}; is the plugin running, and does this user have permission to connect?"
+    )]
+    Connect { socket: PathBuf, cause: String },
+    #[error("{}", .0.message())]
+    Call(#[from] tonic::Status),
+    #[error("the daemon on this node cannot encrypt: {0}")]
+    Unhealthy(String),
+}
+
+/// An error from an admin endpoint. The message does not include the address.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdminError {
+    #[error("{}", root_cause(.0))]
+    Request(#[from] reqwest::Error),
+    #[error(
+        "HTTP 404; the daemon serves this endpoint only on a loopback address, such as 127.0.0.1"
+    )]
+    NotFound,
+    #[error("HTTP {0}")]
+    Status(u16),
+    #[error("the response is not from vault-kms-proxy")]
+    UnexpectedResponse,
+}
+
+// === impl Plugin ===
+
+impl Plugin {
+    /// Connects to `socket`. Like kube-apiserver, the client sends `localhost` as `:authority`. No
+    /// timeout is needed, because connecting does not wait for a response from the plugin.
+    pub(crate) async fn connect(socket: &Path) -> Result<Self, DaemonError> {
+        let connect = async {
+            let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
+            endpoint.origin(Uri::from_static("http://localhost")).connect().await
+        };
+        connect.await.map(Self).map_err(|error| DaemonError::Connect {
+            socket: socket.to_owned(),
+            cause: root_cause(&error).to_string(),
+        })
+    }
+
+    /// Calls the KMS v1 Version method, which does not depend on Vault.
+    pub(crate) async fn version(&self) -> Result<v1beta1::VersionResponse, DaemonError> {
+        let mut client =
+            v1beta1::key_management_service_client::KeyManagementServiceClient::new(self.0.clone());
+        let message = v1beta1::VersionRequest { version: "v1beta1".to_owned() };
+        Ok(client.version(request(message, TIMEOUT)).await?.into_inner())
+    }
+
+    /// Asks the daemon to decrypt a DEK. The request carries [`TEST_UID`], so the daemon contacts
+    /// Vault even if outage protection would let it use a local key.
+    pub(crate) async fn decrypt(&self, body: Body) -> DecryptOutcome {
+        let Body { key_id, ciphertext, annotations } = body;
+        let annotations = annotations.into_iter().collect();
+        let message = v2::DecryptRequest { ciphertext, uid: TEST_UID.into(), key_id, annotations };
+        let Err(status) = self.v2().decrypt(request(message, VAULT_TIMEOUT)).await else {
+            return DecryptOutcome::Decrypted;
+        };
+        let reason = status.message().to_owned();
+        match status.code() {
+            Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound => {
+                DecryptOutcome::Undecryptable(reason)
+            }
+            _ => DecryptOutcome::Inconclusive(reason),
+        }
+    }
+
+    /// Encrypts a test value with the current key, and asks Vault to decrypt it.
+    pub(crate) async fn test_current_key(&self) -> DecryptOutcome {
+        let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: TEST_UID.into() };
+        match self.v2().encrypt(request(message, VAULT_TIMEOUT)).await {
+            Ok(response) => {
+                let v2::EncryptResponse { ciphertext, key_id, annotations } = response.into_inner();
+                let annotations = annotations.into_iter().collect();
+                self.decrypt(Body { key_id, ciphertext, annotations }).await
+            }
+            Err(status) => DecryptOutcome::Inconclusive(status.message().to_owned()),
+        }
+    }
+
+    fn v2(&self) -> v2::key_management_service_client::KeyManagementServiceClient<Channel> {
+        v2::key_management_service_client::KeyManagementServiceClient::new(self.0.clone())
+    }
+}
+
+/// Returns the key ID that the daemon at `socket` reports to kube-apiserver.
+///
+/// # Errors
+/// Fails if the daemon does not respond or cannot encrypt.
+pub(crate) async fn current_key_id(socket: &Path) -> Result<String, DaemonError> {
+    let mut client = Plugin::connect(socket).await?.v2();
+    let status = client.status(request(v2::StatusRequest {}, TIMEOUT)).await?.into_inner();
+    if status.healthz != "ok" {
+        return Err(DaemonError::Unhealthy(status.healthz));
+    }
+    Ok(status.key_id)
+}
+
+/// Makes the daemon at `socket` encrypt through Vault, so that it notices immediately if the key's
+/// `min_encryption_version` was raised.
+pub(crate) async fn run_self_test(socket: &Path) -> Result<(), DaemonError> {
+    let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: SELF_TEST_UID.into() };
+    Plugin::connect(socket).await?.v2().encrypt(request(message, VAULT_TIMEOUT)).await?;
+    Ok(())
+}
+
+/// Builds a request that passes its timeout to the plugin, as kube-apiserver does.
+fn request<T>(message: T, timeout: Duration) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// Fetches the configuration that the daemon is currently using. `settings` provides the admin
+/// address, and `file` is the configuration file that `settings` came from.
+///
+/// Returns `None` if no daemon responds at [`admin_url`], or if that daemon uses a different file.
+pub(crate) async fn running_config(
+    settings: &Settings,
+    file: Option<&Path>,
+) -> Option<RunningConfig> {
+    let running: RunningConfig =
+        fetch(&admin_url(settings)?, "/configz", CONFIGZ_TIMEOUT).await.ok()?;
+    uses_file(running.file.as_deref(), file).then_some(running)
+}
+
+/// Whether a daemon that reports `used` as its configuration file was started with `file`.
+pub(crate) fn uses_file(used: Option<&str>, file: Option<&Path>) -> bool {
+    match (used, file) {
+        (Some(used), Some(file)) => is_same_file(Path::new(used), file),
+        (used, file) => used.is_none() && file.is_none(),
+    }
+}
+
+/// Fetches the key IDs of the Transit key versions that the daemon reports as lost, for example
+/// after Vault was restored from an old backup. The list is empty if no daemon responds, so it is
+/// suitable only for advice. To decide whether a key is lost, use [`Plugin::decrypt`].
+pub(crate) async fn lost_keys(settings: &Settings) -> Vec<String> {
+    let Some(url) = admin_url(settings) else { return Vec::new() };
+    let running = fetch::<RunningConfig>(&url, "/configz", CONFIGZ_TIMEOUT).await;
+    running.map(|running| running.lost).unwrap_or_default()
+}
+
+/// Fetches `/statusz` from the daemon. Returns `None` if no daemon responds.
+pub(crate) async fn status(settings: &Settings) -> Option<DaemonStatus> {
+    fetch(&admin_url(settings)?, "/statusz", TIMEOUT).await.ok()
+}
+
+/// The URL of the first loopback address in `admin.listen` that has a nonzero port. `0.0.0.0` and
+/// `[::]` are reached through 127.0.0.1.
+pub(crate) fn admin_url(settings: &Settings) -> Option<String> {
+    let mut addresses = settings.admin.iter().filter(|address| address.port() != 0);
+    addresses.find_map(|address| match address.ip() {
+        ip if ip.is_loopback() => Some(format!("http://{address}")),
+        ip if ip.is_unspecified() => Some(format!("http://127.0.0.1:{}", address.port())),
+        _ => None,
+    })
+}
+
+/// Fetches the JSON document at `path`, such as `/configz`, from the admin address `url`. The
+/// `http://` scheme is optional.
+pub(crate) async fn fetch<T: DeserializeOwned>(
+    url: &str,
+    path: &str,
+    timeout: Duration,
+) -> Result<T, AdminError> {
+    // `url` may already end with `path`, so avoid appending it twice.
+    let base = url.trim_end_matches('/').trim_end_matches(path);
+    let scheme = if base.contains("://") { "" } else { "http://" };
+    let client = reqwest::Client::builder()
+        .timeout(timeout)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .retry(reqwest::retry::never())
+        // Do not load the system's CA certificates: there may be none, and the admin endpoints do
+        // not use TLS.
+        .tls_certs_only([])
+        .build()?;
+
+    let mut response = client.get(format!("{scheme}{base}{path}")).send().await?;
+    match response.status().as_u16() {
+        200 => {}
+        404 => return Err(AdminError::NotFound),
+        status => return Err(AdminError::Status(status)),
+    }
+
+    let mut json = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        json.extend_from_slice(&chunk);
+        if json.len() > MAX_RESPONSE_BYTES {
+            return Err(AdminError::UnexpectedResponse);
+        }
+    }
+    serde_json::from_slice(&json).map_err(|_| AdminError::UnexpectedResponse)
+}

@@ -1,0 +1,460 @@
+//! A minimal Kubernetes API client.
+//!
+//! Unlike most clients, it addresses each kube-apiserver separately, because each one reports only
+//! its own state.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Request, StatusCode, header};
+use reqwest::Url;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::objects::{List, Status, Version, Versioned};
+use self::transport::Transport;
+use super::Error;
+use super::discovery::{Api, Discovery};
+use super::kubeconfig::Kubeconfig;
+use crate::commands::etcd::Revision;
+
+pub(crate) mod objects;
+mod transport;
+
+/// The ConfigMap from which `kubeadm upgrade` and `kubeadm join` generate kube-apiserver's
+/// manifest.
+pub(crate) const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
+
+/// The control plane Nodes, from kube-apiserver's cache.
+pub(super) const CONTROL_PLANE_NODES: &str =
+    "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";
+
+const JSON: &str = "application/json";
+
+/// The `Accept` header for requests on objects that may be sensitive. It prefers the Table format,
+/// which contains no object data. A metadata-only response is only a fallback, because the
+/// `last-applied-configuration` annotation can hold a copy of a Secret.
+const ACCEPT_TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1,\
+                     application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,\
+                     application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+
+/// The query parameters for a patch that is sent with [`ACCEPT_TABLE`]. `includeObject=None` keeps
+/// the object out of the table's rows.
+const PATCH_PARAMETERS: &str = "includeObject=None&fieldManager=vault-kms-proxy-reencrypt";
+
+/// A temporary annotation that forces kube-apiserver to write an object. If the command is killed,
+/// the annotation may be left behind. It is then removed the next time that object is re-encrypted
+/// in this way.
+const REENCRYPT_ANNOTATION: &str = "vault-kms-proxy.io/reencrypt";
+
+/// How long to try to remove [`REENCRYPT_ANNOTATION`].
+const ANNOTATION_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The delay before a request is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The timeout for metrics, health checks and small reads. It is short so that a frozen
+/// kube-apiserver does not hold up the command for long.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for a request, including retries. kube-apiserver itself times out after 60 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+
+/// The clients for the kube-apiservers of one Kubernetes cluster.
+#[derive(Debug)]
+pub(crate) struct Kubernetes {
+    /// The kube-apiserver or load balancer in the kubeconfig.
+    pub(crate) default: Client,
+    /// The clients that reach individual kube-apiservers directly. The client for this node's
+    /// kube-apiserver comes first.
+    direct: Vec<Client>,
+}
+
+/// A client for one kube-apiserver.
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    /// The host and port.
+    pub(crate) address: String,
+    transport: Transport,
+    /// The base URL, without a trailing slash.
+    url: String,
+}
+
+/// A failed request to kube-apiserver.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct ApiError {
+    /// The HTTP status. `None` if there was no usable response.
+    pub(crate) status: Option<StatusCode>,
+    is_tls_error: bool,
+    message: String,
+}
+
+// === impl Kubernetes ===
+
+impl Kubernetes {
+    /// Loads the kubeconfig. No connection is opened yet. `local_address` is the address of this
+    /// node's kube-apiserver.
+    pub(crate) fn try_new(
+        kubeconfig: Option<&Path>,
+        local_address: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        let config = Kubeconfig::read(kubeconfig)?;
+        let server = config.server.clone();
+        let default = Client::new(Transport::new(config), &server);
+        let mut kubernetes = Self { default, direct: Vec::new() };
+        if let Some(address) = local_address {
+            kubernetes.client(&address.to_string())?;
+        }
+        Ok(kubernetes)
+    }
+
+    /// Returns a client for the kube-apiserver at this host and port, and remembers it for
+    /// [`Self::try_each`].
+    pub(crate) fn client(&mut self, address: &str) -> Result<Client, ApiError> {
+        if address == self.default.address {
+            return Ok(self.default.clone());
+        }
+        if let Some(known) = self.direct.iter().find(|client| client.address == address) {
+            return Ok(known.clone());
+        }
+        let url = Url::parse(&format!("https://{address}"))
+            .map_err(|error| ApiError::no_response(format!("{address}: {error}")))?;
+        let client = Client::new(self.default.transport.clone(), &url);
+        self.direct.push(client.clone());
+        Ok(client)
+    }
+
+    /// The clients of all kube-apiservers whose address is known so far. The kubeconfig's server is
+    /// last, because it may be a load balancer.
+    pub(super) fn known_clients(&self) -> impl Iterator<Item = &Client> {
+        self.direct.iter().chain([&self.default])
+    }
+
+    /// Tries `request` on one kube-apiserver at a time until it succeeds, and returns the first
+    /// error if it never does.
+    ///
+    /// The kubeconfig's server is tried first, but it may be a load balancer with no ready backend.
+    /// A kube-apiserver that has lost its `--encryption-provider-config` flag is not ready, so it
+    /// can only be reached directly.
+    pub(crate) async fn try_each<T>(
+        &self,
+        request: impl AsyncFn(&Client) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let first_error = match request(&self.default).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error.context(&self.default.address),
+        };
+        for client in &self.direct {
+            if let Ok(response) = request(client).await {
+                return Ok(response);
+            }
+        }
+        Err(first_error)
+    }
+
+    /// Reads a list from any kube-apiserver.
+    pub(crate) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ApiError> {
+        self.try_each(async |client| client.list(path).await).await
+    }
+
+    /// Reads an object from any kube-apiserver. `None` if it does not exist.
+    pub(crate) async fn find<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<Option<T>, ApiError> {
+        self.try_each(async |client| client.find(path).await).await
+    }
+
+    /// Reads [`KUBEADM_CONFIG`]. If kube-apiserver cannot read it from etcd, for example because
+    /// its key is lost, reads it from kube-apiserver's cache.
+    pub(crate) async fn kubeadm_config<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
+        match self.find(KUBEADM_CONFIG).await {
+            Err(error) if error.is_server_error() => {
+                self.find(&format!("{KUBEADM_CONFIG}?resourceVersion=0")).await
+            }
+            result => result,
+        }
+    }
+
+    /// Runs API discovery on any kube-apiserver.
+    pub(crate) async fn discover(&self) -> Result<Discovery, ApiError> {
+        self.try_each(async |client| Discovery::read(client).await).await
+    }
+
+    /// The minor version of Kubernetes, such as 34.
+    pub(crate) async fn minor_version(&self) -> Result<u32, ApiError> {
+        let version: Version = self.try_each(async |client| client.get("/version").await).await?;
+        let from_git_version =
+            || version.git_version.strip_prefix("v1.")?.split('.').next()?.parse().ok();
+        let minor = version.minor.trim_end_matches('+').parse().ok().or_else(from_git_version);
+        minor.ok_or_else(|| ApiError::no_response("/version reports no version".to_owned()))
+    }
+}
+
+// === impl Client ===
+
+impl Client {
+    /// Creates a client for the kube-apiserver at `url`.
+    fn new(transport: Transport, url: &Url) -> Self {
+        let port = url.port_or_known_default().unwrap_or(443);
+        let address = format!("{}:{port}", url.host_str().unwrap_or_default());
+        let url = url.as_str().trim_end_matches('/').to_owned();
+        Self { address, transport, url }
+    }
+
+    /// Asks kube-apiserver to re-encrypt the object at `path`, unless it has been modified since
+    /// `revision`.
+    ///
+    /// An empty patch is normally enough, because kube-apiserver notices that the stored form is
+    /// stale. To apply an empty patch, however, kube-apiserver must read the object from etcd, and
+    /// that read fails if the key that encrypted the object has been lost. In that case, this
+    /// method adds an annotation and removes it again. Because that is a real change,
+    /// kube-apiserver writes its in-memory copy of the object to etcd.
+    pub(crate) async fn reencrypt(&self, path: &str, revision: Revision) -> Result<(), ApiError> {
+        let version = revision.to_string();
+        let empty_patch = json!({ "metadata": { "resourceVersion": version } });
+        match self.patch(path, &empty_patch).await {
+            Err(error) if error.may_be_decryption_failure() => {}
+            result => return result,
+        }
+
+        let annotations = json!({ REENCRYPT_ANNOTATION: "" });
+        let annotation_patch =
+            json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
+        let added = self.patch(path, &annotation_patch).await;
+        // A request that got no response may have succeeded, so remove the annotation in that case
+        // too.
+        if added.is_ok() || added.as_ref().is_err_and(|error| error.status.is_none()) {
+            self.remove_annotation(path).await?;
+        }
+        added
+    }
+
+    /// Removes [`REENCRYPT_ANNOTATION`], retrying for up to [`ANNOTATION_REMOVAL_TIMEOUT`].
+    async fn remove_annotation(&self, path: &str) -> Result<(), ApiError> {
+        let start = Instant::now();
+        let removal = json!({ "metadata": { "annotations": { REENCRYPT_ANNOTATION: null } } });
+        loop {
+            match self.patch(path, &removal).await {
+                Ok(_) => return Ok(()),
+                Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => return Ok(()),
+                Err(error) if start.elapsed() >= ANNOTATION_REMOVAL_TIMEOUT => {
+                    let context =
+                        format!("the object still has the annotation {REENCRYPT_ANNOTATION}");
+                    return Err(error.context(&context));
+                }
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Fetches the metrics in the Prometheus text format.
+    pub(crate) async fn metrics(&self) -> Result<String, ApiError> {
+        let (status, text) = self.get_text("/metrics").await?;
+        if status.is_success() { Ok(text) } else { Err(parse_error(status, text.as_bytes())) }
+    }
+
+    /// Whether kube-apiserver is ready, and the list of its readiness checks.
+    pub(crate) async fn readyz(&self) -> Result<(bool, String), ApiError> {
+        let (status, text) = self.get_text("/readyz?verbose").await?;
+        Ok((status.is_success(), text))
+    }
+
+    async fn get_text(&self, path: &str) -> Result<(StatusCode, String), ApiError> {
+        let request = self.send_once(&Method::GET, path, "*/*", None);
+        let (status, body) = with_timeout(CHECK_TIMEOUT, request).await?;
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+    }
+
+    /// The etcd revision that kube-apiserver reports when it lists the objects of `api`. If it
+    /// cannot read the first object, this lists a namespace without objects instead.
+    pub(crate) async fn revision(&self, api: &Api) -> Result<Revision, ApiError> {
+        match (self.list_revision(&api.list_path()).await, api.empty_list_path()) {
+            (Err(error), Some(path)) if error.is_server_error() => self.list_revision(&path).await,
+            (result, _) => result,
+        }
+    }
+
+    async fn list_revision(&self, list_path: &str) -> Result<Revision, ApiError> {
+        self.resource_version(&format!("{list_path}?limit=1&includeObject=None")).await
+    }
+
+    /// The `resourceVersion` of the object or list at `path`, which is a revision of its etcd.
+    pub(crate) async fn resource_version(&self, path: &str) -> Result<Revision, ApiError> {
+        let response: Versioned = self.send(Method::GET, path, ACCEPT_TABLE, None).await?;
+        let revision = response.metadata.resource_version.parse();
+        revision.map(Revision).map_err(|_| {
+            ApiError::no_response(format!("the response to {path} has no resourceVersion"))
+        })
+    }
+
+    /// Reads an object. Returns `None` if it does not exist. Do not use this for sensitive objects,
+    /// because the response contains the whole object.
+    pub(crate) async fn find<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<Option<T>, ApiError> {
+        match self.get(path).await {
+            Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Creates, patches or deletes an object. Do not use this for sensitive objects, because the
+    /// response contains the whole object.
+    pub(crate) async fn mutate(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<(), ApiError> {
+        self.send::<IgnoredAny>(method, path, JSON, Some(body)).await.map(drop)
+    }
+
+    /// Sends a merge patch.
+    async fn patch(&self, path: &str, change: &Value) -> Result<(), ApiError> {
+        let url = format!("{path}?{PATCH_PARAMETERS}");
+        self.send::<IgnoredAny>(Method::PATCH, &url, ACCEPT_TABLE, Some(change)).await.map(drop)
+    }
+
+    /// Reads the items of a list.
+    pub(super) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ApiError> {
+        Ok(self.get::<List<T>>(path).await?.items)
+    }
+
+    /// Reads a JSON document. An error includes the path.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        let response = with_timeout(CHECK_TIMEOUT, self.send(Method::GET, path, JSON, None)).await;
+        response.map_err(|error| error.context(path.split('?').next().unwrap_or(path)))
+    }
+
+    /// Sends a request, and retries it for as long as kube-apiserver responds with 429.
+    async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ApiError> {
+        let exchange = async {
+            loop {
+                let (status, response) = self.send_once(&method, path, accept, body).await?;
+                if status != StatusCode::TOO_MANY_REQUESTS {
+                    return parse_response(status, &response);
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        with_timeout(REQUEST_TIMEOUT, exchange).await
+    }
+
+    async fn send_once(
+        &self,
+        method: &Method,
+        path: &str,
+        accept: &str,
+        body: Option<&Value>,
+    ) -> Result<(StatusCode, Bytes), ApiError> {
+        let invalid = || ApiError::no_response(format!("{path} is not a valid URL path"));
+        // `Url` escapes the characters that `Request` would reject.
+        let url = Url::parse(&format!("{}{path}", self.url)).map_err(|_| invalid())?;
+        let mut builder =
+            Request::builder().method(method).uri(url.as_str()).header(header::ACCEPT, accept);
+        if body.is_some() {
+            let content_type =
+                if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
+            builder = builder.header(header::CONTENT_TYPE, content_type);
+        }
+        let text = body.map(Value::to_string).unwrap_or_default();
+        let request = builder.body(text).map_err(|_| invalid())?;
+        Box::pin(self.transport.send(request)).await
+    }
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let timed_out = |_| ApiError::no_response(format!("timed out after {} s", limit.as_secs()));
+    timeout(limit, request).await.map_err(timed_out)?
+}
+
+/// Returns the JSON body of a successful response, or an error with the message from
+/// kube-apiserver.
+fn parse_response<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, ApiError> {
+    if status.is_success() {
+        // Omit the parser's error, because it can quote the response.
+        let problem =
+            "the response is not the expected JSON; is there a proxy in front of kube-apiserver?";
+        return serde_json::from_slice(body).map_err(|_| ApiError::no_response(problem.to_owned()));
+    }
+    Err(parse_error(status, body))
+}
+
+fn parse_error(status: StatusCode, body: &[u8]) -> ApiError {
+    let Status { message } = serde_json::from_slice(body).unwrap_or_default();
+    ApiError::from_status(status, &message)
+}
+
+// === impl ApiError ===
+
+impl ApiError {
+    fn is_server_error(&self) -> bool {
+        self.status.is_some_and(|status| status.is_server_error())
+    }
+
+    /// kube-apiserver reports both a failed decryption and a failed webhook as an internal error.
+    /// Only the message distinguishes them.
+    fn may_be_decryption_failure(&self) -> bool {
+        self.is_server_error() && !self.message.contains("failed calling webhook")
+    }
+
+    /// Prefixes the message with the server or the object that it concerns.
+    pub(crate) fn context(self, subject: &str) -> Self {
+        Self { message: format!("{subject}: {}", self.message), ..self }
+    }
+
+    pub(super) fn no_response(message: String) -> Self {
+        Self { status: None, is_tls_error: false, message }
+    }
+
+    fn from_status(status: StatusCode, message: &str) -> Self {
+        Self { status: Some(status), is_tls_error: false, message: format!("{status}: {message}") }
+    }
+
+    /// Whether the error shows that a server is running at the address.
+    pub(super) fn has_reached_server(&self) -> bool {
+        self.status.is_some() || self.is_tls_error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::control_plane::kubeconfig::tests::{KUBECONFIG, read};
+
+    #[test]
+    fn an_unexpected_response_is_not_an_empty_list() {
+        for body in ["{}", r#"{"items": [{}]}"#, "<html>"] {
+            let result = parse_response::<List<objects::Lease>>(StatusCode::OK, body.as_bytes());
+            assert!(result.is_err(), "{body}");
+        }
+    }
+
+    #[tokio::test]
+    async fn retries_when_kube_apiserver_is_busy() -> lab::Result {
+        // `FakeVault` is a scriptable HTTP server, so it can also stand in for kube-apiserver.
+        let fake = lab::FakeVault::start().await?;
+        let busy = lab::FakeResponse::json(429, json!({ "message": "please try again later" }));
+        fake.script("/api", [busy, lab::FakeResponse::json(200, json!({ "items": [1] }))]);
+        let client =
+            Client::new(Transport::new(read(KUBECONFIG).unwrap()), &fake.address().parse()?);
+        assert_eq!(client.list::<Value>("/api").await.unwrap(), [json!(1)]);
+        assert_eq!(fake.requests(), 2);
+        Ok(())
+    }
+}

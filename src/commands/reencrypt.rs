@@ -1,0 +1,497 @@
+//! The `reencrypt` command, which a systemd timer runs every hour. The command re-encrypts stale
+//! objects, detects drift, and saves the results for the daemon to report.
+//!
+//! An object is *stale* if it is not stored with the provider and key that the
+//! EncryptionConfiguration and the daemon currently select. *Drift* is any way in which the control
+//! plane differs from its intended encryption setup; see [`Drift`].
+//!
+//! This command never changes any configuration, and never decrypts an object. The re-encryption
+//! logic is in [`engine`].
+
+use std::time::Duration;
+
+use self::engine::{Engine, Job, Limits, Scope};
+use self::permissions::Permissions;
+use crate::clock::{UnixSeconds, node_time};
+use crate::commands::control_plane::drift::{ClusterFacts, Drift, DriftCheck};
+use crate::commands::control_plane::inventory::Inventory;
+use crate::commands::control_plane::node::{ConfigFile, Node, is_daemon};
+use crate::commands::control_plane::progress::Progress;
+use crate::commands::control_plane::{
+    self, Clients, Location, MIN_MINOR_VERSION, daemon, expected, k3s, lock, scan,
+};
+use crate::commands::encryption_config::{hash, header};
+use crate::config::settings::Settings;
+use crate::telemetry::logs::human_duration;
+use crate::telemetry::scan_report::{Baseline, ScanReport};
+
+pub(crate) mod engine;
+pub(crate) mod pass;
+pub(crate) mod permissions;
+mod readiness;
+mod space;
+
+/// The interval between full scans of etcd when nothing has changed.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+
+/// The options of `reencrypt`.
+#[derive(Debug)]
+pub(crate) struct Options<'a> {
+    pub(crate) settings: &'a Settings,
+    /// Where to find the EncryptionConfiguration, the kubeconfig and etcd.
+    pub(crate) location: Location,
+    /// The resources to re-encrypt. An empty list means every resource in the
+    /// EncryptionConfiguration. The result of a run is only saved if the list is empty.
+    pub(crate) resources: Vec<String>,
+    /// Whether objects may move to an older key version although Vault can decrypt theirs.
+    pub(crate) allows_older_version: bool,
+    pub(crate) limits: Limits,
+}
+
+/// How a run of `reencrypt` ended.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    Skipped(SkipReason),
+    /// An operator must fix this drift first. Only objects whose key is lost were re-encrypted.
+    Blocked(DriftCheck),
+    Finished {
+        result: Box<engine::Outcome>,
+        drift: DriftCheck,
+    },
+}
+
+/// Why there is nothing to do on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SkipReason {
+    #[error("this node has no kube-apiserver")]
+    NoApiServer,
+    #[error("`enable` or `disable` is running on this node")]
+    RolloutRunning,
+    #[error(
+        "the EncryptionConfiguration does not use this daemon. To enable encryption, run \
+         `vault-kms-proxy enable`"
+    )]
+    NotEnabled,
+    #[error(
+        "this cluster uses KMS v1, which does not report a key ID. To migrate to KMS v2, run \
+         `vault-kms-proxy enable`"
+    )]
+    KmsV1,
+    #[error(
+        "before Kubernetes 1.{MIN_MINOR_VERSION}, kube-apiserver does not report which \
+         EncryptionConfiguration it has loaded. Re-encrypt with kubectl instead"
+    )]
+    OldKubernetes,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Fails if the control plane cannot be observed, or if the kube-apiservers do not converge on the
+/// same EncryptionConfiguration and key ID in time.
+pub(crate) async fn run(
+    options: &Options<'_>,
+    progress: &Progress,
+) -> Result<Outcome, engine::Error> {
+    let _activity = progress.begin_command();
+    let settings = options.settings;
+    let mut run = Run { options, progress, report: ScanReport::read(&settings.state_dir) };
+    let result = match Node::inspect(options.location.file.as_deref(), &settings.socket.path) {
+        Ok(node) if lock::is_held(&node.file) => {
+            return Ok(Outcome::Skipped(SkipReason::RolloutRunning));
+        }
+        Ok(node) => {
+            let result = Box::pin(run.check_and_reencrypt(&node)).await;
+            if lock::is_held(&node.file) {
+                // `enable` or `disable` started in the meantime and will save its own result, so do
+                // not save this run's result.
+                return result;
+            }
+            result
+        }
+        Err(error) => {
+            run.rescue(&Node::best_effort(options.location.file.as_deref(), &settings.socket.path))
+                .await;
+            Err(error.into())
+        }
+    };
+    run.record_result(&result);
+    result
+}
+
+/// The state of one run of the command.
+struct Run<'a> {
+    options: &'a Options<'a>,
+    progress: &'a Progress,
+    /// The previous run's report, which this run updates.
+    report: ScanReport,
+}
+
+// === impl Run ===
+
+impl Run<'_> {
+    /// Checks the preconditions, then re-encrypts.
+    async fn check_and_reencrypt(&mut self, node: &Node) -> Result<Outcome, engine::Error> {
+        let Options { settings, location, resources, limits, allows_older_version } = self.options;
+        if !node.has_apiserver(location) {
+            return Ok(Outcome::Skipped(SkipReason::NoApiServer));
+        }
+        let file = match location.file {
+            Some(_) => node.require_file()?,
+            None => node.read_file()?.unwrap_or_default(),
+        };
+
+        if !file.references_daemon(&node.socket) {
+            return Ok(self.skip_if_readable(node, &file, SkipReason::NotEnabled).await?);
+        }
+        if uses_only_kms_v1(&file, node) {
+            return Ok(self.skip_if_readable(node, &file, SkipReason::KmsV1).await?);
+        }
+        self.mark_scans_expected();
+
+        let mut clients = Clients::try_new(location, node)?;
+        let minor_version = clients.kubernetes.minor_version().await;
+        if matches!(minor_version, Ok(minor) if minor < MIN_MINOR_VERSION) {
+            return Ok(Outcome::Skipped(SkipReason::OldKubernetes));
+        }
+
+        let baseline = self.report.baseline.clone().filter(|baseline| {
+            baseline.file_hash == hash(&file.text)
+                && baseline.etcd_prefix == clients.etcd.prefix().as_str()
+        });
+        let job = Job {
+            resources,
+            permissions: Permissions { decrypt: &[], older_version: *allows_older_version },
+            equivalent_file_hashes: &[],
+            settled_key_id: baseline.as_ref().map(|baseline| baseline.key_id.as_str()),
+            scope: choose_scope(baseline.as_ref(), node_time()),
+        };
+        let engine = Engine { node, settings, limits, progress: self.progress };
+        let result = Box::pin(self.reencrypt(engine, &mut clients, &job, &file)).await;
+
+        // Neither drift nor an unknown fact may cost the objects whose key is lost.
+        let has_tried_rescue = match &result {
+            Ok(outcome) => matches!(outcome, Outcome::Finished { .. }),
+            Err(error) => error.needs_attention(),
+        };
+        if !has_tried_rescue {
+            self.rescue(node).await;
+        }
+        result
+    }
+
+    /// Runs [`Engine::rescue`], and reports its error.
+    async fn rescue(&mut self, node: &Node) {
+        let Options { settings, location, resources, limits, .. } = self.options;
+        let engine = Engine { node, settings, limits, progress: self.progress };
+        let attempt = async {
+            let job = Job { resources, ..Job::default() };
+            engine.rescue(&mut Clients::try_new(location, node)?, &job).await
+        };
+        match Box::pin(attempt).await {
+            // This does not show that etcd has room, so only a complete run clears that state.
+            Ok(()) => {}
+            Err(error @ engine::Error::NoRoomForRescue) => {
+                self.report.is_etcd_full = true;
+                self.progress.report(error);
+            }
+            Err(error) => self.progress.report(format_args!(
+                "Warning: cannot check whether objects need a lost key: {error}"
+            )),
+        }
+    }
+
+    /// Runs the engine, unless drift makes that unsafe.
+    async fn reencrypt(
+        &mut self,
+        engine: Engine<'_>,
+        clients: &mut Clients,
+        job: &Job<'_>,
+        file: &ConfigFile,
+    ) -> Result<Outcome, engine::Error> {
+        let node = engine.node;
+        let drift = check_drift(clients, node, file, None).await;
+        // Save any drift now, because the remaining steps may fail or take a long time. Do not
+        // clear the previously saved drift yet, because only the scan detects some kinds.
+        if !drift.found.is_empty() {
+            self.report.add_drift(drift.found.iter().map(Drift::to_report), node_time());
+            self.save_report();
+        }
+        if drift.found.iter().any(Drift::prevents_reencryption) {
+            return Ok(Outcome::Blocked(drift));
+        }
+
+        check_selection(clients, node, file, job.resources).await?;
+        // After an emergency rotation, the daemon may still report the leaked version. A failure
+        // must not prevent a rescue, so it is reported at the end.
+        let self_test = daemon::run_self_test(&node.socket).await;
+        self.wait_for_rotation(node).await;
+        let result = match engine.run(clients, job).await {
+            // Report this as drift, whose messages name the repair.
+            Err(error @ engine::Error::FilesDiffer(_)) => {
+                let drift = check_drift(clients, node, &node.require_file()?, None).await;
+                return if drift.found.is_empty() {
+                    Err(error)
+                } else {
+                    Ok(Outcome::Blocked(drift))
+                };
+            }
+            result => result?,
+        };
+        let mut drift =
+            check_drift(clients, node, &node.require_file()?, Some(&result.objects)).await;
+        if job.resources.is_empty() {
+            drift.untested.extend(describe_kms_v1_entries(file, node));
+        }
+        if let Err(error) = self_test {
+            drift
+                .untested
+                .push(format!("whether Vault allows the current key to encrypt: {error}"));
+        }
+        Ok(Outcome::Finished { drift, result: Box::new(result) })
+    }
+
+    /// Skips the run, unless objects were left unreadable because the EncryptionConfiguration has
+    /// lost the daemon's KMS v2 provider. That is only checked if an earlier run has left a report.
+    async fn skip_if_readable(
+        &self,
+        node: &Node,
+        file: &ConfigFile,
+        reason: SkipReason,
+    ) -> Result<Outcome, control_plane::Error> {
+        if self.report.expected_since.is_none() {
+            return Ok(Outcome::Skipped(reason));
+        }
+        let mut etcd = self.options.location.etcd.client(node)?;
+        let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
+        let (objects, _) = scan::scan(&mut etcd, &empty_inventory, self.progress).await?;
+        let drift = ClusterFacts::default().check(node, file, Some(&objects));
+        if drift.found.is_empty() {
+            return Ok(Outcome::Skipped(reason));
+        }
+
+        // The path of the EncryptionConfiguration comes from kube-apiserver's flags, which may be
+        // unavailable during a restart. A wrong path must not cause a false alarm.
+        let is_file_known = node.manifest.is_some()
+            || node.process.is_some()
+            || self.options.location.file.is_some()
+            || k3s::encryption_config()?.is_some();
+        if !is_file_known {
+            return Err(control_plane::Error::UnknownFile);
+        }
+        Ok(Outcome::Blocked(drift))
+    }
+
+    /// Immediately records in the report that regular scans are expected on this node, so that the
+    /// daemon can report missing scans even if every run is killed before it finishes.
+    fn mark_scans_expected(&mut self) {
+        if self.report.expected_since.is_none() {
+            self.report.expected_since = Some(node_time());
+            self.save_report();
+        }
+    }
+
+    /// Waits for a pending version of the primary KEK to become active, which happens
+    /// `rotation.activationDelay` after a rotation. Returns immediately if the remaining delay
+    /// exceeds [`Limits::wait`]. Objects whose key is lost are rescued in the meantime.
+    async fn wait_for_rotation(&mut self, node: &Node) {
+        let status = daemon::status(self.options.settings).await;
+        let primary_kek = status.and_then(|status| status.keks.into_iter().next());
+        let Some(next) = primary_kek.and_then(|kek| kek.next_version) else { return };
+
+        let delay = Duration::from_secs(next.seconds);
+        let message =
+            format!("Key version v{} becomes active in {}", next.version, human_duration(delay));
+        if delay > self.options.limits.wait {
+            self.progress.report(message + ". The timer will re-encrypt the objects after that");
+            return;
+        }
+        self.progress.report(message);
+        let _activity =
+            self.progress.begin(format_args!("Waiting for key version v{}", next.version));
+        tokio::join!(tokio::time::sleep(delay + engine::POLL_INTERVAL), self.rescue(node));
+    }
+
+    /// Updates the report with the result of this run, and saves it.
+    fn record_result(&mut self, result: &Result<Outcome, engine::Error>) {
+        let now = node_time();
+        let report = &mut self.report;
+        let previous_baseline = report.baseline.take();
+        match result {
+            Ok(Outcome::Skipped(_)) => *report = ScanReport::skipped(now),
+            Ok(Outcome::Blocked(drift)) => drift.record(report, now),
+            Ok(Outcome::Finished { result, drift }) => {
+                drift.record(report, now);
+                report.is_etcd_full = result.is_etcd_full;
+                let mut scan = result.completed_scan(now);
+                if result.scope != Scope::Everything {
+                    // For resources that this scan skipped, carry over the previous result.
+                    scan.all_on_current_key &=
+                        report.last_scan.is_some_and(|last| last.all_on_current_key);
+                }
+                if let Some(subject) = result.untested.first() {
+                    report.error = Some(format!("cannot check {subject}"));
+                }
+                // If a check keeps being skipped, the scan must become overdue.
+                if report.error.is_none() || scan.stale_objects > 0 {
+                    report.last_scan = Some(scan);
+                }
+                // Without a baseline, the next scan is a full one, which finds the drift again.
+                if drift.has_passed() {
+                    report.baseline = next_baseline(result, previous_baseline, now);
+                }
+            }
+            Err(engine::Error::NoRoomForRescue) => report.is_etcd_full = true,
+            Err(error) => report.error = Some(error.to_string()),
+        }
+        self.save_report();
+    }
+
+    /// Writes the report. Does nothing if the run was limited to specific resources, because the
+    /// report describes all resources.
+    fn save_report(&self) {
+        let state_dir = &self.options.settings.state_dir;
+        if self.options.resources.is_empty()
+            && let Err(error) = self.report.write(state_dir)
+        {
+            self.progress.report(format_args!(
+                "Warning: failed to save the scan result in {}, so `status` and the alerts will \
+                 not reflect it: {error}",
+                state_dir.display()
+            ));
+        }
+    }
+}
+
+/// Observes the kube-apiservers and detects drift. If `objects` is given, also detects the kinds of
+/// drift that require a scan of etcd.
+async fn check_drift(
+    clients: &mut Clients,
+    node: &Node,
+    file: &ConfigFile,
+    objects: Option<&Inventory>,
+) -> DriftCheck {
+    ClusterFacts::observe(&mut clients.kubernetes, node, file).await.check(node, file, objects)
+}
+
+/// Checks the values of `--resource`.
+async fn check_selection(
+    clients: &Clients,
+    node: &Node,
+    file: &ConfigFile,
+    resources: &[String],
+) -> Result<(), engine::Error> {
+    if resources.is_empty() {
+        return Ok(());
+    }
+    let discovery = clients.kubernetes.discover().await?;
+    if let Some(unknown) = discovery.unknown_resources(resources.iter().map(String::as_str)).pop() {
+        return Err(engine::Error::UnknownResource(unknown));
+    }
+    Ok(resources
+        .iter()
+        .try_for_each(|name| expected::check_selectable(file, &node.socket, name))?)
+}
+
+/// Whether the daemon is only configured as a KMS v1 provider. Returns `false` for a file that
+/// `disable` generated, so that an unfinished `disable` is reported.
+fn uses_only_kms_v1(file: &ConfigFile, node: &Node) -> bool {
+    let mut daemon_providers =
+        file.config.providers().filter(|provider| is_daemon(provider, &node.socket));
+    !daemon_providers.any(|provider| provider.is_kms_v2())
+        && header::disabled_resources(&file.text).is_none()
+}
+
+/// Describes the entries that the daemon encrypts with KMS v1. Their objects may still need an old
+/// key version, so a run must not report that it is done.
+fn describe_kms_v1_entries(file: &ConfigFile, node: &Node) -> Vec<String> {
+    let entries = file.config.entries.iter().filter(|entry| {
+        let provider = entry.write_provider();
+        is_daemon(provider, &node.socket) && !provider.is_kms_v2()
+    });
+    entries
+        .map(|entry| {
+            format!("the key of {}, because KMS v1 has no key ID", entry.resources.join(", "))
+        })
+        .collect()
+}
+
+/// Decides how much of etcd to scan. The `baseline` describes the last full scan that found no
+/// stale objects, and this function assumes that the key ID has not changed since that scan. If the
+/// key ID has changed, the engine ignores the returned scope and scans everything.
+fn choose_scope(baseline: Option<&Baseline>, now: UnixSeconds) -> Scope {
+    let is_recent = |baseline: &Baseline| {
+        (baseline.full_scan_at..baseline.full_scan_at.plus(FULL_SCAN_INTERVAL)).contains(&now)
+    };
+    if baseline.is_some_and(is_recent) { Scope::ListedResources } else { Scope::Everything }
+}
+
+/// Returns the [`Baseline`] for the next run. Only a successful full scan sets a new baseline, and
+/// an incomplete run clears it.
+fn next_baseline(
+    result: &engine::Outcome,
+    previous: Option<Baseline>,
+    now: UnixSeconds,
+) -> Option<Baseline> {
+    if !result.is_complete() {
+        return None;
+    }
+    if result.scope != Scope::Everything {
+        return previous;
+    }
+    Some(Baseline {
+        file_hash: result.file_hash.clone(),
+        key_id: result.expected.key_id.clone(),
+        full_scan_at: now,
+        etcd_prefix: result.objects.etcd_prefix.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::control_plane::expected::tests::file;
+    use crate::commands::encryption_config::tests::SOCKET;
+
+    #[test]
+    fn runs_a_full_scan_once_a_day() {
+        let scanned_at = UnixSeconds(1_000_000);
+        let baseline = Baseline {
+            file_hash: String::new(),
+            key_id: String::new(),
+            full_scan_at: scanned_at,
+            etcd_prefix: "/registry/".to_owned(),
+        };
+        assert_eq!(
+            choose_scope(Some(&baseline), scanned_at.plus(Duration::from_secs(3_600))),
+            Scope::ListedResources
+        );
+        assert_eq!(
+            choose_scope(Some(&baseline), scanned_at.plus(FULL_SCAN_INTERVAL)),
+            Scope::Everything
+        );
+        assert_eq!(
+            choose_scope(Some(&baseline), UnixSeconds(0)),
+            Scope::Everything,
+            "the clock moved backward"
+        );
+        assert_eq!(choose_scope(None, scanned_at), Scope::Everything);
+    }
+
+    #[test]
+    fn kms_v1_is_skipped_unless_a_migration_has_begun() {
+        let node = Node::without_inspection(None, SOCKET.as_ref());
+        // `V1` and `V2` are the daemon's KMS providers, and `PLAIN` is the `identity` provider.
+        assert!(uses_only_kms_v1(&file("secrets: V1, PLAIN"), &node));
+        assert!(!uses_only_kms_v1(&file("secrets: V1, PLAIN, V2"), &node));
+        assert!(!uses_only_kms_v1(&file("secrets: V2, V1"), &node));
+    }
+
+    #[test]
+    fn an_entry_with_kms_v1_is_not_tested() {
+        let node = Node::without_inspection(None, SOCKET.as_ref());
+        let untested =
+            describe_kms_v1_entries(&file("secrets: V1 | pods: V2 | nodes: OTHER"), &node);
+        assert_eq!(untested, ["the key of secrets, because KMS v1 has no key ID"]);
+    }
+}

@@ -1,0 +1,641 @@
+//! The re-encryption engine, shared by `reencrypt`, `enable` and `disable`. It re-encrypts objects
+//! until a scan of etcd finds no *stale* ones: objects that are not stored with the provider and
+//! encryption key that the EncryptionConfiguration and the daemon currently select.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep};
+
+use super::pass::{Failure, Pass, Reencrypter};
+use super::permissions::Permissions;
+use super::readiness::{self, AcceptedFiles, Cause, Problem};
+use crate::clock::UnixSeconds;
+use crate::commands::control_plane::apiservers::ApiServers;
+use crate::commands::control_plane::daemon::{self, DaemonError, Plugin};
+use crate::commands::control_plane::dek_verification::{
+    self, OnUndecryptable, Verdict, Verification,
+};
+use crate::commands::control_plane::discovery::{Discovery, UnknownResource};
+use crate::commands::control_plane::expected::{ExpectationError, Expected};
+use crate::commands::control_plane::inventory::{Inventory, Kek};
+use crate::commands::control_plane::kubernetes::ApiError;
+use crate::commands::control_plane::node::Node;
+use crate::commands::control_plane::progress::{Activity, Progress};
+use crate::commands::control_plane::{self, Clients, scan};
+use crate::commands::encryption_config::hash;
+use crate::commands::etcd::{EtcdError, KeyPrefix};
+use crate::config::settings::Settings;
+use crate::telemetry::scan_report::{CompletedScan, ETCD_FULL_MESSAGE};
+
+/// The number of concurrent requests to kube-apiserver.
+pub(super) const CONCURRENCY: u32 = 8;
+
+/// The interval between observations of the kube-apiservers.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval between progress messages.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
+/// kine's table also stores the value that the row replaced. Compaction keeps the current row, so
+/// the old, unencrypted value survives.
+const KINE_WARNING: &str = "\
+    Warning: kine stores the previous, unencrypted value next to each re-encrypted object, and \
+    `etcdctl defrag` does not remove it. See \"Remove unencrypted values from SQLite\" in \
+    docs/get-started/k3s-rke2.md";
+
+/// What to do about objects that a rescue has not saved.
+pub(crate) const LOST_KEY_ADVICE: &str = "\
+    Some objects still need a lost or unreachable key. Do not restart kube-apiserver, because its \
+    cache may hold the only readable copy. See docs/incidents/lost-key.md.";
+
+/// Rate, time and space limits for re-encryption.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The maximum number of objects per second, or 0 for no limit.
+    pub(crate) rate: u32,
+    /// How long to wait for the kube-apiservers to converge on the same EncryptionConfiguration and
+    /// key ID, and for room in etcd.
+    pub(crate) wait: Duration,
+    /// kube-apiserver's `--request-timeout`. After the key ID changes, a write that uses the
+    /// previous key ID can still reach etcd for this long.
+    pub(crate) request_timeout: Duration,
+    /// etcd's quota in bytes, or 0 for no limit. `None` uses the quota that etcd reports.
+    pub(crate) etcd_quota: Option<u64>,
+}
+
+/// Re-encrypts the objects in a cluster from one control plane node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Engine<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) settings: &'a Settings,
+    pub(crate) limits: &'a Limits,
+    pub(crate) progress: &'a Progress,
+}
+
+/// What to re-encrypt, along with what earlier runs have established.
+#[derive(Debug, Default)]
+pub(crate) struct Job<'a> {
+    /// The resources to re-encrypt. If empty, every resource in the EncryptionConfiguration.
+    pub(crate) resources: &'a [String],
+    pub(crate) permissions: Permissions<'a>,
+    /// The abbreviated SHA-256 hashes of other EncryptionConfigurations that store objects the same
+    /// way as the one on this node.
+    pub(crate) equivalent_file_hashes: &'a [String],
+    /// A key ID that every kube-apiserver is known to have used for longer than the request
+    /// timeout. If this is still the current key ID, no write with an older key can be in flight.
+    pub(crate) settled_key_id: Option<&'a str>,
+    /// How much of etcd to scan if the current key ID is still [`Self::settled_key_id`]. Otherwise,
+    /// the engine scans everything.
+    pub(crate) scope: Scope,
+}
+
+/// How much of etcd a scan reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    #[default]
+    Everything,
+    /// Only the resources that the EncryptionConfiguration lists.
+    ListedResources,
+}
+
+/// The result of a run, based on its final scan.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    /// How objects should be stored.
+    pub(crate) expected: Expected,
+    /// The SHA-256 hash of the EncryptionConfiguration from which [`Self::expected`] was derived.
+    pub(crate) file_hash: String,
+    pub(crate) objects: Inventory,
+    /// How much of etcd the final scan read.
+    pub(crate) scope: Scope,
+    /// The result of asking Vault to decrypt each data encryption key. `None` if stale objects or
+    /// [`Self::problems`] remain.
+    pub(crate) verification: Option<Verification>,
+    /// The kube-apiservers that could not be relied on to store objects as expected.
+    pub(crate) problems: Vec<Problem>,
+    /// Maps the etcd key of each object that was not re-encrypted to the reason.
+    pub(crate) failures: BTreeMap<String, Failure>,
+    /// Whether re-encryption stopped because etcd had no room.
+    pub(crate) is_etcd_full: bool,
+    /// What could not be checked, each with the reason.
+    pub(crate) untested: Vec<String>,
+    /// Whether the run encrypted objects that were stored unencrypted.
+    pub(crate) found_unencrypted: bool,
+    /// The nodes whose kube-apiserver is stopped.
+    pub(crate) stopped_nodes: Vec<String>,
+    /// The key IDs of the Transit key versions that the daemon reports as lost from Vault, for
+    /// example after an old backup was restored.
+    pub(crate) lost_keys: Vec<String>,
+}
+
+/// An error that stops re-encryption.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    ControlPlane(#[from] control_plane::Error),
+    #[error(
+        "--resource: {0} is not a resource. Use a name listed by `kubectl api-resources -o name`"
+    )]
+    UnknownResource(UnknownResource),
+    #[error(
+        "kube-apiserver does not store {resource} in {etcd}. Check its --etcd-servers and \
+         --etcd-servers-overrides flags. To re-encrypt only the resources in this etcd cluster, \
+         list them with --resource"
+    )]
+    OtherEtcd { resource: String, etcd: String },
+    #[error(
+        "the keys under {0} in etcd are not those of this Kubernetes cluster. Pass \
+         kube-apiserver's prefix with --etcd-prefix"
+    )]
+    OtherPrefix(KeyPrefix),
+    #[error("{0}")]
+    FilesDiffer(String),
+    #[error("{0}. When all kube-apiservers use the same file and key, run this command again")]
+    ServersDisagree(String),
+    #[error(
+        "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
+         key: {0}. Run `vault-kms-proxy status`"
+    )]
+    UnverifiedKey(String),
+    #[error("{ETCD_FULL_MESSAGE}")]
+    NoRoomForRescue,
+}
+
+/// What this node's EncryptionConfiguration and daemon currently require.
+struct LocalState {
+    /// How objects should be stored.
+    expected: Expected,
+    /// The SHA-256 hash of the EncryptionConfiguration.
+    file_hash: String,
+    /// Whether the EncryptionConfiguration was modified recently.
+    is_file_new: bool,
+}
+
+/// An observation of the EncryptionConfiguration, the current key ID and the kube-apiservers.
+struct Observation {
+    expected: Expected,
+    file_hash: String,
+    servers: ApiServers,
+    problems: Vec<Problem>,
+}
+
+/// The state of one [`Engine::run`].
+struct Run<'a> {
+    engine: Engine<'a>,
+    clients: &'a mut Clients,
+    job: &'a Job<'a>,
+    discovery: Discovery,
+    /// Whether kube-apiserver stores Events in a separate etcd cluster. If so, any Events left in
+    /// the scanned etcd cluster are ignored, because kube-apiserver never reads them.
+    are_events_elsewhere: bool,
+    /// When the last "Waiting" message was printed.
+    last_message_at: Option<Instant>,
+}
+
+// === impl Engine ===
+
+impl Engine<'_> {
+    /// Waits until every kube-apiserver stores objects as expected, re-encrypts the stale objects,
+    /// scans again, and asks Vault to decrypt every data encryption key.
+    ///
+    /// # Errors
+    /// Fails if the cluster cannot be observed, or the kube-apiservers do not agree in time.
+    /// Failures of individual objects are reported in the [`Outcome`] instead.
+    pub(crate) async fn run(self, clients: &mut Clients, job: &Job<'_>) -> Result<Outcome, Error> {
+        let discovery = clients.kubernetes.discover().await?;
+        for unknown in
+            discovery.unknown_resources(self.node.require_file()?.config.named_resources())
+        {
+            self.progress.report(format_args!(
+                "Warning: the EncryptionConfiguration lists {unknown}, which kube-apiserver does \
+                 not serve"
+            ));
+        }
+
+        Box::pin(Run::new(self, clients, job, discovery).converge()).await
+    }
+
+    /// Re-encrypts only the objects whose key Vault has lost, from the caches of the
+    /// kube-apiservers. [`Self::run`] includes this *rescue*. Call this method when that one cannot
+    /// proceed: it needs only etcd, the daemon, and one kube-apiserver with this node's
+    /// EncryptionConfiguration.
+    pub(crate) async fn rescue(self, clients: &mut Clients, job: &Job<'_>) -> Result<(), Error> {
+        let discovery = match clients.kubernetes.discover().await {
+            Ok(discovery) => discovery,
+            Err(_) => clients.kubernetes.try_each(Discovery::read_core_group).await?,
+        };
+        Box::pin(Run::new(self, clients, job, discovery).rescue()).await
+    }
+}
+
+// === impl Run ===
+
+impl<'a> Run<'a> {
+    fn new(
+        engine: Engine<'a>,
+        clients: &'a mut Clients,
+        job: &'a Job<'a>,
+        discovery: Discovery,
+    ) -> Self {
+        Self { engine, clients, job, discovery, are_events_elsewhere: false, last_message_at: None }
+    }
+
+    /// Alternates between scanning and re-encrypting until no stale objects remain or no further
+    /// progress is possible.
+    async fn converge(&mut self) -> Result<Outcome, Error> {
+        let limits = self.engine.limits;
+        let mut untested = self.check_resources_are_stored_here().await?;
+        let mut pass = Pass::default();
+        let mut previous: Option<(Expected, String)> = None;
+        // The time by which all writes that used an earlier EncryptionConfiguration or key ID will
+        // have reached etcd. `None` if there can be no such writes.
+        let mut settles_at = None;
+        let mut last_progress = Instant::now();
+        let mut found_unencrypted = false;
+        loop {
+            let observation = self.wait_for_servers().await?;
+            let current = (observation.expected.clone(), observation.file_hash.clone());
+            let is_unchanged = match previous.replace(current.clone()) {
+                Some(previous) => previous == current,
+                None => self.job.settled_key_id == Some(&observation.expected.key_id),
+            };
+            if !is_unchanged || !observation.problems.is_empty() {
+                settles_at = Some(Instant::now() + limits.request_timeout);
+            }
+
+            let is_settled = settles_at.is_none_or(|time| time <= Instant::now());
+            let scope = if settles_at.is_none() { self.job.scope } else { Scope::Everything };
+            let (objects, scope) = self.scan(&observation.expected, scope, is_settled).await?;
+
+            let stale = objects.filtered(|category| observation.expected.is_stale(category));
+            found_unencrypted |= stale.count(|category| category.is_unencrypted()).objects > 0;
+            let is_clean = stale.count(|_| true).objects == 0 && observation.problems.is_empty();
+            if let Some(time) = settles_at.filter(|_| is_clean && !is_settled) {
+                self.engine.progress.report(
+                    "No objects are left to re-encrypt. Waiting for in-flight writes before the \
+                     final scan",
+                );
+                let _activity = self.engine.progress.begin(format_args!(
+                    "Waiting up to {} for in-flight writes",
+                    humantime::format_duration(limits.request_timeout)
+                ));
+                tokio::time::sleep_until(time).await;
+                continue;
+            }
+
+            if is_clean {
+                pass = Pass::default();
+            } else if !pass.is_etcd_full {
+                pass = self.build_reencrypter(&observation)?.run(&stale).await?;
+                if pass.reencrypted > 0 {
+                    last_progress = Instant::now();
+                    continue;
+                }
+                let may_improve = !observation.problems.is_empty()
+                    || self.read_local_state().await?.expected != observation.expected;
+                if may_improve && last_progress.elapsed() < limits.wait {
+                    let activity = self.engine.progress.begin("Waiting before the next scan");
+                    self.report_waiting(&observation.problems, &activity);
+                    // Retry slowly, because each scan reads all of etcd.
+                    sleep(REPORT_INTERVAL).await;
+                    continue;
+                }
+            }
+
+            if !untested.is_empty() {
+                untested = self.check_resources_are_stored_here().await?;
+            }
+            let verification = if is_clean {
+                Some(self.verify_deks(&objects, &observation.expected).await?)
+            } else {
+                None
+            };
+            if found_unencrypted && self.clients.etcd.header().await?.is_kine {
+                self.engine.progress.report(KINE_WARNING);
+            }
+
+            let stopped =
+                observation.servers.absent.into_iter().filter(|absent| !absent.may_be_running);
+            return Ok(Outcome {
+                expected: observation.expected,
+                file_hash: observation.file_hash,
+                objects,
+                scope,
+                verification,
+                problems: observation.problems,
+                failures: pass.failures,
+                is_etcd_full: pass.is_etcd_full,
+                untested,
+                found_unencrypted,
+                stopped_nodes: stopped.map(|absent| absent.name).collect(),
+                lost_keys: daemon::lost_keys(self.engine.settings).await,
+            });
+        }
+    }
+
+    /// Reads this node's EncryptionConfiguration and the daemon's current key ID.
+    async fn read_local_state(&self) -> Result<LocalState, Error> {
+        let node = self.engine.node;
+        let file = node.require_file()?;
+        let key_id = daemon::current_key_id(&node.socket).await?;
+        let unknown = self.discovery.unknown_resources(file.config.named_resources());
+        let expected = Expected::new(
+            &file,
+            key_id,
+            &node.socket,
+            self.job.resources,
+            &unknown,
+            &self.discovery.groups,
+        );
+        Ok(LocalState {
+            expected,
+            file_hash: hash(&file.text),
+            is_file_new: file.recently_modified,
+        })
+    }
+
+    /// Compares `servers` with this node's EncryptionConfiguration and the current key ID.
+    async fn compare(&self, servers: ApiServers) -> Result<Observation, Error> {
+        let LocalState { expected, file_hash, is_file_new } = self.read_local_state().await?;
+        let hashes = self.job.equivalent_file_hashes.iter().chain([&file_hash]).cloned().collect();
+        let problems =
+            readiness::find_problems(&servers, &AcceptedFiles { hashes, is_file_new }, &expected);
+        Ok(Observation { expected, file_hash, servers, problems })
+    }
+
+    async fn observe_servers(&mut self) -> Result<ApiServers, ApiError> {
+        ApiServers::observe(&mut self.clients.kubernetes, self.engine.node.apiserver_address())
+            .await
+    }
+
+    /// Waits until all kube-apiservers store objects the same way. Objects whose key is lost cannot
+    /// wait for that, so they are rescued first.
+    async fn wait_for_servers(&mut self) -> Result<Observation, Error> {
+        let start = Instant::now();
+        let mut has_rescued = false;
+        let activity = self.engine.progress.begin("Waiting for the kube-apiservers");
+        loop {
+            let servers = self.observe_servers().await?;
+            let observation = self.compare(servers).await?;
+            if !observation.problems.iter().any(Problem::blocks_reencryption) {
+                return Ok(observation);
+            }
+            self.report_waiting(&observation.problems, &activity);
+            if !has_rescued {
+                Box::pin(self.rescue()).await?;
+                has_rescued = true;
+            } else if start.elapsed() >= self.engine.limits.wait {
+                return Err(Error::from_unresolved_problems(&observation.problems));
+            } else {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// See [`Engine::rescue`].
+    async fn rescue(&mut self) -> Result<(), Error> {
+        // A neighbor's objects would all appear to be lost. If the check fails, continue.
+        if matches!(self.is_own_prefix().await, Ok(false)) {
+            return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone()));
+        }
+
+        let Engine { limits, progress, .. } = self.engine;
+        let start = Instant::now();
+        loop {
+            let servers = match self.observe_servers().await {
+                Ok(servers) => servers,
+                Err(_) => ApiServers::observe_known(&self.clients.kubernetes).await,
+            };
+            let observation = self.compare(servers).await?;
+            let (objects, _) =
+                self.scan(&observation.expected, Scope::ListedResources, false).await?;
+            let stale = objects.filtered(|category| observation.expected.is_stale(category));
+            let pass = self.build_reencrypter(&observation)?.rescue(&stale).await?;
+            if pass.failures.is_empty() && !pass.is_etcd_full {
+                return Ok(());
+            }
+            if observation.problems.iter().any(Problem::is_catching_up)
+                && start.elapsed() < limits.wait
+            {
+                let activity = progress.begin("Waiting before the next scan");
+                self.report_waiting(&observation.problems, &activity);
+                sleep(REPORT_INTERVAL).await;
+                continue;
+            }
+
+            for (key, failure) in &pass.failures {
+                progress.report(format_args!("{key}: {failure}"));
+            }
+            progress.report(LOST_KEY_ADVICE);
+            return if pass.is_etcd_full { Err(Error::NoRoomForRescue) } else { Ok(()) };
+        }
+    }
+
+    /// Shows the problems in the status line, or prints them at most once per [`REPORT_INTERVAL`].
+    fn report_waiting(&mut self, problems: &[Problem], activity: &Activity<'_>) {
+        if problems.is_empty() {
+            return;
+        }
+        let message = format!("Waiting: {}", join_problems(problems));
+        if self.engine.progress.has_status_line() {
+            activity.describe(message);
+        } else if self.last_message_at.is_none_or(|last| last.elapsed() >= REPORT_INTERVAL) {
+            self.last_message_at = Some(Instant::now());
+            self.engine.progress.report(message);
+        }
+    }
+
+    /// Scans etcd. Returns the objects and the scope that was actually scanned, which may be wider
+    /// than the requested one. If `keep_deks` is set, the inventory retains the encrypted data
+    /// encryption keys (DEKs), so that they can be verified.
+    async fn scan(
+        &mut self,
+        expected: &Expected,
+        scope: Scope,
+        keep_deks: bool,
+    ) -> Result<(Inventory, Scope), Error> {
+        let etcd = &mut self.clients.etcd;
+        let mut objects =
+            Inventory::new(etcd.prefix(), expected.known_prefixes.clone()).collect_deks(keep_deks);
+        let directories = match scope {
+            Scope::ListedResources => expected.directories(),
+            Scope::Everything => None,
+        };
+        let scanned_scope = if let Some(directories) = directories {
+            for directory in directories {
+                let prefix = format!("{}{directory}", etcd.prefix());
+                objects = scan::scan_prefix(etcd, &prefix, &objects, self.engine.progress).await?.0;
+            }
+            scope
+        } else {
+            objects = scan::scan(etcd, &objects, self.engine.progress).await?.0;
+            Scope::Everything
+        };
+        Ok((
+            objects
+                .filtered(|category| category.resource != "events" || !self.are_events_elsewhere),
+            scanned_scope,
+        ))
+    }
+
+    /// Builds a [`Reencrypter`] that tries healthy kube-apiservers first.
+    fn build_reencrypter<'w>(
+        &'w mut self,
+        observation: &'w Observation,
+    ) -> Result<Reencrypter<'w>, Error> {
+        let mut responding: Vec<_> = observation.servers.responding.iter().collect();
+        let problem = |node: &str| observation.problems.iter().find(|problem| problem.node == node);
+        responding
+            .retain(|server| !problem(&server.name).is_some_and(Problem::has_unknown_provider));
+        responding.sort_by_key(|server| problem(&server.name).is_some());
+
+        let mut servers = Vec::new();
+        for server in responding {
+            servers.push((server.name.clone(), self.clients.kubernetes.client(&server.address)?));
+        }
+        Ok(Reencrypter {
+            engine: self.engine,
+            etcd: &self.clients.etcd,
+            discovery: &self.discovery,
+            expected: &observation.expected,
+            permissions: self.job.permissions,
+            servers,
+            pass: Default::default(),
+        })
+    }
+
+    /// Asks Vault, through the daemon, to decrypt the data encryption keys of `objects`.
+    async fn verify_deks(
+        &self,
+        objects: &Inventory,
+        expected: &Expected,
+    ) -> Result<Verification, Error> {
+        let plugin = Plugin::connect(&self.engine.node.socket).await?;
+        let verifiable = objects.filtered(|category| {
+            expected.includes(&category.resource) && expected.writes_with_daemon(&category.resource)
+        });
+        let progress = self.engine.progress;
+        let verification =
+            dek_verification::verify(&verifiable, &plugin, OnUndecryptable::SkipVersion, progress);
+        Ok(verification.await)
+    }
+
+    /// Checks that the scanned etcd cluster stores every resource that the run covers, because
+    /// stale objects in another etcd cluster would be missed. Events are exempt, since they expire
+    /// after an hour.
+    ///
+    /// Returns the checks that could not be made. They do not stop re-encryption, which may be what
+    /// makes a resource readable again, but the run cannot succeed without them.
+    async fn check_resources_are_stored_here(&mut self) -> Result<Vec<String>, Error> {
+        self.clients.etcd.check_single_cluster().await?;
+        let expected = self.read_local_state().await?.expected;
+
+        let apis = self.discovery.apis.iter();
+        let included =
+            apis.filter(|api| api.stored_names.iter().any(|name| expected.includes(name)));
+        let checks =
+            included.map(async |api| (api.name.clone(), self.clients.is_stored_here(api).await));
+        let results: Vec<_> = stream::iter(checks).buffered(CONCURRENCY as usize).collect().await;
+        let mut missing_resources = Vec::new();
+        let mut untested = Vec::new();
+        for (name, result) in results {
+            match result {
+                Ok(true) => {}
+                Ok(false) => missing_resources.push(name),
+                Err(error) => untested.push(format!("whether this etcd stores {name}: {error}")),
+            }
+        }
+
+        if let Some(resource) = missing_resources.iter().find(|name| !name.starts_with("events")) {
+            return Err(Error::OtherEtcd {
+                resource: resource.clone(),
+                etcd: self.clients.etcd.member_urls(),
+            });
+        }
+        if !missing_resources.is_empty() {
+            self.are_events_elsewhere = true;
+            self.engine
+                .progress
+                .report("Skipping events, which are stored in a separate etcd cluster");
+        }
+        match self.is_own_prefix().await {
+            Ok(true) => {}
+            Ok(false) => return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone())),
+            Err(error) => untested.push(format!("whether the etcd prefix is correct: {error}")),
+        }
+        Ok(untested)
+    }
+
+    /// Whether the keys under the etcd prefix are this cluster's, and not a neighbor's. The
+    /// `resourceVersion` of an object is the revision at which its key was written.
+    async fn is_own_prefix(&self) -> Result<bool, Error> {
+        let mut etcd = self.clients.etcd.clone();
+        let key = format!("{}namespaces/kube-system", etcd.prefix());
+        let path = "/api/v1/namespaces/kube-system";
+        let before = etcd.get(key.as_bytes()).await?;
+        let served = self
+            .clients
+            .kubernetes
+            .try_each(async |client| client.resource_version(path).await)
+            .await?;
+        let after = etcd.get(key.as_bytes()).await?;
+        Ok(before.zip(after).is_some_and(|(before, after)| {
+            (before.mod_revision..=after.mod_revision).contains(&served)
+        }))
+    }
+}
+
+fn join_problems(problems: &[Problem]) -> String {
+    problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("; ")
+}
+
+// === impl Outcome ===
+
+impl Outcome {
+    /// Whether no stale objects remain, and Vault can decrypt the data encryption keys in use.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.untested.is_empty()
+            && self
+                .verification
+                .as_ref()
+                .is_some_and(|result| result.verdict() == Verdict::Decryptable)
+    }
+
+    /// Returns the number of stale objects in the final scan.
+    pub(crate) fn stale_objects(&self) -> u64 {
+        self.objects.count(|category| self.expected.is_stale(category)).objects
+    }
+
+    /// Summarizes the final scan for the scan report, which the daemon reads.
+    pub(crate) fn completed_scan(&self, time: UnixSeconds) -> CompletedScan {
+        let on_old_key = self.objects.count(|category| {
+            category.kek != Kek::None && category.key_id.as_ref() != Some(&self.expected.key_id)
+        });
+        let all_on_current_key = self.is_complete() && on_old_key.objects == 0;
+        CompletedScan { time, stale_objects: self.stale_objects(), all_on_current_key }
+    }
+}
+
+// === impl Error ===
+
+impl Error {
+    /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
+    /// engine tries the rescue before it returns such an error.
+    pub(crate) fn needs_attention(&self) -> bool {
+        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue)
+    }
+
+    /// Builds the error for `problems` that did not clear in time.
+    fn from_unresolved_problems(problems: &[Problem]) -> Self {
+        if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
+            Self::FilesDiffer(join_problems(problems))
+        } else {
+            Self::ServersDisagree(join_problems(problems))
+        }
+    }
+}
+
+control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, ExpectationError);

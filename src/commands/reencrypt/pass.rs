@@ -1,0 +1,618 @@
+//! Makes one re-encryption pass over the *stale* objects: those that are not stored with the
+//! current provider and encryption key.
+//!
+//! kube-apiserver encrypts an object on every write, so an empty PATCH is enough to re-encrypt the
+//! object. This way, kube-apiserver sends no Secret to this command, and no concurrent change is
+//! overwritten. Admission webhooks see the PATCH like any other update.
+//!
+//! A pass begins with the *rescue* of the objects whose key Vault has lost. Their only readable
+//! copy is in the cache of a running kube-apiserver, so most precautions do not apply to them.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use indicatif::{HumanBytes, HumanCount};
+use tokio::time::{Instant, sleep};
+
+use super::engine::{CONCURRENCY, Engine, Error, LOST_KEY_ADVICE, POLL_INTERVAL, REPORT_INTERVAL};
+use super::permissions::{BackwardMove, Permissions};
+use super::space::{ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
+use crate::commands::control_plane::daemon::{self, DecryptOutcome, Plugin};
+use crate::commands::control_plane::dek_verification::{self, Verdict};
+use crate::commands::control_plane::discovery::Discovery;
+use crate::commands::control_plane::expected::Expected;
+use crate::commands::control_plane::inventory::{Category, Inventory};
+use crate::commands::control_plane::kubernetes::{ApiError, Client};
+use crate::commands::control_plane::progress::Activity;
+use crate::commands::control_plane::scan::Pages;
+use crate::commands::control_plane::{drift, resource};
+use crate::commands::encryption_config::SECRETS;
+use crate::commands::etcd::{DatabaseSize, Entry, Etcd, EtcdError};
+
+/// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
+/// policy or webhook of one namespace cannot keep all later ones on an old key. After this many
+/// failed namespaces in a row, it skips the rest of the resource.
+const MAX_CONSECUTIVE_FAILURES: u32 = 8;
+
+/// A rescue saves the objects below this size in bytes first, because etcd may have no room for the
+/// others.
+const LARGE_OBJECT: usize = 64 << 10;
+
+/// Re-encrypts objects through the kube-apiservers.
+pub(super) struct Reencrypter<'a> {
+    pub(super) engine: Engine<'a>,
+    pub(super) etcd: &'a Etcd,
+    pub(super) discovery: &'a Discovery,
+    pub(super) expected: &'a Expected,
+    pub(super) permissions: Permissions<'a>,
+    /// The node name and client of each kube-apiserver, in order of preference.
+    pub(super) servers: Vec<(String, Client)>,
+    /// The state that the concurrent requests share.
+    pub(super) pass: RefCell<Pass>,
+}
+
+/// The state and result of a pass.
+#[derive(Debug, Default)]
+pub(super) struct Pass {
+    /// The number of objects that were re-encrypted.
+    pub(super) reencrypted: u64,
+    /// The objects that could not be re-encrypted, by etcd key.
+    pub(super) failures: BTreeMap<String, Failure>,
+    /// Whether the pass stopped because etcd had no room.
+    pub(super) is_etcd_full: bool,
+    /// The kube-apiservers to skip for the rest of the pass, as a map from address to failure.
+    unusable_servers: BTreeMap<String, Failure>,
+    /// The number of objects that have failed since the last success, by [`Target::collection`].
+    consecutive_failures: BTreeMap<String, u32>,
+    resource: ResourceState,
+    /// The last sizes that etcd reported.
+    reported_sizes: Vec<DatabaseSize>,
+    uncompacted: Uncompacted,
+    has_warned_about_quota: bool,
+}
+
+/// The state of a pass within the current resource.
+#[derive(Debug, Default)]
+struct ResourceState {
+    reencrypted: u64,
+    /// The value of [`Self::reencrypted`] in the last progress message.
+    reported: u64,
+    /// The number of namespaces that have failed since the last success. Denied writes do not
+    /// count, because they fail quickly.
+    failed_namespaces: u32,
+}
+
+/// Why an object was not re-encrypted.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Backward(#[from] BackwardMove),
+    #[error(
+        "kube-apiserver does not serve the API version in which the object is stored; if it is a \
+         custom resource, set `served: true` for that version"
+    )]
+    NoApi,
+    #[error(
+        "no responding kube-apiserver has loaded this node's EncryptionConfiguration. If the file \
+         has changed, restore the one that kube-apiserver has loaded, or pass a copy with --file"
+    )]
+    NoServer,
+    #[error("kube-apiserver on {0} did not store the object with the current provider and key")]
+    StillStale(String),
+    #[error("kube-apiserver on {node}: {error}")]
+    Rejected { node: String, error: ApiError },
+    #[error("{0}")]
+    Etcd(String),
+    #[error("Vault cannot decrypt the object, and it was not recovered from a cache: {0}")]
+    NotRescued(Box<Failure>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Routine,
+    Rescue,
+}
+
+/// The categories whose key did not pass a test.
+#[derive(Default)]
+struct OldKeys {
+    lost: BTreeSet<Category>,
+    /// The test was inconclusive.
+    untested: BTreeSet<Category>,
+}
+
+/// An object to re-encrypt.
+struct Target<'a> {
+    entry: &'a Entry,
+    resource: &'a str,
+    /// The object's URL path.
+    path: String,
+}
+
+// === impl Reencrypter ===
+
+impl Reencrypter<'_> {
+    /// Re-encrypts all `stale` objects.
+    pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
+        let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
+        self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
+        if self.pass.borrow().is_etcd_full {
+            self.engine.progress.report(LOST_KEY_ADVICE);
+        }
+
+        let categories = stale.sorted().into_iter().map(|(category, _)| category.clone());
+        let readable = categories.filter(|category| !lost.contains(category)).collect();
+        self.reencrypt_categories(stale, &readable, Mode::Routine).await?;
+        Ok(self.pass.into_inner())
+    }
+
+    /// Re-encrypts only those `stale` objects whose key is lost or unreachable.
+    pub(super) async fn rescue(self, stale: &Inventory) -> Result<Pass, Error> {
+        let OldKeys { lost, untested } = self.test_old_keys(stale).await?;
+        self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
+
+        if !untested.is_empty() {
+            let objects = stale.filtered(|category| untested.contains(category));
+            // The key may come back, so the usual precautions apply.
+            self.reencrypt_categories(
+                stale,
+                &self.find_unreachable(&objects).await?,
+                Mode::Routine,
+            )
+            .await?;
+        }
+        Ok(self.pass.into_inner())
+    }
+
+    async fn test_old_keys(&self, stale: &Inventory) -> Result<OldKeys, Error> {
+        let socket = &self.engine.node.socket;
+        let own =
+            stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
+        let plugin = Plugin::connect(socket).await?;
+        let mut keys = OldKeys::default();
+        for (category, verdict) in dek_verification::test_keys(&own, &plugin).await {
+            match verdict {
+                Verdict::Decryptable => continue,
+                Verdict::Undecryptable => keys.lost.insert(category.clone()),
+                Verdict::NotTested => keys.untested.insert(category.clone()),
+            };
+        }
+        if !keys.untested.is_empty() {
+            self.engine
+                .progress
+                .report("Warning: cannot tell whether Vault still has all old keys");
+        }
+        Ok(keys)
+    }
+
+    /// Returns the categories whose key remains unusable while the current key works. Such a key
+    /// may be gone for good, along with its policy or its Vault cluster.
+    async fn find_unreachable(&self, objects: &Inventory) -> Result<BTreeSet<Category>, Error> {
+        let plugin = Plugin::connect(&self.engine.node.socket).await?;
+        if !matches!(plugin.test_current_key().await, DecryptOutcome::Decrypted) {
+            return Ok(BTreeSet::new());
+        }
+        // The first test may have coincided with a leader election.
+        let verdicts = dek_verification::test_keys(objects, &plugin).await;
+        let unreachable =
+            verdicts.into_iter().filter(|(_, verdict)| *verdict != Verdict::Decryptable);
+        Ok(unreachable.map(|(category, _)| category.clone()).collect())
+    }
+
+    async fn reencrypt_categories(
+        &self,
+        stale: &Inventory,
+        categories: &BTreeSet<Category>,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        let mut resources: Vec<_> = categories.iter().map(|category| &*category.resource).collect();
+        resources.dedup();
+        // Time or space may run out, so begin with Secrets, and end with Events, which expire.
+        resources.sort_by_key(|resource| (*resource != SECRETS, *resource == "events"));
+        let totals = stale.by_resource(|category| categories.contains(category));
+        for resource in resources {
+            self.pass.borrow_mut().resource = ResourceState::default();
+            let verb = if self.expected.writes_unencrypted(resource) {
+                "Decrypting"
+            } else {
+                "Re-encrypting"
+            };
+            let activity = self.engine.progress.begin(format_args!("{verb} {resource}"));
+            activity.set_total(totals.get(resource).copied().unwrap_or_default());
+            match mode {
+                Mode::Routine => {
+                    self.reencrypt_resource(resource, categories, .., mode, &activity).await?
+                }
+                Mode::Rescue => {
+                    self.reencrypt_resource(resource, categories, ..LARGE_OBJECT, mode, &activity)
+                        .await?;
+                    self.reencrypt_resource(resource, categories, LARGE_OBJECT.., mode, &activity)
+                        .await?;
+                }
+            }
+            self.report_count(resource);
+            if self.pass.borrow().resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES {
+                self.engine.progress.report(format_args!(
+                    "Stopped re-encrypting {resource} after repeated failures"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Re-encrypts the objects of `resource` that are in one of the `categories` and have one of the
+    /// `sizes`, one page at a time.
+    async fn reencrypt_resource(
+        &self,
+        resource: &str,
+        categories: &BTreeSet<Category>,
+        sizes: impl RangeBounds<usize>,
+        mode: Mode,
+        activity: &Activity<'_>,
+    ) -> Result<(), Error> {
+        let mut last_report = Instant::now();
+        let mut etcd = self.etcd.clone();
+        let mut pages = Pages::new(&self.directory(resource));
+        while !self.must_stop()
+            && let Some(page) = pages.next(&mut etcd, None).await?
+        {
+            let mut targets = Vec::new();
+            for entry in &page.entries {
+                let category = self.classify(entry, resource);
+                if !categories.contains(&category) {
+                    // Another node or an earlier pass may just have re-encrypted this object.
+                    if !self.expected.is_stale(&category) {
+                        self.pass.borrow_mut().uncompacted.add(entry);
+                    }
+                    continue;
+                }
+                if !sizes.contains(&entry.value.len()) {
+                    continue;
+                }
+                match self.object_path(entry, &category, mode) {
+                    Ok(path) => targets.push(Target { entry, resource, path }),
+                    Err(failure) => self.record_failure(entry, failure, mode),
+                }
+            }
+
+            // Other nodes may have done some of the work. A rescue reads the pages twice, so this
+            // page does not tell how many of its objects remain.
+            if mode == Mode::Routine {
+                let unread = page.count.saturating_sub(page.entries.len() as u64);
+                activity.limit_remaining(targets.len() as u64 + unread);
+            }
+
+            let mut remaining = &targets[..];
+            while !remaining.is_empty() && !self.must_stop() {
+                let (batch, rest) = remaining.split_at(self.wait_for_space(remaining, mode).await?);
+                if !self.is_still_safe(resource, mode).await? {
+                    return Ok(());
+                }
+                self.reencrypt_batch(batch, mode, activity).await;
+                remaining = rest;
+            }
+
+            if last_report.elapsed() >= REPORT_INTERVAL && !self.engine.progress.has_status_line() {
+                last_report = Instant::now();
+                self.report_count(resource);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports how many objects of the current resource were written, if that number has changed.
+    fn report_count(&self, resource: &str) {
+        let state = &mut self.pass.borrow_mut().resource;
+        if state.reported == state.reencrypted {
+            return;
+        }
+        state.reported = state.reencrypted;
+        let verb =
+            if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
+        self.engine
+            .progress
+            .report(format_args!("{verb} {resource}: {}", HumanCount(state.reencrypted)));
+    }
+
+    fn must_stop(&self) -> bool {
+        let pass = self.pass.borrow();
+        pass.is_etcd_full || pass.resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES
+    }
+
+    /// Returns the URL path of an object, provided that the object may be rewritten.
+    fn object_path(
+        &self,
+        entry: &Entry,
+        category: &Category,
+        mode: Mode,
+    ) -> Result<String, Failure> {
+        let mut permissions = self.permissions;
+        permissions.older_version |= mode == Mode::Rescue;
+        permissions.check(category, self.expected, &self.engine.settings.keyring.keks)?;
+
+        let name = &entry.key[self.directory(&category.resource).len()..];
+        let api = self.discovery.api(&category.resource).ok_or(Failure::NoApi)?;
+        api.object_path(&String::from_utf8_lossy(name)).ok_or(Failure::NoApi)
+    }
+
+    /// Whether the EncryptionConfiguration and the key are still those with which the pass began. A
+    /// pass can take hours.
+    ///
+    /// # Errors
+    /// Fails if readable objects would move to a key that Vault is not known to have. A
+    /// kube-apiserver keeps encrypting during an outage, and for a while after its key was lost.
+    async fn is_still_safe(&self, resource: &str, mode: Mode) -> Result<bool, Error> {
+        let node = self.engine.node;
+        if node.require_file()?.config != self.expected.config {
+            return Ok(false);
+        }
+        if mode == Mode::Rescue || !self.expected.writes_with_daemon(resource) {
+            return Ok(true);
+        }
+        match Plugin::connect(&node.socket).await?.test_current_key().await {
+            DecryptOutcome::Decrypted => {
+                Ok(daemon::current_key_id(&node.socket).await? == self.expected.key_id)
+            }
+            DecryptOutcome::Undecryptable(reason) | DecryptOutcome::Inconclusive(reason) => {
+                Err(Error::UnverifiedKey(reason))
+            }
+        }
+    }
+
+    /// Re-encrypts `batch` concurrently.
+    async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode, activity: &Activity<'_>) {
+        // Limit the rate by making each concurrent request take at least this long.
+        let min_duration = (CONCURRENCY * Duration::from_secs(1))
+            .checked_div(self.engine.limits.rate)
+            .unwrap_or_default();
+        let reencrypt = async |target: &Target<'_>| {
+            let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
+            activity.advance(1);
+            // A rescue tries every object, because a cache may have only some of them.
+            if mode == Mode::Routine {
+                let failures = self.pass.borrow_mut().count_consecutive(target, &result);
+                if failures == MAX_CONSECUTIVE_FAILURES {
+                    self.engine.progress.report(format_args!(
+                        "Skipping the rest of {} after repeated failures",
+                        target.collection()
+                    ));
+                }
+            }
+            match result {
+                Ok(()) => self.pass.borrow_mut().count_success(),
+                Err(failure) => self.record_failure(target.entry, failure, mode),
+            }
+        };
+        stream::iter(batch)
+            .take_while(|_| ready(!self.must_stop()))
+            .filter(|target| ready(!self.pass.borrow().is_skipped(target)))
+            .for_each_concurrent(CONCURRENCY as usize, &reencrypt)
+            .await;
+    }
+
+    /// Records a failure, and reports it immediately if it is the first.
+    fn record_failure(&self, entry: &Entry, cause: Failure, mode: Mode) {
+        let key = entry.key_lossy();
+        let failures = &mut self.pass.borrow_mut().failures;
+        if failures.is_empty() {
+            self.engine.progress.report(format_args!("Failed to re-encrypt {key}: {cause}"));
+        }
+        let failure = match mode {
+            Mode::Routine => cause,
+            Mode::Rescue => Failure::NotRescued(Box::new(cause)),
+        };
+        failures.insert(key, failure);
+    }
+
+    /// Asks kube-apiserver to write an object, then checks the result in etcd. If one
+    /// kube-apiserver fails, tries the next: after Vault loses a key version, only some
+    /// kube-apiservers might still have the object in their cache.
+    async fn reencrypt(&self, target: &Target<'_>) -> Result<(), Failure> {
+        let mut revision = target.entry.mod_revision;
+        let mut failure = Failure::NoServer;
+        for (node, client) in &self.servers {
+            if let Some(earlier_failure) = self.pass.borrow().unusable_servers.get(&client.address)
+            {
+                failure = earlier_failure.clone();
+                continue;
+            }
+
+            let result = client.reencrypt(&target.path, revision).await;
+            let current_entry = self.etcd.clone().get(&target.entry.key).await?;
+            if let Some(written) =
+                current_entry.as_ref().filter(|entry| entry.mod_revision > revision)
+            {
+                self.pass.borrow_mut().uncompacted.add(written);
+            }
+            // Succeed if the object is no longer stale, even if that is because another client
+            // updated or deleted it.
+            let is_stale = |entry: &Entry| {
+                let category = self.classify(entry, target.resource);
+                self.expected.is_stale(&category) || self.expected.is_left_unencrypted(&category)
+            };
+            let Some(still_stale) = current_entry.filter(is_stale) else { return Ok(()) };
+            revision = still_stale.mod_revision;
+
+            // An HTTP error status might be specific to this object. Any other failure would recur
+            // for every object, so skip the server for the rest of the pass.
+            let is_object_specific = result.as_ref().is_err_and(|error| error.status.is_some());
+            failure = match result {
+                Ok(()) => Failure::StillStale(node.clone()),
+                Err(error) => Failure::Rejected { node: node.clone(), error },
+            };
+            if !is_object_specific {
+                self.pass
+                    .borrow_mut()
+                    .unusable_servers
+                    .insert(client.address.clone(), failure.clone());
+            }
+        }
+        Err(failure)
+    }
+
+    fn classify(&self, entry: &Entry, resource: &str) -> Category {
+        Category::classify(resource.to_owned(), &entry.value, &self.expected.known_prefixes)
+    }
+
+    fn directory(&self, resource: &str) -> String {
+        format!("{}{}", self.etcd.prefix(), resource::relative_directory(resource))
+    }
+
+    /// Waits until etcd has room for at least the first of the `targets`, and returns how many of
+    /// them may be written. Returns 0 and ends the pass if the wait times out.
+    async fn wait_for_space(&self, targets: &[Target<'_>], mode: Mode) -> Result<usize, Error> {
+        let sizes: Vec<_> = targets.iter().map(|target| target.entry.value.len() as u64).collect();
+        let reserve = if mode == Mode::Rescue { Reserve::RESCUE } else { Reserve::ROUTINE };
+        // A compaction can take exactly as long as the default `--wait`, so add a margin.
+        let timeout = self.engine.limits.wait.mul_f32(1.1);
+        let start = Instant::now();
+        let mut next_report = start;
+        let mut activity = None;
+        loop {
+            let databases = self.database_sizes(mode).await?;
+            let count = self.count_objects_that_fit(&sizes, reserve, &databases).await?;
+            if count > 0 {
+                return Ok(count);
+            }
+            if start.elapsed() >= timeout {
+                self.pass.borrow_mut().is_etcd_full = true;
+                return Ok(0);
+            }
+            let message = "Waiting for a compaction: etcd is close to its quota";
+            if self.engine.progress.has_status_line() {
+                activity.get_or_insert_with(|| self.engine.progress.begin(message));
+            } else if Instant::now() >= next_report {
+                next_report += REPORT_INTERVAL;
+                self.engine.progress.report(message);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn count_objects_that_fit(
+        &self,
+        sizes: &[u64],
+        reserve: Reserve,
+        databases: &[DatabaseSize],
+    ) -> Result<usize, Error> {
+        let count_with = |uncompacted: &Uncompacted| {
+            let counts = databases
+                .iter()
+                .map(|database| reserve.count_objects_that_fit(sizes, *database, uncompacted));
+            counts.min().unwrap_or(sizes.len())
+        };
+        let mut uncompacted = std::mem::take(&mut self.pass.borrow_mut().uncompacted);
+        if count_with(&uncompacted) == 0 {
+            uncompacted.remove_compacted(&mut self.etcd.clone()).await?;
+        }
+        let count = count_with(&uncompacted);
+        self.pass.borrow_mut().uncompacted = uncompacted;
+        Ok(count)
+    }
+
+    /// Returns the databases whose quota limits the next batch.
+    async fn database_sizes(&self, mode: Mode) -> Result<Vec<DatabaseSize>, Error> {
+        let quota_option = self.engine.limits.etcd_quota;
+        if quota_option == Some(0) || self.etcd.clone().header().await?.is_kine {
+            return Ok(Vec::new());
+        }
+        let mut databases = match self.etcd.database_sizes().await {
+            Err(_) if mode == Mode::Rescue => {
+                return Ok(self.estimate_sizes());
+            }
+            result => result?,
+        };
+        for database in &mut databases {
+            database.quota = quota_option.into_iter().chain(database.quota).min();
+            if database.quota.is_none() {
+                self.warn_about_quota(&format!(
+                    "etcd does not report its quota, so its default of {} is assumed. If etcd has \
+                     --quota-backend-bytes, pass that value with --etcd-quota",
+                    HumanBytes(DEFAULT_QUOTA)
+                ));
+            }
+        }
+        self.pass.borrow_mut().reported_sizes.clone_from(&databases);
+        Ok(databases)
+    }
+
+    /// Stands in for sizes that cannot be read, because that must not stop a rescue.
+    fn estimate_sizes(&self) -> Vec<DatabaseSize> {
+        let mut earlier = self.pass.borrow().reported_sizes.clone();
+        if earlier.is_empty() {
+            let quota = self.engine.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
+            self.warn_about_quota(&format!(
+                "cannot read the size of etcd's database. Continuing because a key is lost, and \
+                 assuming that {ASSUMED_PERCENT_IN_USE}% of {} (--etcd-quota) is in use",
+                HumanBytes(quota)
+            ));
+            let in_use = quota / 100 * ASSUMED_PERCENT_IN_USE;
+            earlier.push(DatabaseSize { file: in_use, in_use, quota: Some(quota) });
+        }
+        let uncompacted = &self.pass.borrow().uncompacted;
+        earlier.into_iter().map(|database| uncompacted.added_to(database)).collect()
+    }
+
+    fn warn_about_quota(&self, warning: &str) {
+        if !std::mem::replace(&mut self.pass.borrow_mut().has_warned_about_quota, true) {
+            self.engine.progress.report(format_args!("Warning: {warning}"));
+        }
+    }
+}
+
+// === impl Pass ===
+
+impl Pass {
+    fn count_success(&mut self) {
+        self.reencrypted += 1;
+        self.resource.reencrypted += 1;
+    }
+
+    /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies, and returns the count for
+    /// the target's namespace.
+    fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) -> u32 {
+        let Err(failure) = result else {
+            self.resource.failed_namespaces = 0;
+            self.consecutive_failures.remove(target.collection());
+            return 0;
+        };
+        let failures = self.consecutive_failures.entry(target.collection().to_owned()).or_default();
+        *failures += 1;
+        if *failures == 1 && !failure.is_denial() {
+            self.resource.failed_namespaces += 1;
+        }
+        *failures
+    }
+
+    fn is_skipped(&self, target: &Target<'_>) -> bool {
+        self.consecutive_failures.get(target.collection()) >= Some(&MAX_CONSECUTIVE_FAILURES)
+    }
+}
+
+// === impl Target ===
+
+impl Target<'_> {
+    /// The URL path of the objects with the same resource and namespace.
+    fn collection(&self) -> &str {
+        self.path.rsplit_once('/').map_or(&self.path, |(collection, _)| collection)
+    }
+}
+
+// === impl Failure ===
+
+impl Failure {
+    fn is_denial(&self) -> bool {
+        let Self::Rejected { error, .. } = self else { return false };
+        error.status.is_some_and(|status| status.is_client_error())
+    }
+}
+
+impl From<EtcdError> for Failure {
+    fn from(error: EtcdError) -> Self {
+        Self::Etcd(error.to_string())
+    }
+}

@@ -1,0 +1,119 @@
+//! Decides whether an object may be rewritten. Unless an operator asks for more, re-encryption only
+//! moves forward: it neither decrypts an object nor moves it to an older key version.
+
+use std::sync::Arc;
+
+use crate::commands::control_plane::expected::Expected;
+use crate::commands::control_plane::inventory::{Category, Kek};
+use crate::commands::control_plane::resource;
+use crate::config::settings::KekSettings;
+
+/// The backward moves that the operator has asked for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Permissions<'a> {
+    /// The resources that a running `disable` stores unencrypted.
+    pub(crate) decrypt: &'a [String],
+    /// Whether objects may move to an older version of their Transit key.
+    pub(crate) older_version: bool,
+}
+
+/// A move that the [`Permissions`] do not allow.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BackwardMove {
+    #[error(
+        "the EncryptionConfiguration would store the object unencrypted. If that is intended, run \
+         `vault-kms-proxy disable` for its resource. Otherwise, run `vault-kms-proxy enable`"
+    )]
+    Decryption,
+    #[error(
+        "the daemon encrypts with key version v{current}, which is older than the object's \
+         v{stored}. Wait until `vault-kms-proxy status` shows v{stored}. To return to v{current} \
+         deliberately, run `vault-kms-proxy reencrypt --allow-older-version`"
+    )]
+    OlderVersion { stored: u32, current: u32 },
+}
+
+impl Permissions<'_> {
+    /// Checks that the objects in `category` may be stored as `expected`. `keks` is the daemon's
+    /// `keyNames` setting.
+    pub(super) fn check(
+        &self,
+        category: &Category,
+        expected: &Expected,
+        keks: &[Arc<KekSettings>],
+    ) -> Result<(), BackwardMove> {
+        let mut decryptable = self.decrypt.iter().flat_map(|name| resource::stored_names(name));
+        if expected.writes_unencrypted(&category.resource)
+            && !decryptable.any(|name| name == category.resource)
+        {
+            return Err(BackwardMove::Decryption);
+        }
+        if !self.older_version
+            && expected.writes_with_daemon(&category.resource)
+            && let Some((current_kek, current)) = split_key_id(&expected.key_id)
+            && let Some(stored) = category.version.filter(|stored| *stored > current)
+            && is_same_transit_key(&category.kek, current_kek, keks)
+        {
+            return Err(BackwardMove::OlderVersion { stored, current });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the KEK's name and version from a key ID such as `prod-1:v2:90ee48d733f3e4cd`.
+fn split_key_id(key_id: &str) -> Option<(&str, u32)> {
+    let (name_and_version, _hash) = key_id.rsplit_once(':')?;
+    let (name, version) = name_and_version.rsplit_once(":v")?;
+    Some((name, version.parse().ok()?))
+}
+
+/// Whether the versions of two KEKs are comparable. Several names can refer to one Transit key.
+fn is_same_transit_key(stored: &Kek, current: &str, keks: &[Arc<KekSettings>]) -> bool {
+    let transit_key = |name: &str| {
+        let kek = keks.iter().find(|kek| kek.name.as_str() == name)?;
+        Some((&kek.cluster, &kek.namespace, &kek.mount, &kek.transit_key))
+    };
+    let Kek::Named(name) = stored else { return false };
+    name == current || transit_key(name).is_some_and(|key| Some(key) == transit_key(current))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::control_plane::expected::tests::expected;
+    use crate::commands::control_plane::inventory::tests::v1;
+    use crate::commands::scan::keys::tests::keys;
+
+    /// Checks a Secret with this ciphertext, while the daemon encrypts with version 2 of `kube`.
+    fn check(
+        permissions: Permissions<'_>,
+        entries: &str,
+        ciphertext: &str,
+    ) -> Result<(), BackwardMove> {
+        let category = Category::classify("secrets".into(), &v1("vault-v1", ciphertext), &[]);
+        let settings = keys("[kube, other, { name: alias, transitKey: kube }]").settings;
+        permissions.check(&category, &expected(entries, &[]), &settings.keyring.keks)
+    }
+
+    #[test]
+    fn only_the_disabled_resources_are_decrypted() {
+        for (resource, result) in [("secrets", Ok(())), ("pods", Err(BackwardMove::Decryption))] {
+            let permissions = Permissions { decrypt: &[resource.to_owned()], older_version: true };
+            assert_eq!(check(permissions, "secrets: PLAIN, V1", "kube:v1:AA"), result);
+        }
+    }
+
+    #[test]
+    fn an_older_version_of_the_same_key_must_be_requested() {
+        let entries = "secrets: V2, V1";
+        for ciphertext in ["kube:v1:AA", "kube:v2:AA", "other:v3:AA"] {
+            assert_eq!(check(Permissions::default(), entries, ciphertext), Ok(()));
+        }
+        for ciphertext in ["kube:v3:AA", "alias:v3:AA"] {
+            let refusal = BackwardMove::OlderVersion { stored: 3, current: 2 };
+            assert_eq!(check(Permissions::default(), entries, ciphertext), Err(refusal));
+            let requested = Permissions { older_version: true, ..Permissions::default() };
+            assert_eq!(check(requested, entries, ciphertext), Ok(()));
+        }
+    }
+}

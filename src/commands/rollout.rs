@@ -1,0 +1,218 @@
+//! The `enable` and `disable` commands, which move a running Kubernetes cluster from one encryption
+//! provider to another without failing any API request.
+//!
+//! A *rollout* is the process of turning encryption on or off on all control plane nodes. There is
+//! no coordinator: the operator runs the same command on every node, and each node makes its own
+//! decisions. In a loop, the [`driver`] observes the cluster, the [`rules`] choose a step, the
+//! [`guards`] may delay that step, and the driver performs it.
+//!
+//! Throughout this module, *the file* is the EncryptionConfiguration, a *node* is a control plane
+//! node, and `identity` is the Kubernetes provider that stores objects unencrypted. The *encryption
+//! flags* are kube-apiserver's `--encryption-provider-config` and
+//! `--encryption-provider-config-automatic-reload`.
+//!
+//! | Module | Role |
+//! |---|---|
+//! | [`files`] | Computes the plan: a sequence of EncryptionConfigurations (pure) |
+//! | [`manifest`], [`kubeadm`] | Edit the static pod manifest and kubeadm's ConfigMap (pure) |
+//! | [`rules`] | Chooses the next step (pure, and model checked for two nodes) |
+//! | [`guards`] | Rejects a rollout or delays a step (pure) |
+//! | [`driver`], [`restart`], [`host`] | Observe the cluster and apply changes |
+//! | [`preview`], [`describe`] | Produce the preview and the progress messages |
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use self::files::{Direction, Goal, PlanError, Removals, RolloutPlan};
+use self::guards::Refusal;
+use self::kubeadm::KubeadmError;
+use self::manifest::EditError;
+use self::restart::RestartError;
+use self::rules::Blocker;
+use crate::commands::control_plane::daemon::DaemonError;
+use crate::commands::control_plane::drift::DriftCheck;
+use crate::commands::control_plane::kubernetes::ApiError;
+use crate::commands::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
+use crate::commands::control_plane::node::Node;
+use crate::commands::control_plane::{self, Location};
+use crate::commands::encryption_config::resource_list::ResourceList;
+use crate::commands::etcd::EtcdError;
+use crate::commands::reencrypt::engine::{self, Limits};
+use crate::config::settings::Settings;
+
+mod describe;
+pub(crate) mod driver;
+pub(crate) mod files;
+pub(crate) mod guards;
+pub(crate) mod host;
+pub(crate) mod kubeadm;
+pub(crate) mod manifest;
+pub(crate) mod preview;
+pub(crate) mod restart;
+pub(crate) mod rules;
+
+/// The change that the operator requested.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) direction: Direction,
+    /// The Kubernetes resources, such as `secrets`, whose entries in the EncryptionConfiguration
+    /// change.
+    pub(crate) resources: ResourceList,
+    /// The name of the daemon's KMS provider. `None` keeps the name that is already in the
+    /// EncryptionConfiguration.
+    pub(crate) provider_name: Option<String>,
+    /// The providers to remove after the objects have been re-encrypted.
+    pub(crate) removals: Removals,
+}
+
+/// The options of `enable` and `disable`.
+#[derive(Debug)]
+pub(crate) struct Options<'a> {
+    pub(crate) request: Request,
+    pub(crate) settings: &'a Settings,
+    /// Where to find the EncryptionConfiguration, the kubeconfig and etcd.
+    pub(crate) location: Location,
+    pub(crate) limits: Limits,
+    /// Whether this command may edit the encryption flags in kube-apiserver's manifest and in
+    /// kubeadm's ConfigMap. `--no-flags` turns this off.
+    pub(crate) manages_flags: bool,
+    /// Whether to stop and enable the systemd units of the vault-kms-proxy OS package.
+    pub(crate) manages_units: bool,
+}
+
+/// How a rollout ended on this node.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// The rollout reached its goal.
+    Finished {
+        /// The result of the final scan.
+        result: Box<engine::Outcome>,
+        /// Whether the EncryptionConfiguration still contains a KMS provider.
+        has_kms_provider: bool,
+        /// Whether etcd's data files may still contain old, unencrypted revisions of objects.
+        leaves_unencrypted_revisions: bool,
+        /// Whether this run permanently removed the `identity` provider.
+        removed_identity: bool,
+        /// Remaining drift: the ways in which the control plane still differs from its intended
+        /// encryption setup.
+        drift: DriftCheck,
+    },
+    /// The command timed out waiting for `blocker` to clear. The operator must rerun the command on
+    /// `nodes`.
+    Blocked { blocker: Blocker, nodes: Vec<String>, drift: DriftCheck },
+    /// Some objects could not be re-encrypted.
+    Incomplete(Box<engine::Outcome>),
+}
+
+/// An error that stops a rollout.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    ControlPlane(#[from] control_plane::Error),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("{path}: {source}")]
+    Plan { path: PathBuf, source: PlanError },
+    #[error(
+        "cannot edit the kube-apiserver manifest: {0}. Manually add the lines shown by \
+         `vault-kms-proxy enable --print`, then rerun this command with --no-flags"
+    )]
+    Manifest(#[from] EditError),
+    #[error(transparent)]
+    Kubeadm(#[from] KubeadmError),
+    #[error(transparent)]
+    Restart(#[from] RestartError),
+    #[error(transparent)]
+    Reencrypt(#[from] engine::Error),
+    #[error(
+        "another program has changed {0}. If Puppet or a similar tool manages this file, pause \
+         that tool during the rollout, then update its source to match the generated file"
+    )]
+    FileChanged(PathBuf),
+    #[error(
+        "cannot verify that this node can decrypt the objects in etcd, because Vault is \
+         unavailable"
+    )]
+    VaultUnavailable,
+    #[error("`systemctl {arguments}` failed: {source}. See `journalctl -u vault-kms-proxy`")]
+    Systemctl { arguments: String, source: io::Error },
+}
+
+control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError);
+
+/// The output of `--print`.
+pub(crate) struct NextFile {
+    /// The next EncryptionConfiguration, which may contain static keys (such as `aescbc` keys).
+    /// `None` if the rollout needs no further change to the file.
+    pub(crate) text: Option<Vec<u8>>,
+    /// Whether the next file removes a provider, in which case objects must be re-encrypted first.
+    pub(crate) removes_provider: bool,
+    /// The encryption flags, with their values.
+    pub(crate) flags: [String; 2],
+    /// The directories that the kube-apiserver pod must mount.
+    pub(crate) directories: [PathBuf; 2],
+    /// Set if this node's flags cannot be read, in which case [`Self::flags`] has the default path.
+    pub(crate) inspection_error: Option<control_plane::Error>,
+}
+
+/// Computes the EncryptionConfiguration that follows the current one. The current file is read from
+/// `explicit_path` if that is set, and from this node's usual location otherwise. Does not contact
+/// any server.
+///
+/// # Errors Fails if the current file cannot be read, or if it cannot be changed safely.
+pub(crate) fn next_file(
+    request: &Request,
+    explicit_path: Option<&Path>,
+    socket: &Path,
+) -> Result<NextFile, Error> {
+    let node = match explicit_path {
+        Some(_) => Node::without_inspection(explicit_path, socket),
+        None => Node::inspect(None, socket)?,
+    };
+    let current = match explicit_path {
+        Some(_) => node.require_file()?.text,
+        None => node.read_file()?.map_or(files::UNENCRYPTED.into(), |file| file.text),
+    };
+
+    let plan = request.compute_plan(&current, &node)?;
+    let next_stage = plan.current_stage + 1;
+    let text = if next_stage <= plan.last_stage(request.removals) {
+        plan.text_at(next_stage).map(String::into_bytes)
+    } else {
+        plan.without_temporary_identity()
+    };
+
+    // A file given on the command line may be a working copy. The flags must point to the installed
+    // file instead, so look up its path.
+    let (installed_path, inspection_error) = match Node::inspect(None, socket) {
+        Ok(installed) => (installed.file, None),
+        Err(error) => (control_plane::paths::ENCRYPTION_CONFIG.into(), Some(error)),
+    };
+    Ok(NextFile {
+        text,
+        inspection_error,
+        removes_provider: next_stage > files::WRITE_STAGE || plan.has_temporary_identity(),
+        flags: [
+            format!("--{ENCRYPTION_CONFIG_FLAG}={}", installed_path.display()),
+            format!("--{RELOAD_FLAG}=true"),
+        ],
+        directories: [&installed_path, socket].map(|path| path.parent().unwrap_or(path).to_owned()),
+    })
+}
+
+// === impl Request ===
+
+impl Request {
+    /// Computes the rollout plan for `node`, starting from the EncryptionConfiguration `current`.
+    fn compute_plan(&self, current: &[u8], node: &Node) -> Result<RolloutPlan, Error> {
+        let goal = Goal {
+            direction: self.direction,
+            resources: &self.resources,
+            socket: &node.socket.to_string_lossy(),
+            provider_name: self.provider_name.as_deref(),
+        };
+        RolloutPlan::new(current, goal)
+            .and_then(|plan| plan.check(self.removals).map(|()| plan))
+            .map_err(|source| Error::Plan { path: node.file.clone(), source })
+    }
+}

@@ -1,0 +1,7 @@
+//! Health endpoints, metrics, alerts, logs and traces.
+
+mod health_endpoints;
+mod incidents;
+mod logs;
+mod monitoring;
+mod traces;
