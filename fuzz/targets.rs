@@ -66,7 +66,7 @@ pub fn ciphertext(input: &[u8]) {
     let (key_id, rest) = input.split_at(length.min(input.len()));
     let annotations = HashMap::from([(KEK_ANNOTATION.to_owned(), key_id.to_vec())]);
     let key_id = String::from_utf8_lossy(key_id).into();
-    let hints = DecryptHints { key_id, annotations, is_test: false };
+    let hints = DecryptHints { key_id, annotations, ..DecryptHints::default() };
     for (bytes, hints) in [(input, &DecryptHints::default()), (rest, &hints)] {
         match envelope::parse(&keks, bytes, hints) {
             Ok(Envelope::Named { kek, ciphertext }) => {

@@ -171,7 +171,7 @@ fn print_line(text: impl fmt::Display) {
     print(format_args!("{}\n", crate::text::one_line(&text.to_string())));
 }
 
-/// Writes to standard error. Like [`print`], this does not panic. Control characters are replaced,
+/// Writes to standard error. Like [`print()`], this does not panic. Control characters are replaced,
 /// because etcd keys and server responses could otherwise inject terminal escape sequences.
 fn print_error(text: impl fmt::Display) {
     let is_unsafe_control = |c: char| c.is_control() && !matches!(c, '\n' | '\t');

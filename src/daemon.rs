@@ -23,11 +23,14 @@ use crate::telemetry::Telemetry;
 
 mod admin;
 mod findings;
+mod gauges;
 mod generation;
 mod notify;
 pub mod process;
 mod reload;
+mod scan_reader;
 mod shared;
+mod snapshot;
 mod state;
 pub mod statusz;
 mod watch;
@@ -43,6 +46,9 @@ pub use watch::FileWatch;
 /// that arrive before there is a generation would fail. Building a generation only reads a few
 /// files, so it usually takes milliseconds.
 const FIRST_BUILD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the KEKs are checked for a key version whose activation delay has passed.
+const ACTIVATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the daemon until it receives SIGTERM or SIGINT.
 ///
@@ -108,6 +114,7 @@ pub async fn run(
     };
     // The reloader needs its own thread, because reading files can block.
     tasks.push(OwnedTask::spawn_on_thread(reloader.run()));
+    tasks.push(spawn_version_activation(Arc::clone(&shared)));
     tasks.push(spawn_problem_log(Arc::clone(&state_file), Arc::clone(&shared)));
 
     // Wait for the first generation. The socket is already listening, so clients wait too, rather
@@ -176,6 +183,22 @@ fn spawn_admin(
 fn spawn_state_writer(state_file: Arc<StateFile>, shared: Arc<SharedState>) -> OwnedTask {
     OwnedTask::spawn_restartable("state file", move || {
         state::write_changes(Arc::clone(&state_file), Arc::clone(&shared) as _)
+    })
+}
+
+/// Spawns the task that activates new key versions on time even if no call arrives. Otherwise, an
+/// idle node could enter a Vault outage with an older version than the other control plane nodes.
+fn spawn_version_activation(shared: Arc<SharedState>) -> OwnedTask {
+    OwnedTask::spawn_restartable("version activation", move || {
+        let shared = Arc::clone(&shared);
+        async move {
+            loop {
+                tokio::time::sleep(ACTIVATION_INTERVAL).await;
+                if let Some(generation) = shared.generation() {
+                    generation.keyring.activate_due_versions();
+                }
+            }
+        }
     })
 }
 

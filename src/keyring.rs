@@ -39,7 +39,7 @@ use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{Node, VaultCiphertext};
+use crate::transit::{RequiredNode, VaultCiphertext};
 use envelope::{Ciphertext, Envelope, MAX_CIPHERTEXT_LEN_V1, MAX_CIPHERTEXT_LEN_V2};
 use kek::Kek;
 use recent_calls::RecentCalls;
@@ -65,10 +65,8 @@ mod tests;
 /// The annotation that carries the name of the KEK in KMS v2 Encrypt responses.
 pub const KEK_ANNOTATION: &str = "kek.vault-kms-proxy.io";
 
-/// The `uid` of KMS v2 requests that the operator commands send to test whether a ciphertext can be
-/// decrypted. These requests do not come from kube-apiserver, so the daemon does not report their
-/// failures in its findings.
-pub(crate) const TEST_UID: &str = "vault-kms-proxy-test";
+/// The `uid` that marks a KMS v2 Decrypt request as a [`DecryptPurpose::Verify`].
+pub(crate) const VERIFY_UID: &str = "vault-kms-proxy-test";
 
 /// The `uid` of an Encrypt request that first runs a self-test. If Vault no longer allows the active
 /// version to encrypt, the self-test activates a newer version, or fails.
@@ -131,9 +129,20 @@ pub struct Encrypted {
 pub struct DecryptHints {
     pub key_id: String,
     pub annotations: HashMap<String, Vec<u8>>,
-    /// Whether an operator command sent the request, to test whether Vault can decrypt the
-    /// ciphertext (see `TEST_UID`).
-    pub is_test: bool,
+    pub purpose: DecryptPurpose,
+}
+
+/// Why a Decrypt call was made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DecryptPurpose {
+    /// kube-apiserver needs the plaintext. A local key or any Vault node may serve the call.
+    #[default]
+    Serve,
+    /// An operator command verifies that Vault can still decrypt the ciphertext. The call bypasses
+    /// the local keys in memory, and its failure is not reported in the findings. It prefers Vault's
+    /// active node, because a standby may still hold a key version that was removed when Vault was
+    /// restored from a backup.
+    Verify,
 }
 
 /// The KMS v2 Status response.
@@ -259,10 +268,10 @@ impl Keyring {
     ) -> Result<Plaintext, KeyringError> {
         let result = match envelope::parse(&self.names, ciphertext, hints) {
             Ok(Envelope::Named { kek, ciphertext }) => {
-                self.decrypt_named(&kek, &ciphertext, hints.is_test, deadline).await
+                self.decrypt_named(&kek, &ciphertext, hints.purpose, deadline).await
             }
             Ok(Envelope::Bare { preferred_kek, ciphertext }) => {
-                self.decrypt_bare(preferred_kek.as_ref(), &ciphertext, hints.is_test, deadline)
+                self.decrypt_bare(preferred_kek.as_ref(), &ciphertext, hints.purpose, deadline)
                     .await
             }
             Err(error) => Err(error),
@@ -271,7 +280,7 @@ impl Keyring {
         if result.as_ref().is_ok_and(local_key::has_key_marker) {
             return Err(KeyringError::LocalKey);
         }
-        if hints.is_test {
+        if hints.purpose == DecryptPurpose::Verify {
             return result;
         }
 
@@ -288,15 +297,15 @@ impl Keyring {
         &self,
         name: &KekName,
         ciphertext: &Ciphertext,
-        is_test: bool,
+        purpose: DecryptPurpose,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let kek = self.kek(name).expect("`envelope::parse` returns only configured KEKs");
         let result = match ciphertext {
-            Ciphertext::Vault(vault) => decrypt_with_vault(kek, vault, is_test, deadline).await,
-            Ciphertext::Local(local) => kek.decrypt_locally(local, is_test, deadline).await,
+            Ciphertext::Vault(vault) => decrypt_with_vault(kek, vault, purpose, deadline).await,
+            Ciphertext::Local(local) => kek.decrypt_locally(local, purpose, deadline).await,
         };
-        if !is_test {
+        if purpose == DecryptPurpose::Serve {
             kek.record_decrypt(ciphertext, result.as_ref().err());
         }
         result
@@ -308,7 +317,7 @@ impl Keyring {
         &self,
         preferred_kek: Option<&KekName>,
         ciphertext: &VaultCiphertext,
-        is_test: bool,
+        purpose: DecryptPurpose,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let candidates = self.candidate_keks(preferred_kek);
@@ -319,9 +328,9 @@ impl Keyring {
             let fraction = if is_last { 1.0 } else { ATTEMPT_TIME_FRACTION };
             let attempt_deadline = Deadline::after(deadline.remaining().mul_f64(fraction));
 
-            match decrypt_with_vault(kek, ciphertext, is_test, attempt_deadline).await {
+            match decrypt_with_vault(kek, ciphertext, purpose, attempt_deadline).await {
                 Ok(plaintext) => {
-                    if !is_test {
+                    if purpose == DecryptPurpose::Serve {
                         kek.record_decrypt(&Ciphertext::Vault(ciphertext.clone()), None);
                     }
                     return Ok(plaintext);
@@ -369,13 +378,32 @@ impl Keyring {
         });
     }
 
-    /// Returns the current KMS v2 Status without contacting Vault.
+    /// Serves a KMS v2 Status call without contacting Vault. Like Encrypt, this activates a version
+    /// that is due, because kube-apiserver starts to use the key_id in the response.
     ///
     /// # Errors
     /// Fails if no key version is allowed to encrypt, or if neither this process nor an earlier one
     /// has fetched the Transit key's metadata.
     pub fn status(&self) -> Result<StatusReport, KeyringError> {
-        self.primary().status(self.settings.status_grace)
+        let version = self.primary().activate_status_version()?;
+        Ok(self.primary().status(version, self.settings.status_grace))
+    }
+
+    /// Returns what [`Self::status`] would return, without activating a version.
+    ///
+    /// # Errors
+    /// Fails if [`Self::status`] would fail.
+    pub fn peek_status(&self) -> Result<StatusReport, KeyringError> {
+        let version = self.primary().status_version()?;
+        Ok(self.primary().status(version, self.settings.status_grace))
+    }
+
+    /// Activates the version of each KEK whose activation delay has passed.
+    pub fn activate_due_versions(&self) {
+        for kek in &self.keks {
+            // If no version can encrypt, the KEK's finding reports why.
+            let _ = kek.activate_due_version();
+        }
     }
 
     /// Waits until each KEK that `should_check` selects is usable, and returns the result for each.
@@ -398,10 +426,10 @@ impl Keyring {
         future::join_all(self.keks.iter().map(|kek| kek.refresh_metadata(deadline))).await;
     }
 
-    /// Returns the findings for the KMS v2 Status, for each KEK and its outage protection, and for
-    /// undecryptable ciphertexts. Does not contact Vault.
+    /// Returns the findings for each KEK and its outage protection, and for undecryptable
+    /// ciphertexts. Does not contact Vault.
     pub fn findings(&self) -> Vec<Finding> {
-        let mut findings = vec![self.status_finding()];
+        let mut findings = Vec::new();
         for kek in &self.keks {
             findings.push(kek.finding());
             findings.extend(kek.outage_finding());
@@ -411,9 +439,9 @@ impl Keyring {
     }
 
     /// Returns the finding that reports the result of the KMS v2 Status call.
-    fn status_finding(&self) -> Finding {
+    pub fn status_finding(&self) -> Finding {
         let primary = self.primary().finding();
-        let (level, text) = match self.status() {
+        let (level, text) = match self.peek_status() {
             Ok(report) if report.healthz == HEALTHZ_OK => (Level::Ok, report.healthz),
             Ok(report) => (Level::Error, report.healthz),
             Err(error) if primary.level == Level::Pending => (Level::Pending, error.to_string()),
@@ -449,19 +477,18 @@ impl Keyring {
     }
 }
 
-/// Asks Vault to decrypt `ciphertext`. Test requests (see [`TEST_UID`]) prefer Vault's active node,
-/// because a standby may still hold a key version that was removed when Vault was restored from a
-/// backup.
+/// Asks the Vault node that suits `purpose` to decrypt `ciphertext`.
 async fn decrypt_with_vault(
     kek: &Kek,
     ciphertext: &VaultCiphertext,
-    is_test: bool,
+    purpose: DecryptPurpose,
     deadline: Deadline,
 ) -> Result<Plaintext, KeyringError> {
-    if is_test {
-        kek.decrypt_on_active_node(ciphertext, None, Duration::MAX, deadline).await
-    } else {
-        kek.decrypt(ciphertext, Node::Any, deadline).await
+    match purpose {
+        DecryptPurpose::Serve => kek.decrypt(ciphertext, RequiredNode::Any, deadline).await,
+        DecryptPurpose::Verify => {
+            kek.decrypt_on_active_node(ciphertext, None, Duration::MAX, deadline).await
+        }
     }
 }
 

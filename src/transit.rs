@@ -20,7 +20,7 @@ use crate::secret::Plaintext;
 use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::{AttemptError, Call, CallError, CallErrorKind, Fault, Verb};
 
-pub use crate::vault::{Node, Refusal};
+pub use crate::vault::{RequiredNode, VaultRefusal};
 pub use http_key::HttpTransitKey;
 
 /// The future returned by the methods of [`TransitKey`].
@@ -42,7 +42,7 @@ pub trait TransitKey: Send + Sync + 'static {
     fn decrypt<'a>(
         &'a self,
         ciphertext: &'a VaultCiphertext,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> TransitFuture<'a, Plaintext>;
 
@@ -50,7 +50,7 @@ pub trait TransitKey: Send + Sync + 'static {
     fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> TransitFuture<'_, Plaintext>;
 
     /// Fetches the key's metadata from Vault.
-    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata>;
+    fn read(&self, node: RequiredNode, deadline: Deadline) -> TransitFuture<'_, KeyMetadata>;
 
     /// Returns the token's capabilities on this key's encrypt path, from `sys/capabilities-self`.
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>>;
@@ -137,7 +137,7 @@ pub enum TransitCause {
     /// Vault rejected the request, and retrying it on another endpoint would not help.
     #[error("{refusal} ({address})")]
     Refused {
-        refusal: Refusal,
+        refusal: VaultRefusal,
         /// The Vault endpoint that rejected the request.
         address: String,
     },
@@ -252,7 +252,7 @@ impl TransitError {
     }
 
     /// Returns why Vault rejected the request, or `None` if it failed for another reason.
-    pub const fn refusal(&self) -> Option<&Refusal> {
+    pub const fn refusal(&self) -> Option<&VaultRefusal> {
         if let TransitCause::Refused { refusal, .. } = &self.cause { Some(refusal) } else { None }
     }
 }

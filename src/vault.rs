@@ -12,15 +12,22 @@
 //! |---|---|
 //! | Requests, responses and their meaning | [`request`], `response`, [`error`] |
 //! | Which endpoints exist | [`endpoints`], `endpoint_name`, `clone_detection` |
-//! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects`, `certificates` |
+//! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects` |
+//! | TLS certificates | `certificates`, `certificate_report` |
+//! | When a circuit breaker opens and closes | `circuit_state` |
 //! | Reaching the active node through a standby | `forwarding` |
 //! | Logging in and renewing the token | [`token`], `auth_method` |
+//!
+//! Retries are in `failover::retry_policy` for a failed attempt, in `authentication::retry` for a
+//! rejected token, and in `token::login_retry` for a failed login.
 
 mod attempt;
 mod auth_method;
 mod authentication;
+pub(crate) mod certificate_report;
 pub(crate) mod certificates;
 mod circuit_breaker;
+mod circuit_state;
 pub(crate) mod clone_detection;
 mod confirmation;
 pub(crate) mod endpoint_name;
@@ -50,6 +57,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::ServiceExt as _;
+use tower::util::BoxCloneSyncService;
 
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
@@ -60,10 +68,10 @@ use endpoints::Endpoints;
 use token::{TokenManager, TokenState};
 
 pub use endpoint_name::EndpointName;
-pub use error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
-pub use request::{Call, Node, Verb};
+pub use error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
+pub use request::{Call, RequiredNode, Verb};
 pub use response::Response;
-pub use stack::{ClusterService, Transport};
+pub use transport::Transport;
 
 /// How long [`wait_for_revocations`] waits for tokens to be revoked.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,6 +79,9 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tracks the clusters in use and the token revocations in flight, so that [`wait_for_revocations`]
 /// can wait for them.
 static SHUTDOWN_TRACKER: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
+
+/// Sends a call to whichever endpoint of a cluster can serve it.
+pub type ClusterService = BoxCloneSyncService<Call, Response, CallError>;
 
 /// A client for one Vault cluster. Dropping it stops its background tasks, and revokes the token
 /// if the client obtained it by logging in.
@@ -206,7 +217,7 @@ impl Cluster {
         if !reports_outage {
             findings.insert(0, token.finding(subject));
         }
-        findings.extend(self.endpoints.certificate_findings.load().iter().cloned());
+        findings.extend(self.endpoints.certificates.load().findings().cloned());
         findings
     }
 

@@ -12,7 +12,7 @@ use super::usage_error;
 use crate::commands::control_plane::Location;
 use crate::commands::control_plane::etcd_options::EtcdOptions;
 use crate::commands::etcd::{Endpoint, KeyPrefix};
-use crate::commands::reencrypt::engine::Limits;
+use crate::commands::reencrypt::Limits;
 use crate::config::settings::ClientIdentity;
 
 /// Where to find kube-apiserver, etcd and the daemon. The etcd flags match etcdctl's.

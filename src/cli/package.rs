@@ -8,7 +8,7 @@ use clap::Subcommand;
 use sd_notify::NotifyState;
 
 use super::{block_on, config_sources, fail, print};
-use crate::commands::control_plane::daemon;
+use crate::commands::control_plane::daemon_client;
 use crate::commands::control_plane::paths::{DAEMON_SOCKET, DAEMON_USER};
 use crate::commands::package::removal;
 use crate::commands::package::state_key::{self, OnDecryptFailure, Outcome};
@@ -107,7 +107,7 @@ fn report_outcome(outcome: &Outcome) -> std::io::Result<()> {
 /// encrypts. Returns `false` if the daemon does not respond.
 async fn can_replace_state_key() -> bool {
     let Some(settings) = load_settings() else { return false };
-    daemon::status(&settings).await.is_some_and(|status| {
+    daemon_client::status(&settings).await.is_some_and(|status| {
         !status.keks.is_empty() && status.keks.iter().all(|kek| kek.can_replace_state_key)
     })
 }

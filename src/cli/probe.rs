@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::{block_on, fail, print, usage_error};
-use crate::commands::control_plane::daemon::Plugin;
+use crate::commands::control_plane::daemon_client::Plugin;
 use crate::config::settings::socket_path;
 
 /// Check that the daemon responds on its socket. Does not depend on Vault.

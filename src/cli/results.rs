@@ -14,8 +14,9 @@ use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::expected::Storage;
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::resource;
-use crate::commands::reencrypt::engine::{self, LOST_KEY_ADVICE, Outcome};
+use crate::commands::reencrypt::engine::Outcome;
 use crate::commands::reencrypt::pass::Failure;
+use crate::commands::reencrypt::{self, LOST_KEY_ADVICE};
 use crate::config::settings::Settings;
 use crate::telemetry::scan_report::ETCD_FULL_MESSAGE;
 
@@ -40,7 +41,7 @@ pub(super) fn progress_reporter() -> Progress {
     Progress::new(sink, target)
 }
 
-pub(super) fn error_exit_code(error: &engine::Error) -> ExitCode {
+pub(super) fn error_exit_code(error: &reencrypt::Error) -> ExitCode {
     if error.needs_attention() { ExitCode::from(EXIT_NEEDS_ATTENTION) } else { ExitCode::FAILURE }
 }
 

@@ -19,13 +19,13 @@ use super::{
 };
 use crate::commands::check::{self, Report};
 use crate::commands::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
-use crate::commands::rollout::driver::Rollout;
-use crate::commands::rollout::files::{Direction, Removals};
+use crate::commands::rollout::desired_manifest::HOST_PATH_TYPE;
 use crate::commands::rollout::guards::Refusal;
-use crate::commands::rollout::manifest::HOST_PATH_TYPE;
+use crate::commands::rollout::observer::Observer;
+use crate::commands::rollout::plan::{Direction, Removals};
 use crate::commands::rollout::preview::{Preview, RollbackAdvice};
 use crate::commands::rollout::rules::Blocker;
-use crate::commands::rollout::{self, Options, Outcome, Request, host};
+use crate::commands::rollout::{self, Options, Outcome, Request, driver, systemd};
 use crate::config::load::{self, Sources};
 use crate::file::User;
 use crate::telemetry::scan_report;
@@ -139,28 +139,29 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
         location,
         limits: args.limits.limits(),
         manages_flags: !args.no_flags,
-        manages_units: host::has_systemd_units()
+        manages_units: systemd::has_units()
             && sources.file.as_deref() == Some(Path::new(DAEMON_CONFIG)),
     };
 
     let progress = results::progress_reporter();
     block_on(async {
-        let rollout = Rollout::try_new(&options, &progress).map_err(|error| fail(&error))?;
+        let observer = Observer::try_new(&options, &progress).map_err(|error| fail(&error))?;
         if options.manages_units && options.request.direction == Direction::Enable {
             // Failed checks do not block a control plane node that already encrypts, because the
             // operator may need to repair that node while one Vault address is down.
             let is_healthy = check_daemon_access(&sources).await?;
-            if !is_healthy && !rollout.has_switched_provider() {
+            if !is_healthy && !observer.has_switched_provider() {
                 return Err(fail(&"nothing was changed. Fix the failed checks above first"));
             }
         }
 
         if args.apply {
-            let outcome =
-                Box::pin(rollout.apply()).await.map_err(|error| report_apply_error(&error))?;
+            let outcome = Box::pin(driver::apply(observer))
+                .await
+                .map_err(|error| report_apply_error(&error))?;
             Ok(print_outcome(outcome, &options))
         } else {
-            let preview = Box::pin(rollout.preview()).await.map_err(|error| fail(&error))?;
+            let preview = Box::pin(observer.preview()).await.map_err(|error| fail(&error))?;
             Ok(print_preview(&preview, &options))
         }
     })?

@@ -11,7 +11,7 @@ use super::output::{Conclusion, Format, print_json};
 use super::results::progress_reporter;
 use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
 use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
-use crate::commands::control_plane::inventory::{Category, Inventory, Kek};
+use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
 use crate::commands::control_plane::paths::DAEMON_SOCKET;
 use crate::commands::scan::keys::ConfiguredKeys;
 use crate::commands::scan::requirement::Target;
@@ -272,10 +272,10 @@ fn format_objects_table(inventory: &Inventory) -> String {
 /// same way.
 fn category_row(category: &Category, objects: u64) -> [String; 7] {
     let kek = match &category.kek {
-        Kek::Named(name) => name.clone(),
-        Kek::Unnamed => "(not named)".to_owned(),
-        Kek::None => "-".to_owned(),
-        Kek::Unknown => "UNKNOWN".to_owned(),
+        RequiredKek::Named(name) => name.clone(),
+        RequiredKek::Unnamed => "(not named)".to_owned(),
+        RequiredKek::None => "-".to_owned(),
+        RequiredKek::Unknown => "UNKNOWN".to_owned(),
     };
     let protected = if category.uses_local_key { " protected" } else { "" };
     let dash = || "-".to_owned();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::output::{Conclusion, Format, print_json};
 use super::{block_on, config_sources, fail, format_table, print, print_error};
 use crate::clock::node_time;
-use crate::commands::control_plane::daemon::{self, AdminError};
+use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::load;
 use crate::daemon::statusz::{ClusterStatus, DaemonStatus, EndpointStatus, KekStatus, NextVersion};
 use crate::file::is_same_file;
@@ -102,7 +102,7 @@ async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError>
     let started = Instant::now();
     let mut last_seen_reloading = started;
     loop {
-        let status: DaemonStatus = daemon::fetch(url, "/statusz", TIMEOUT).await?;
+        let status: DaemonStatus = daemon_client::fetch(url, "/statusz", TIMEOUT).await?;
         if status.is_reloading {
             last_seen_reloading = Instant::now();
         }
@@ -129,7 +129,7 @@ impl Status {
         }
         let sources = config_sources(self.config.clone());
         let loaded = load::load_without_auth(&sources);
-        let reason = match loaded.map(|loaded| daemon::admin_url(&loaded.settings)) {
+        let reason = match loaded.map(|loaded| daemon_client::admin_url(&loaded.settings)) {
             Ok(Some(url)) => return (url, sources.file),
             Ok(None) => "`admin.listen` contains no loopback address with a port".to_owned(),
             // Without a file, the daemon is configured through its own environment, which this

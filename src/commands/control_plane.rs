@@ -7,30 +7,30 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use self::daemon::DaemonError;
+use self::daemon_client::DaemonError;
 use self::discovery::Api;
 use self::expected::ExpectationError;
 use self::kubeconfig::KubeconfigError;
 use self::kubernetes::{ApiError, Kubernetes};
 use self::manifest::ManifestError;
-use self::node::Node;
+use self::node::LocalNode;
 use crate::commands::encryption_config::ParseError;
 use crate::commands::etcd::{Etcd, EtcdError};
 
 pub(crate) mod apiservers;
 pub(crate) mod command_line;
-pub(crate) mod daemon;
+pub(crate) mod daemon_client;
 pub(crate) mod dek_verification;
 pub(crate) mod discovery;
 pub(crate) mod drift;
 pub(crate) mod etcd_options;
 pub(crate) mod expected;
-pub(crate) mod installer;
+pub(crate) mod installer_detection;
 pub(crate) mod inventory;
 pub(crate) mod k3s;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;
-pub(crate) mod lock;
+pub(crate) mod lock_status;
 pub(crate) mod manifest;
 pub(crate) mod node;
 pub(crate) mod paths;
@@ -132,7 +132,7 @@ pub(crate) fn list_directory(path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Err
 
 impl Clients {
     /// Loads the kubeconfig and the etcd certificates. No connection is opened yet.
-    pub(crate) fn try_new(location: &Location, node: &Node) -> Result<Self, Error> {
+    pub(crate) fn try_new(location: &Location, node: &LocalNode) -> Result<Self, Error> {
         let kubeconfig = location.kubeconfig.as_deref();
         let kubernetes = Kubernetes::try_new(kubeconfig, node.apiserver_address())?;
         Ok(Self { kubernetes, etcd: location.etcd.client(node)? })
@@ -145,7 +145,7 @@ impl Clients {
     pub(crate) async fn is_stored_here(&self, api: &Api) -> Result<bool, Error> {
         let mut etcd = self.etcd.clone();
         let before = etcd.header().await?.revision;
-        let listed = self.kubernetes.try_each(async |client| client.revision(api).await).await?;
+        let listed = self.kubernetes.try_each(async |client| api.revision(client).await).await?;
         Ok((before..=etcd.header().await?.revision).contains(&listed))
     }
 }

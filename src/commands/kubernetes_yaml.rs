@@ -14,7 +14,7 @@ use serde_saphyr::granit_parser::{
     Event, Marker, Options, ParseResult, Parser, ScalarStyle, Tag, options,
 };
 
-mod repair;
+mod lenient_syntax;
 
 /// The nesting limit for lists and mappings.
 const MAX_DEPTH: usize = 64;
@@ -96,7 +96,7 @@ fn parser_options() -> Options {
 }
 
 fn read_document(text: &str, duplicate_keys: DuplicateKeys) -> Result<Value, Error> {
-    let repaired = repair::repair(text);
+    let repaired = lenient_syntax::repair(text);
     let mut reader = Reader {
         events: Parser::new_from_str_with_options(&repaired, parser_options()),
         position: Marker::default(),
@@ -125,6 +125,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, Error> {
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
     text.ok_or(Error::Encoding)
+}
+
+/// Iterates over a list in a parsed document. A missing list is empty.
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 fn syntax_error(position: &Marker) -> Error {

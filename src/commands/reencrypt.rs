@@ -10,20 +10,25 @@
 
 use std::time::Duration;
 
-use self::engine::{Engine, Job, Limits, Scope};
+use self::engine::{Engine, Job, Scope};
 use self::permissions::Permissions;
 use crate::clock::{UnixSeconds, node_time};
-use crate::commands::control_plane::drift::{ClusterFacts, Drift, DriftCheck};
+use crate::commands::control_plane::daemon_client::{self, DaemonError};
+use crate::commands::control_plane::discovery::{Discovery, UnknownResource};
+use crate::commands::control_plane::drift::{ApiFacts, Drift, DriftCheck};
+use crate::commands::control_plane::expected::{self, ExpectationError};
 use crate::commands::control_plane::inventory::Inventory;
-use crate::commands::control_plane::node::{ConfigFile, Node, is_daemon};
+use crate::commands::control_plane::kubernetes::ApiError;
+use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{
-    self, Clients, Location, MIN_MINOR_VERSION, daemon, expected, k3s, lock, scan,
+    self, Clients, Location, MIN_MINOR_VERSION, k3s, lock_status, scan,
 };
 use crate::commands::encryption_config::{hash, header};
+use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
 use crate::telemetry::logs::human_duration;
-use crate::telemetry::scan_report::{Baseline, ScanReport};
+use crate::telemetry::scan_report::{Baseline, ETCD_FULL_MESSAGE, ScanReport};
 
 pub(crate) mod engine;
 pub(crate) mod pass;
@@ -33,6 +38,20 @@ mod space;
 
 /// The interval between full scans of etcd when nothing has changed.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+
+/// The number of concurrent requests to kube-apiserver.
+const CONCURRENCY: u32 = 8;
+
+/// The interval between observations of the kube-apiservers.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval between progress messages.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What to do about objects that a rescue has not saved.
+pub(crate) const LOST_KEY_ADVICE: &str = "\
+    Some objects still need a lost or unreachable key. Do not restart kube-apiserver, because its \
+    cache may hold the only readable copy. See docs/incidents/lost-key.md.";
 
 /// The options of `reencrypt`.
 #[derive(Debug)]
@@ -46,6 +65,21 @@ pub(crate) struct Options<'a> {
     /// Whether objects may move to an older key version although Vault can decrypt theirs.
     pub(crate) allows_older_version: bool,
     pub(crate) limits: Limits,
+}
+
+/// Rate, time and space limits for re-encryption.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The maximum number of objects per second, or 0 for no limit.
+    pub(crate) rate: u32,
+    /// How long to wait for the kube-apiservers to converge on the same EncryptionConfiguration and
+    /// key ID, and for room in etcd.
+    pub(crate) wait: Duration,
+    /// kube-apiserver's `--request-timeout`. After the key ID changes, a write that uses the
+    /// previous key ID can still reach etcd for this long.
+    pub(crate) request_timeout: Duration,
+    /// etcd's quota in bytes, or 0 for no limit. `None` uses the quota that etcd reports.
+    pub(crate) etcd_quota: Option<u64>,
 }
 
 /// How a run of `reencrypt` ended.
@@ -84,25 +118,57 @@ pub(crate) enum SkipReason {
     OldKubernetes,
 }
 
+/// An error that stops re-encryption.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    ControlPlane(#[from] control_plane::Error),
+    #[error(
+        "--resource: {0} is not a resource. Use a name listed by `kubectl api-resources -o name`"
+    )]
+    UnknownResource(UnknownResource),
+    #[error(
+        "kube-apiserver does not store {resource} in {etcd}. Check its --etcd-servers and \
+         --etcd-servers-overrides flags. To re-encrypt only the resources in this etcd cluster, \
+         list them with --resource"
+    )]
+    OtherEtcd { resource: String, etcd: String },
+    #[error(
+        "the keys under {0} in etcd are not those of this Kubernetes cluster. Pass \
+         kube-apiserver's prefix with --etcd-prefix"
+    )]
+    OtherPrefix(KeyPrefix),
+    #[error("{0}")]
+    FilesDiffer(String),
+    #[error("{0}. When all kube-apiservers use the same file and key, run this command again")]
+    ServersDisagree(String),
+    #[error(
+        "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
+         key: {0}. Run `vault-kms-proxy status`"
+    )]
+    UnverifiedKey(String),
+    #[error("{ETCD_FULL_MESSAGE}")]
+    NoRoomForRescue,
+}
+
+control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, ExpectationError);
+
 /// Runs the command.
 ///
 /// # Errors
 /// Fails if the control plane cannot be observed, or if the kube-apiservers do not converge on the
 /// same EncryptionConfiguration and key ID in time.
-pub(crate) async fn run(
-    options: &Options<'_>,
-    progress: &Progress,
-) -> Result<Outcome, engine::Error> {
+pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Outcome, Error> {
     let _activity = progress.begin_command();
     let settings = options.settings;
     let mut run = Run { options, progress, report: ScanReport::read(&settings.state_dir) };
-    let result = match Node::inspect(options.location.file.as_deref(), &settings.socket.path) {
-        Ok(node) if lock::is_held(&node.file) => {
+    let result = match LocalNode::inspect(options.location.file.as_deref(), &settings.socket.path) {
+        Ok(node) if lock_status::is_held(&node.file) => {
             return Ok(Outcome::Skipped(SkipReason::RolloutRunning));
         }
         Ok(node) => {
             let result = Box::pin(run.check_and_reencrypt(&node)).await;
-            if lock::is_held(&node.file) {
+            if lock_status::is_held(&node.file) {
                 // `enable` or `disable` started in the meantime and will save its own result, so do
                 // not save this run's result.
                 return result;
@@ -110,8 +176,11 @@ pub(crate) async fn run(
             result
         }
         Err(error) => {
-            run.rescue(&Node::best_effort(options.location.file.as_deref(), &settings.socket.path))
-                .await;
+            run.rescue(&LocalNode::best_effort(
+                options.location.file.as_deref(),
+                &settings.socket.path,
+            ))
+            .await;
             Err(error.into())
         }
     };
@@ -131,7 +200,7 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// Checks the preconditions, then re-encrypts.
-    async fn check_and_reencrypt(&mut self, node: &Node) -> Result<Outcome, engine::Error> {
+    async fn check_and_reencrypt(&mut self, node: &LocalNode) -> Result<Outcome, Error> {
         let Options { settings, location, resources, limits, allows_older_version } = self.options;
         if !node.has_apiserver(location) {
             return Ok(Outcome::Skipped(SkipReason::NoApiServer));
@@ -181,7 +250,7 @@ impl Run<'_> {
     }
 
     /// Runs [`Engine::rescue`], and reports its error.
-    async fn rescue(&mut self, node: &Node) {
+    async fn rescue(&mut self, node: &LocalNode) {
         let Options { settings, location, resources, limits, .. } = self.options;
         let engine = Engine { node, settings, limits, progress: self.progress };
         let attempt = async {
@@ -191,7 +260,7 @@ impl Run<'_> {
         match Box::pin(attempt).await {
             // This does not show that etcd has room, so only a complete run clears that state.
             Ok(()) => {}
-            Err(error @ engine::Error::NoRoomForRescue) => {
+            Err(error @ Error::NoRoomForRescue) => {
                 self.report.is_etcd_full = true;
                 self.progress.report(error);
             }
@@ -208,7 +277,7 @@ impl Run<'_> {
         clients: &mut Clients,
         job: &Job<'_>,
         file: &ConfigFile,
-    ) -> Result<Outcome, engine::Error> {
+    ) -> Result<Outcome, Error> {
         let node = engine.node;
         let drift = check_drift(clients, node, file, None).await;
         // Save any drift now, because the remaining steps may fail or take a long time. Do not
@@ -224,11 +293,11 @@ impl Run<'_> {
         check_selection(clients, node, file, job.resources).await?;
         // After an emergency rotation, the daemon may still report the leaked version. A failure
         // must not prevent a rescue, so it is reported at the end.
-        let self_test = daemon::run_self_test(&node.socket).await;
+        let self_test = daemon_client::run_self_test(&node.socket).await;
         self.wait_for_rotation(node).await;
         let result = match engine.run(clients, job).await {
             // Report this as drift, whose messages name the repair.
-            Err(error @ engine::Error::FilesDiffer(_)) => {
+            Err(error @ Error::FilesDiffer(_)) => {
                 let drift = check_drift(clients, node, &node.require_file()?, None).await;
                 return if drift.found.is_empty() {
                     Err(error)
@@ -255,7 +324,7 @@ impl Run<'_> {
     /// lost the daemon's KMS v2 provider. That is only checked if an earlier run has left a report.
     async fn skip_if_readable(
         &self,
-        node: &Node,
+        node: &LocalNode,
         file: &ConfigFile,
         reason: SkipReason,
     ) -> Result<Outcome, control_plane::Error> {
@@ -265,7 +334,7 @@ impl Run<'_> {
         let mut etcd = self.options.location.etcd.client(node)?;
         let empty_inventory = Inventory::new(etcd.prefix(), file.config.prefixes());
         let (objects, _) = scan::scan(&mut etcd, &empty_inventory, self.progress).await?;
-        let drift = ClusterFacts::default().check(node, file, Some(&objects));
+        let drift = ApiFacts::default().check(node, file, Some(&objects));
         if drift.found.is_empty() {
             return Ok(Outcome::Skipped(reason));
         }
@@ -294,8 +363,8 @@ impl Run<'_> {
     /// Waits for a pending version of the primary KEK to become active, which happens
     /// `rotation.activationDelay` after a rotation. Returns immediately if the remaining delay
     /// exceeds [`Limits::wait`]. Objects whose key is lost are rescued in the meantime.
-    async fn wait_for_rotation(&mut self, node: &Node) {
-        let status = daemon::status(self.options.settings).await;
+    async fn wait_for_rotation(&mut self, node: &LocalNode) {
+        let status = daemon_client::status(self.options.settings).await;
         let primary_kek = status.and_then(|status| status.keks.into_iter().next());
         let Some(next) = primary_kek.and_then(|kek| kek.next_version) else { return };
 
@@ -309,11 +378,11 @@ impl Run<'_> {
         self.progress.report(message);
         let _activity =
             self.progress.begin(format_args!("Waiting for key version v{}", next.version));
-        tokio::join!(tokio::time::sleep(delay + engine::POLL_INTERVAL), self.rescue(node));
+        tokio::join!(tokio::time::sleep(delay + POLL_INTERVAL), self.rescue(node));
     }
 
     /// Updates the report with the result of this run, and saves it.
-    fn record_result(&mut self, result: &Result<Outcome, engine::Error>) {
+    fn record_result(&mut self, result: &Result<Outcome, Error>) {
         let now = node_time();
         let report = &mut self.report;
         let previous_baseline = report.baseline.take();
@@ -341,7 +410,7 @@ impl Run<'_> {
                     report.baseline = next_baseline(result, previous_baseline, now);
                 }
             }
-            Err(engine::Error::NoRoomForRescue) => report.is_etcd_full = true,
+            Err(Error::NoRoomForRescue) => report.is_etcd_full = true,
             Err(error) => report.error = Some(error.to_string()),
         }
         self.save_report();
@@ -367,26 +436,26 @@ impl Run<'_> {
 /// drift that require a scan of etcd.
 async fn check_drift(
     clients: &mut Clients,
-    node: &Node,
+    node: &LocalNode,
     file: &ConfigFile,
     objects: Option<&Inventory>,
 ) -> DriftCheck {
-    ClusterFacts::observe(&mut clients.kubernetes, node, file).await.check(node, file, objects)
+    ApiFacts::observe(&mut clients.kubernetes, node, file).await.check(node, file, objects)
 }
 
 /// Checks the values of `--resource`.
 async fn check_selection(
     clients: &Clients,
-    node: &Node,
+    node: &LocalNode,
     file: &ConfigFile,
     resources: &[String],
-) -> Result<(), engine::Error> {
+) -> Result<(), Error> {
     if resources.is_empty() {
         return Ok(());
     }
-    let discovery = clients.kubernetes.discover().await?;
+    let discovery = Discovery::read(&clients.kubernetes).await?;
     if let Some(unknown) = discovery.unknown_resources(resources.iter().map(String::as_str)).pop() {
-        return Err(engine::Error::UnknownResource(unknown));
+        return Err(Error::UnknownResource(unknown));
     }
     Ok(resources
         .iter()
@@ -395,7 +464,7 @@ async fn check_selection(
 
 /// Whether the daemon is only configured as a KMS v1 provider. Returns `false` for a file that
 /// `disable` generated, so that an unfinished `disable` is reported.
-fn uses_only_kms_v1(file: &ConfigFile, node: &Node) -> bool {
+fn uses_only_kms_v1(file: &ConfigFile, node: &LocalNode) -> bool {
     let mut daemon_providers =
         file.config.providers().filter(|provider| is_daemon(provider, &node.socket));
     !daemon_providers.any(|provider| provider.is_kms_v2())
@@ -404,7 +473,7 @@ fn uses_only_kms_v1(file: &ConfigFile, node: &Node) -> bool {
 
 /// Describes the entries that the daemon encrypts with KMS v1. Their objects may still need an old
 /// key version, so a run must not report that it is done.
-fn describe_kms_v1_entries(file: &ConfigFile, node: &Node) -> Vec<String> {
+fn describe_kms_v1_entries(file: &ConfigFile, node: &LocalNode) -> Vec<String> {
     let entries = file.config.entries.iter().filter(|entry| {
         let provider = entry.write_provider();
         is_daemon(provider, &node.socket) && !provider.is_kms_v2()
@@ -447,6 +516,16 @@ fn next_baseline(
     })
 }
 
+// === impl Error ===
+
+impl Error {
+    /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
+    /// engine tries the rescue before it returns such an error.
+    pub(crate) fn needs_attention(&self) -> bool {
+        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -480,7 +559,7 @@ mod tests {
 
     #[test]
     fn kms_v1_is_skipped_unless_a_migration_has_begun() {
-        let node = Node::without_inspection(None, SOCKET.as_ref());
+        let node = LocalNode::without_inspection(None, SOCKET.as_ref());
         // `V1` and `V2` are the daemon's KMS providers, and `PLAIN` is the `identity` provider.
         assert!(uses_only_kms_v1(&file("secrets: V1, PLAIN"), &node));
         assert!(!uses_only_kms_v1(&file("secrets: V1, PLAIN, V2"), &node));
@@ -489,7 +568,7 @@ mod tests {
 
     #[test]
     fn an_entry_with_kms_v1_is_not_tested() {
-        let node = Node::without_inspection(None, SOCKET.as_ref());
+        let node = LocalNode::without_inspection(None, SOCKET.as_ref());
         let untested =
             describe_kms_v1_entries(&file("secrets: V1 | pods: V2 | nodes: OTHER"), &node);
         assert_eq!(untested, ["the key of secrets, because KMS v1 has no key ID"]);

@@ -3,8 +3,8 @@
 //!
 //! A *rollout* is the process of turning encryption on or off on all control plane nodes. There is
 //! no coordinator: the operator runs the same command on every node, and each node makes its own
-//! decisions. In a loop, the [`driver`] observes the cluster, the [`rules`] choose a step, the
-//! [`guards`] may delay that step, and the driver performs it.
+//! decisions. In a loop, the [`observer`] observes the cluster, the [`rules`] choose a step, the
+//! [`guards`] may delay that step, and the [`executor`] performs it.
 //!
 //! Throughout this module, *the file* is the EncryptionConfiguration, a *node* is a control plane
 //! node, and `identity` is the Kubernetes provider that stores objects unencrypted. The *encryption
@@ -13,43 +13,58 @@
 //!
 //! | Module | Role |
 //! |---|---|
-//! | [`files`] | Computes the plan: a sequence of EncryptionConfigurations (pure) |
-//! | [`manifest`], [`kubeadm`] | Edit the static pod manifest and kubeadm's ConfigMap (pure) |
+//! | [`plan`] | Computes the plan: a sequence of EncryptionConfigurations (pure) |
+//! | [`desired_manifest`] | Computes the static pod manifest with the encryption flags (pure) |
+//! | [`desired_kubeadm_config`] | Computes the change to kubeadm's ConfigMap (pure) |
 //! | [`rules`] | Chooses the next step (pure, and model checked for two nodes) |
 //! | [`guards`] | Rejects a rollout or delays a step (pure) |
-//! | [`driver`], [`restart`], [`host`] | Observe the cluster and apply changes |
+//! | [`driver`] | Runs the loop, with its timeouts and retries |
+//! | [`observer`] | Gathers the facts for the rules and guards (read-only) |
+//! | [`executor`], [`restart`] | Perform the steps |
+//! | [`write_etc_kubernetes`] | Contains every write to `/etc/kubernetes` |
+//! | [`systemd`] | Controls the units, and logs changes in the journal |
 //! | [`preview`], [`describe`] | Produce the preview and the progress messages |
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use self::files::{Direction, Goal, PlanError, Removals, RolloutPlan};
+use self::desired_kubeadm_config::KubeadmError;
+use self::desired_manifest::EditError;
 use self::guards::Refusal;
-use self::kubeadm::KubeadmError;
-use self::manifest::EditError;
+use self::plan::{Direction, Goal, PlanError, Removals, RolloutPlan};
 use self::restart::RestartError;
 use self::rules::Blocker;
-use crate::commands::control_plane::daemon::DaemonError;
+use crate::commands::control_plane::command_line::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
+use crate::commands::control_plane::daemon_client::DaemonError;
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::kubernetes::ApiError;
-use crate::commands::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
-use crate::commands::control_plane::node::Node;
+use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::{self, Location};
 use crate::commands::encryption_config::resource_list::ResourceList;
 use crate::commands::etcd::EtcdError;
-use crate::commands::reencrypt::engine::{self, Limits};
+use crate::commands::reencrypt::{self, Limits, engine};
 use crate::config::settings::Settings;
 
 mod describe;
+pub(crate) mod desired_kubeadm_config;
+pub(crate) mod desired_manifest;
 pub(crate) mod driver;
-pub(crate) mod files;
+mod executor;
 pub(crate) mod guards;
-pub(crate) mod host;
-pub(crate) mod kubeadm;
-pub(crate) mod manifest;
+pub(crate) mod observer;
+pub(crate) mod plan;
 pub(crate) mod preview;
 pub(crate) mod restart;
 pub(crate) mod rules;
+pub(crate) mod systemd;
+mod write_etc_kubernetes;
+
+/// The interval between observations of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The name of the [restart Lease](restart) in `kube-system`.
+const RESTART_LEASE: &str = "vault-kms-proxy-restart";
 
 /// The change that the operator requested.
 #[derive(Clone, Debug)]
@@ -123,7 +138,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Restart(#[from] RestartError),
     #[error(transparent)]
-    Reencrypt(#[from] engine::Error),
+    Reencrypt(#[from] reencrypt::Error),
     #[error(
         "another program has changed {0}. If Puppet or a similar tool manages this file, pause \
          that tool during the rollout, then update its source to match the generated file"
@@ -159,19 +174,20 @@ pub(crate) struct NextFile {
 /// `explicit_path` if that is set, and from this node's usual location otherwise. Does not contact
 /// any server.
 ///
-/// # Errors Fails if the current file cannot be read, or if it cannot be changed safely.
+/// # Errors
+/// Fails if the current file cannot be read, or if it cannot be changed safely.
 pub(crate) fn next_file(
     request: &Request,
     explicit_path: Option<&Path>,
     socket: &Path,
 ) -> Result<NextFile, Error> {
     let node = match explicit_path {
-        Some(_) => Node::without_inspection(explicit_path, socket),
-        None => Node::inspect(None, socket)?,
+        Some(_) => LocalNode::without_inspection(explicit_path, socket),
+        None => LocalNode::inspect(None, socket)?,
     };
     let current = match explicit_path {
         Some(_) => node.require_file()?.text,
-        None => node.read_file()?.map_or(files::UNENCRYPTED.into(), |file| file.text),
+        None => node.read_file()?.map_or(plan::UNENCRYPTED.into(), |file| file.text),
     };
 
     let plan = request.compute_plan(&current, &node)?;
@@ -184,14 +200,14 @@ pub(crate) fn next_file(
 
     // A file given on the command line may be a working copy. The flags must point to the installed
     // file instead, so look up its path.
-    let (installed_path, inspection_error) = match Node::inspect(None, socket) {
+    let (installed_path, inspection_error) = match LocalNode::inspect(None, socket) {
         Ok(installed) => (installed.file, None),
         Err(error) => (control_plane::paths::ENCRYPTION_CONFIG.into(), Some(error)),
     };
     Ok(NextFile {
         text,
         inspection_error,
-        removes_provider: next_stage > files::WRITE_STAGE || plan.has_temporary_identity(),
+        removes_provider: next_stage > plan::WRITE_STAGE || plan.has_temporary_identity(),
         flags: [
             format!("--{ENCRYPTION_CONFIG_FLAG}={}", installed_path.display()),
             format!("--{RELOAD_FLAG}=true"),
@@ -204,7 +220,7 @@ pub(crate) fn next_file(
 
 impl Request {
     /// Computes the rollout plan for `node`, starting from the EncryptionConfiguration `current`.
-    fn compute_plan(&self, current: &[u8], node: &Node) -> Result<RolloutPlan, Error> {
+    fn compute_plan(&self, current: &[u8], node: &LocalNode) -> Result<RolloutPlan, Error> {
         let goal = Goal {
             direction: self.direction,
             resources: &self.resources,

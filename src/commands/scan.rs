@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::clock::UnixSeconds;
-use crate::commands::control_plane::daemon::{self, DaemonError, Plugin};
+use crate::commands::control_plane::daemon_client::{self, DaemonError, Plugin};
 use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verification};
-use crate::commands::control_plane::drift::{ClusterFacts, Drift};
+use crate::commands::control_plane::discovery::Discovery;
+use crate::commands::control_plane::drift::{ApiFacts, Drift};
 use crate::commands::control_plane::expected::{Expected, Storage};
 use crate::commands::control_plane::inventory::{Inventory, ObjectCount};
-use crate::commands::control_plane::node::{ConfigFile, Node, is_daemon};
+use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::progress::Progress;
+use crate::commands::control_plane::resource::is_events;
 use crate::commands::control_plane::{self, Clients, Location};
 use crate::commands::encryption_config::SECRETS;
 use crate::commands::etcd::snapshot::Snapshot;
@@ -128,7 +130,7 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     // A broken manifest or EncryptionConfiguration prevents only the comparison, provided that the
     // options identify the objects. The default endpoint may belong to a different etcd.
     let explicit_path = options.location.file.as_deref();
-    let (file, node) = match Node::inspect(explicit_path, &options.socket) {
+    let (file, node) = match LocalNode::inspect(explicit_path, &options.socket) {
         Ok(node) => (node.require_file(), node),
         Err(error) if options.location.etcd.prefix.is_none() => {
             return Err(Error::UnknownPrefix(error));
@@ -136,7 +138,7 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
         Err(error) if options.snapshot.is_none() && options.location.etcd.endpoints.is_empty() => {
             return Err(Error::UnknownEndpoints(error));
         }
-        Err(error) => (Err(error), Node::without_inspection(explicit_path, &options.socket)),
+        Err(error) => (Err(error), LocalNode::without_inspection(explicit_path, &options.socket)),
     };
     let etcd_prefix = options.location.etcd.prefix(&node);
     let prefixes = file.as_ref().map(|file| file.config.prefixes()).unwrap_or_default();
@@ -168,7 +170,7 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     let mut creation_times = BTreeMap::new();
     if options.fetch_creation_times
         && let Some(keys) = options.keys
-        && let Some(status) = daemon::status(&keys.settings).await
+        && let Some(status) = daemon_client::status(&keys.settings).await
     {
         creation_times.extend(status.keks.into_iter().flat_map(|kek| kek.creation_times));
     }
@@ -218,7 +220,7 @@ fn read_snapshot(
 /// Adds the objects in live etcd to `objects`.
 async fn read_etcd(
     options: &Options<'_>,
-    node: &Node,
+    node: &LocalNode,
     mut objects: Inventory,
 ) -> Result<(Inventory, Revision), Error> {
     let _activity = options.progress.begin("Waiting for etcd");
@@ -240,7 +242,7 @@ async fn read_etcd(
 /// be performed are listed in [`Comparison::skipped_checks`].
 async fn compare(
     location: &Location,
-    node: &Node,
+    node: &LocalNode,
     file: Result<ConfigFile, control_plane::Error>,
     objects: &Inventory,
 ) -> Comparison {
@@ -253,7 +255,7 @@ async fn compare(
                 .push(format!("whether objects need to be re-encrypted: {error}"));
             if matches!(error, control_plane::Error::MissingFile(_)) && node.manifest.is_some() {
                 let file = &ConfigFile::default();
-                comparison.drift = ClusterFacts::default().check(node, file, Some(objects)).found;
+                comparison.drift = ApiFacts::default().check(node, file, Some(objects)).found;
             }
             return comparison;
         }
@@ -266,19 +268,19 @@ async fn compare(
 
     let mut clients = Clients::try_new(location, node);
     let cluster = match &mut clients {
-        Ok(clients) => ClusterFacts::observe(&mut clients.kubernetes, node, &file).await,
-        Err(error) => ClusterFacts {
+        Ok(clients) => ApiFacts::observe(&mut clients.kubernetes, node, &file).await,
+        Err(error) => ApiFacts {
             untested: vec![format!("the state of the kube-apiservers: {error}")],
-            ..ClusterFacts::default()
+            ..ApiFacts::default()
         },
     };
     let drift = cluster.check(node, &file, Some(objects));
     comparison.drift = drift.found;
     comparison.skipped_checks = drift.untested;
 
-    match daemon::current_key_id(&node.socket).await {
+    match daemon_client::current_key_id(&node.socket).await {
         Ok(key_id) => {
-            let ClusterFacts { unknown_resources, groups, .. } = &cluster;
+            let ApiFacts { unknown_resources, groups, .. } = &cluster;
             let expected =
                 Expected::new(&file, key_id, &node.socket, &[], unknown_resources, groups);
             let stale = objects.count(|category| expected.is_stale(category));
@@ -311,7 +313,7 @@ async fn compare(
 /// checks that were therefore skipped. As in `reencrypt`, Events do not count as a skipped check,
 /// because they expire after an hour.
 async fn remove_unscanned(resources: &mut Vec<String>, clients: &Clients) -> Vec<String> {
-    let mut apis = match clients.kubernetes.discover().await {
+    let mut apis = match Discovery::read(&clients.kubernetes).await {
         Ok(discovery) => discovery.apis,
         Err(error) => return vec![format!("which resources this etcd stores: {error}")],
     };
@@ -322,7 +324,7 @@ async fn remove_unscanned(resources: &mut Vec<String>, clients: &Clients) -> Vec
         let name = &api.name;
         match clients.is_stored_here(&api).await {
             Ok(true) => continue,
-            Ok(false) if matches!(name.as_str(), "events" | "events.events.k8s.io") => {}
+            Ok(false) if is_events(name) => {}
             Ok(false) => skipped_checks.push(format!(
                 "{name}, because kube-apiserver does not store them in {}. Check its \
                  --etcd-servers and --etcd-servers-overrides flags",

@@ -13,7 +13,7 @@
 //! Connection count, connection lifetime and request size are all limited, so that admin requests
 //! cannot slow down calls from kube-apiserver. Each connection serves one request.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,18 +25,17 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use opentelemetry::KeyValue;
 use rustix::io::Errno;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::findings::DaemonHealth;
+use super::gauges;
 use super::shared::SharedState;
-use super::statusz::ClusterStatus;
-use crate::clock::{Deadline, node_time};
-use crate::telemetry::findings::{Finding, Level};
-use crate::telemetry::metrics::{Metric, render, set};
-use crate::telemetry::scan_report::ScanReport;
+use super::snapshot::Snapshot;
+use crate::clock::Deadline;
+use crate::telemetry::metrics::render;
 
 /// The maximum number of concurrent connections. At the limit, a new connection evicts the oldest
 /// one, so that idle clients cannot delay a health check.
@@ -188,7 +187,7 @@ async fn livez() -> impl IntoResponse {
 }
 
 async fn readyz(State(shared): State<Arc<SharedState>>) -> Response {
-    readiness_response(&shared.findings())
+    readiness_response(&shared.health())
 }
 
 async fn configz(State(shared): State<Arc<SharedState>>) -> Response {
@@ -204,66 +203,20 @@ async fn statusz(State(shared): State<Arc<SharedState>>) -> Response {
 }
 
 /// Responds with 200 if the daemon is ready and 503 otherwise. The body has one line per
-/// [`Finding`], which describes the health of one component.
-fn readiness_response(findings: &[Finding]) -> Response {
-    let status = if is_ready(findings) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let lines: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
+/// finding, which describes the health of one component.
+fn readiness_response(health: &DaemonHealth) -> Response {
+    let status = if health.is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let lines: String = health.findings.iter().map(|finding| format!("{finding}\n")).collect();
     (status, TEXT_HEADERS, lines).into_response()
 }
 
-/// Whether the daemon is ready. Only the first finding counts. It reflects the result of the KMS v2
-/// Status call.
-fn is_ready(findings: &[Finding]) -> bool {
-    findings.first().is_some_and(|first| first.level == Level::Ok)
-}
-
 async fn metrics(State(shared): State<Arc<SharedState>>) -> Response {
-    let components = update_metrics(&shared);
-    let body = render(|component| components.contains(component));
+    // Include the result of a scan that has only just finished.
+    shared.scan_reader.refresh().await;
+    let snapshot = Snapshot::take(&shared);
+    let body = render(&gauges::compute(&snapshot), |component| snapshot.contains(component));
     let media_type = "text/plain; version=0.0.4; charset=utf-8";
     ([(header::CONTENT_TYPE, media_type)], body).into_response()
-}
-
-/// Updates the gauges that reflect the current state. Returns the labels of every component that
-/// currently exists, such as a KEK or a Vault endpoint, so that [`render`] can omit the series of
-/// removed components.
-fn update_metrics(shared: &SharedState) -> HashSet<String> {
-    let findings = shared.findings();
-    let status = shared.status();
-    set(Metric::Ready, f64::from(is_ready(&findings)), &[]);
-    ScanReport::read(&shared.state_dir).update_metrics(node_time());
-    if let Some(generation) = shared.generation() {
-        for kek in &generation.keyring.keks {
-            kek.update_rotation_metrics();
-        }
-    }
-
-    let mut components = HashSet::new();
-    for Finding { subject, level, .. } in findings {
-        components.insert(format!("check={subject}"));
-        let is_ok = f64::from(level == Level::Ok);
-        set(Metric::CheckOk, is_ok, &[KeyValue::new("check", subject)]);
-    }
-    if let Some(key_id) = status.key_id {
-        components.insert(format!("key_id={key_id}"));
-        set(Metric::KeyInfo, 1.0, &[KeyValue::new("key_id", key_id)]);
-    }
-    components.extend(status.keks.iter().map(|kek| format!("kek={}", kek.name)));
-    for ClusterStatus { name: cluster, credential, endpoints, .. } in &status.clusters {
-        components.insert(format!("cluster={cluster}"));
-        if let Some(credential) = credential {
-            components.insert(format!("cluster={cluster},credential={credential}"));
-            let labels = [
-                KeyValue::new("cluster", cluster.clone()),
-                KeyValue::new("credential", credential.clone()),
-            ];
-            set(Metric::CredentialInfo, 1.0, &labels);
-        }
-        for endpoint in endpoints {
-            components.insert(format!("cluster={cluster},endpoint={}", endpoint.name));
-        }
-    }
-    components
 }
 
 fn json_response(value: &impl Serialize) -> Response {

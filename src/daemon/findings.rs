@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::generation::Generation;
 use super::notify;
+use super::scan_reader::CachedScan;
 use super::shared::{Diagnostics, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
-use crate::file;
 use crate::keyring::recent_calls;
 use crate::server::middleware::activity;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
@@ -26,18 +27,27 @@ const UNUSED_AFTER_SECONDS: u64 = 600;
 /// The [`Finding::subject`] (the component name) of the finding about the configuration.
 const CONFIGURATION_SUBJECT: &str = "configuration";
 
+/// The health of the daemon and of each of its components.
+#[derive(Debug)]
+pub(super) struct DaemonHealth {
+    /// Whether KMS v2 Status reports `ok`. Other problems, such as one of several Vault clusters
+    /// being unreachable, must not take a control plane node out of service.
+    pub(super) is_ready: bool,
+    /// `ok`, or why the daemon is not ready.
+    pub(super) status: String,
+    pub(super) findings: Vec<Finding>,
+}
+
 /// Logs problems as they appear and are resolved. Runs until the task is dropped.
 pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedState>) {
     let mut log = ProblemLog::default();
     loop {
-        let state_dir = shared.state_dir.clone();
-        if let Ok(report) = file::run_blocking(move || ScanReport::try_read(&state_dir)).await {
-            shared.apply_scan_report(report.as_ref());
-        }
+        shared.scan_reader.refresh().await;
+        shared.record_clean_scan();
         tokio::time::sleep(POLL_INTERVAL).await;
         shared.diagnostics.lock().state_dir = state_file.finding();
 
-        let mut findings = shared.findings();
+        let mut findings = shared.health().findings;
         // Reload results and failed calls are logged where they occur, so do not log them again.
         let is_logged_elsewhere =
             |subject: &str| matches!(subject, CONFIGURATION_SUBJECT | recent_calls::SUBJECT);
@@ -49,22 +59,11 @@ pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedS
 // === impl SharedState ===
 
 impl SharedState {
-    /// Updates the encryption finding from the report of the hourly `reencrypt` run. If its last
-    /// scan of etcd found every object encrypted with the current key, passes the time of that scan
-    /// to each KEK. Any object that only Vault could decrypt before the scan has since been
-    /// re-encrypted or deleted, so the KEK stops reporting it.
-    fn apply_scan_report(&self, report: Option<&ScanReport>) {
-        self.diagnostics.lock().encryption = match report {
-            Some(report) => report.finding(node_time()),
-            None if notify::is_systemd_service() => {
-                scan_report::missing_report_finding(self.started.elapsed())
-            }
-            // A daemon in a container has no timer.
-            None => None,
-        };
-        let last_scan = report.and_then(|report| report.last_scan);
-        self.diagnostics.lock().last_scan = last_scan.map(|scan| scan.time);
-
+    /// If the last scan of etcd found every object encrypted with the current key, passes the time
+    /// of that scan to each KEK. Any object that only Vault could decrypt before the scan has since
+    /// been re-encrypted or deleted, so the KEK stops reporting it.
+    fn record_clean_scan(&self) {
+        let last_scan = self.scan_reader.cached().report.and_then(|report| report.last_scan);
         let clean_scan = last_scan.filter(|scan| scan.all_on_current_key);
         if let Some((scan, generation)) = clean_scan.zip(self.generation()) {
             for kek in &generation.keyring.keks {
@@ -73,33 +72,77 @@ impl SharedState {
         }
     }
 
-    /// Returns the findings of all components.
-    ///
-    /// The first finding determines whether the daemon is ready. It reflects only the result of KMS
-    /// v2 Status, so that other problems, such as one of several Vault clusters being unreachable,
-    /// cannot take a control plane node out of service.
-    ///
-    /// This runs on every `/readyz` request, so it never contacts Vault.
-    pub(super) fn findings(&self) -> Vec<Finding> {
-        let Some(generation) = self.generation() else {
-            let error = self.diagnostics.lock().start_error.clone();
-            return vec![Finding::new(CONFIGURATION_SUBJECT, Level::Error, error)];
+    /// Returns the current health. This runs on every `/readyz` request, so it never contacts Vault
+    /// or reads a file.
+    pub(super) fn health(&self) -> DaemonHealth {
+        let (generation, diagnostics) = self.generation_and_diagnostics();
+        let scan = self.scan_reader.cached();
+        DaemonHealth::collect(generation.as_deref(), &diagnostics, &scan, self.started.elapsed())
+    }
+}
+
+// === impl DaemonHealth ===
+
+impl DaemonHealth {
+    /// Derives readiness from `status`. The `other` findings are only reported.
+    pub(super) fn new(status: Finding, other: Vec<Finding>) -> Self {
+        Self {
+            is_ready: status.level == Level::Ok,
+            status: status.text.clone(),
+            findings: std::iter::once(status).chain(other).collect(),
+        }
+    }
+
+    /// Collects the findings of all components.
+    pub(super) fn collect(
+        generation: Option<&Generation>,
+        diagnostics: &Diagnostics,
+        scan: &CachedScan,
+        uptime: Duration,
+    ) -> Self {
+        let Some(generation) = generation else {
+            let status =
+                Finding::new(CONFIGURATION_SUBJECT, Level::Error, &diagnostics.start_error);
+            return Self::new(status, Vec::new());
         };
+        let status = generation.keyring.status_finding();
         let mut findings = generation.keyring.findings();
         findings.extend(generation.clusters().flat_map(|cluster| cluster.findings()));
 
-        let diagnostics = self.diagnostics.lock();
-        findings.push(configuration_finding(generation.number, &diagnostics));
+        findings.push(configuration_finding(generation.number, diagnostics));
         findings.extend(missing_keks_finding(&diagnostics.missing_keks));
-        findings.extend(diagnostics.state_dir.clone());
-        findings.extend(diagnostics.encryption.clone());
-        let has_error = findings.iter().any(|finding| finding.level == Level::Error);
+        findings.extend(state_dir_finding(diagnostics, scan));
+        findings.extend(encryption_finding(scan.report.as_ref(), uptime));
+        let has_error =
+            findings.iter().chain([&status]).any(|finding| finding.level == Level::Error);
         findings.extend(generation.keyring.recent_calls.finding(has_error));
 
-        let uptime_seconds = self.started.elapsed().as_secs();
-        let idle_seconds = activity::seconds_since_last_call().min(uptime_seconds);
+        let idle_seconds = activity::seconds_since_last_call().min(uptime.as_secs());
         findings.extend(unused_socket_finding(idle_seconds));
-        findings
+        Self::new(status, findings)
+    }
+}
+
+/// Reports a problem with the state directory. A problem with the state file takes precedence over
+/// a stale scan report.
+fn state_dir_finding(diagnostics: &Diagnostics, scan: &CachedScan) -> Option<Finding> {
+    let state_file = diagnostics.state_dir.as_ref();
+    if scan.is_stale && state_file.is_none_or(|finding| finding.level == Level::Ok) {
+        let text = "reading scan.json timed out, so the reported results of the last scan of etcd \
+                    may be out of date. Check the disk that holds this directory";
+        return Some(Finding::new("stateDir", Level::Warning, text));
+    }
+    state_file.cloned()
+}
+
+/// Reports the problem that the hourly `reencrypt` run found, if any. For example, its scan of etcd
+/// failed, or the control plane's encryption settings have drifted since `enable` was run.
+fn encryption_finding(report: Option<&ScanReport>, uptime: Duration) -> Option<Finding> {
+    match report {
+        Some(report) => report.finding(node_time()),
+        None if notify::is_systemd_service() => scan_report::missing_report_finding(uptime),
+        // A daemon in a container has no timer.
+        None => None,
     }
 }
 
@@ -160,7 +203,7 @@ mod tests {
     fn the_start_error_is_the_only_finding_before_the_first_generation() {
         let shared = SharedState::default();
         shared.report_start_error("ca.pem: no such file".into());
-        let findings = shared.findings();
+        let findings = shared.health().findings;
         assert_eq!(findings.len(), 1);
         assert_eq!(findings[0].to_string(), "[-] configuration: ca.pem: no such file");
     }

@@ -46,7 +46,7 @@ pub(super) async fn report_status(shared: Arc<SharedState>) {
 
 /// Summarizes all current problems in one line.
 fn status_line(shared: &SharedState) -> String {
-    let findings = shared.findings();
+    let findings = shared.health().findings;
     let descriptions: Vec<String> = problems(&findings)
         .map(|problem| format!("{}: {}", problem.subject, problem.text))
         .collect();

@@ -136,7 +136,6 @@ impl Reloader {
     fn record_result(&self, error: Option<String>) {
         let result = if error.is_none() { "ok" } else { "failed" };
         metrics::add(Metric::Reloads, 1, &[KeyValue::new("result", result)]);
-        metrics::set(Metric::LastReloadOk, f64::from(error.is_none()), &[]);
         let mut diagnostics = self.shared.diagnostics.lock();
         diagnostics.is_reloading = false;
         diagnostics.last_reload = Some(LastReload { time: node_time().0, rejection: error });

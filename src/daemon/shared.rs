@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::generation::Generation;
-use crate::clock::UnixSeconds;
+use super::scan_reader::ScanReader;
 use crate::config::load::{Flags, Sources};
 use crate::config::redacted::RedactedConfig;
 use crate::keyring::Keyring;
@@ -30,7 +30,7 @@ pub(super) struct SharedState {
     pub(super) file: Option<String>,
     /// The daemon's command-line flags, which override the file.
     pub(super) flags: Flags,
-    pub(super) state_dir: PathBuf,
+    pub(super) scan_reader: ScanReader,
     pub(super) started: Instant,
     /// The configuration that the process started with, without secrets.
     pub(super) started_with: RedactedConfig,
@@ -41,7 +41,7 @@ pub(super) struct SharedState {
 }
 
 /// State that background tasks record for the admin endpoints to report.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Diagnostics {
     /// Why the first generation has not been built yet.
     pub(super) start_error: String,
@@ -52,11 +52,6 @@ pub(super) struct Diagnostics {
     pub(super) missing_keks: Vec<String>,
     /// The problem with the state directory (the `stateDir` setting), if any.
     pub(super) state_dir: Option<Finding>,
-    /// The problem that the hourly `reencrypt` run reported, if any. For example, its scan of etcd
-    /// failed, or the control plane's encryption settings have drifted since `enable` was run.
-    pub(super) encryption: Option<Finding>,
-    /// When the last scan of etcd completed on this node.
-    pub(super) last_scan: Option<UnixSeconds>,
 }
 
 /// The result of a reload, for `/configz` and `/statusz`.
@@ -81,7 +76,7 @@ impl SharedState {
                 std::path::absolute(path).as_ref().unwrap_or(path).display().to_string()
             }),
             flags: sources.flags.clone(),
-            state_dir,
+            scan_reader: ScanReader::new(state_dir),
             started: Instant::now(),
             started_with,
             diagnostics: Mutex::new(Diagnostics {
@@ -90,8 +85,6 @@ impl SharedState {
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,
-                encryption: None,
-                last_scan: None,
             }),
             first_build_attempted: CancellationToken::new(),
         }
@@ -100,6 +93,13 @@ impl SharedState {
     /// The running generation. `None` until the first one is built.
     pub(super) fn generation(&self) -> Option<Arc<Generation>> {
         self.generation.load_full()
+    }
+
+    /// The running generation, and the diagnostics at the same moment. If `is_reloading` is
+    /// `false`, both include the result of a reload that has just finished.
+    pub(super) fn generation_and_diagnostics(&self) -> (Option<Arc<Generation>>, Diagnostics) {
+        let diagnostics = self.diagnostics.lock();
+        (self.generation(), diagnostics.clone())
     }
 
     /// Replaces the running generation. In-flight calls finish with the old one. `missing_keks` are

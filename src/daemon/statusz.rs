@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::shared::SharedState;
+use super::snapshot::{ClusterSnapshot, Snapshot};
 use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
-use crate::keyring::kek::Kek;
+use crate::keyring::kek::KekSnapshot;
 use crate::telemetry::findings::{Finding, Level, problems};
-use crate::vault::Cluster;
-use crate::vault::endpoints::Endpoint;
 use crate::vault::role::Role;
 use crate::vault::token::Lease;
+use crate::vault::{EndpointName, health};
 
 pub use super::shared::LastReload;
 
@@ -194,94 +194,76 @@ impl SharedState {
                 .collect(),
             last_reload: self.diagnostics.lock().last_reload.clone(),
             key_id: generation
-                .and_then(|generation| generation.keyring.status().ok())
+                .and_then(|generation| generation.keyring.peek_status().ok())
                 .map(|status| status.key_id.as_str().to_owned()),
         }
     }
 
     /// Builds the `/statusz` response.
     pub(super) fn status(&self) -> DaemonStatus {
-        // Read `is_reloading` first. That way, if it is `false`, the other fields are guaranteed to
-        // include the result of a reload that has just finished.
-        let is_reloading = self.diagnostics.lock().is_reloading;
-        let RunningConfig { version, file, pid, generation, last_reload, key_id, .. } =
-            self.running_config();
-        let last_scan = self.diagnostics.lock().last_scan;
-        let findings = self.findings();
-
-        let running = self.generation();
-        let keks = running
-            .iter()
-            .flat_map(|running| &running.keyring.keks)
-            .map(|kek| kek_status(kek, &findings))
-            .collect();
-        let clusters = running
-            .iter()
-            .flat_map(|running| running.clusters())
-            .map(|cluster| cluster_status(cluster))
-            .collect();
+        let snapshot = Snapshot::take(self);
+        let findings = snapshot.health.findings;
+        let last_scan = snapshot.scan.report.and_then(|report| report.last_scan);
 
         let describe = |finding: &Finding| format!("{}: {}", finding.subject, finding.text);
         let notices = findings.iter().filter(|finding| finding.level == Level::Notice);
         DaemonStatus {
             problems: problems(&findings).map(describe).collect(),
             warnings: notices.map(describe).collect(),
-            status: findings[0].text.clone(),
-            key_id,
-            version,
-            file,
+            status: snapshot.health.status,
+            key_id: snapshot.key_id.map(|key_id| key_id.as_str().to_owned()),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            file: self.file.clone(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-            pid,
-            uptime_seconds: self.started.elapsed().as_secs(),
-            generation,
-            is_reloading,
-            last_reload,
-            last_scan_seconds: last_scan.map(|time| node_time().since(time).as_secs()),
-            keks,
-            clusters,
+            pid: std::process::id(),
+            uptime_seconds: snapshot.uptime.as_secs(),
+            generation: snapshot.generation,
+            is_reloading: snapshot.is_reloading,
+            last_reload: snapshot.last_reload,
+            last_scan_seconds: last_scan.map(|scan| node_time().since(scan.time).as_secs()),
+            keks: snapshot.keks.into_iter().map(|kek| kek_status(kek, &findings)).collect(),
+            clusters: snapshot.clusters.into_iter().map(cluster_status).collect(),
         }
     }
 }
 
-fn kek_status(kek: &Kek, findings: &[Finding]) -> KekStatus {
+fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
     let finding_for = |component: &str| {
-        let subject = format!("{component} {}", kek.name());
+        let subject = format!("{component} {}", kek.settings.name);
         findings.iter().find(|finding| finding.subject == subject)
     };
     let problem = finding_for("kek").filter(|finding| finding.level != Level::Ok);
     let protection = finding_for("outage protection").filter(|finding| finding.level == Level::Ok);
-    let (version, key_id) = kek.active_version_and_key_id().unzip();
+    let (version, key_id) = kek.active.unzip();
     KekStatus {
-        name: kek.name().to_string(),
+        name: kek.settings.name.to_string(),
         cluster: kek.settings.cluster.to_string(),
         version,
-        version_age_seconds: kek.active_version_age().map(|age| age.as_secs()),
+        version_age_seconds: kek.version_age.map(|age| age.as_secs()),
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),
-        last_success_seconds: kek.time_since_last_success().map(|elapsed| elapsed.as_secs()),
+        last_success_seconds: kek.since_last_success.map(|elapsed| elapsed.as_secs()),
         problem: problem.map(|finding| finding.text.clone()),
         outage: protection.map(|finding| finding.text.clone()),
-        can_replace_state_key: kek.can_replace_state_key(),
+        can_replace_state_key: kek.can_replace_state_key,
         next_version: kek
-            .next_version()
+            .next_version
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),
-        creation_times: kek.creation_times(),
+        creation_times: kek.creation_times,
     }
 }
 
-fn cluster_status(cluster: &Cluster) -> ClusterStatus {
-    let token = cluster.token_state();
-    let endpoints = cluster.endpoints.current();
-    let resolved = endpoints.iter().map(|endpoint| endpoint_status(endpoint));
-    let unresolved =
-        cluster.endpoints.unresolved_host_errors().into_iter().map(|error| EndpointStatus {
-            name: error.endpoint.to_string(),
-            role: Role::Unknown.to_string(),
-            circuit: "open".to_owned(),
-            last_error: Some(error.fault.to_string()),
-            ..EndpointStatus::default()
-        });
+fn cluster_status(cluster: ClusterSnapshot) -> ClusterStatus {
+    let ClusterSnapshot { name, token, endpoints, unresolved_hosts, .. } = cluster;
+    let resolved = endpoints.into_iter().map(|(name, state)| endpoint_status(&name, state));
+    let unresolved = unresolved_hosts.into_iter().map(|error| EndpointStatus {
+        name: error.endpoint.to_string(),
+        role: Role::Unknown.to_string(),
+        circuit: "open".to_owned(),
+        last_error: Some(error.fault.to_string()),
+        ..EndpointStatus::default()
+    });
     ClusterStatus {
-        name: cluster.name().to_string(),
+        name: name.to_string(),
         has_token: token.has_token(),
         token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
         credential: token.credential_name().map(str::to_owned),
@@ -290,10 +272,9 @@ fn cluster_status(cluster: &Cluster) -> ClusterStatus {
     }
 }
 
-fn endpoint_status(endpoint: &Endpoint) -> EndpointStatus {
-    let state = endpoint.health.state();
+fn endpoint_status(name: &EndpointName, state: health::State) -> EndpointStatus {
     EndpointStatus {
-        name: endpoint.name.to_string(),
+        name: name.to_string(),
         role: state.role.to_string(),
         circuit: if state.is_circuit_open() { "open" } else { "closed" }.to_owned(),
         open_seconds: state.outage().map(|(duration, _)| duration.as_secs()),

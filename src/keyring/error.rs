@@ -1,7 +1,7 @@
 //! The keyring's errors, including the recovery instructions for a lost Transit key.
 
 use crate::config::settings::KekName;
-use crate::transit::{Refusal, TransitError};
+use crate::transit::{TransitError, VaultRefusal};
 
 /// The warning that accompanies every report of a lost key or key version.
 pub(super) const DO_NOT_RESTART: &str = "Do not restart kube-apiserver, because its cache may hold \
@@ -49,7 +49,7 @@ pub enum KeyringError {
     /// A new ciphertext did not decrypt to the original plaintext, or Vault rejected the request to
     /// decrypt it, for example because of a policy.
     #[error("KEK `{kek}`: the new ciphertext could not be verified and was discarded: {reason}")]
-    VerificationFailed { kek: KekName, reason: String, refusal: Option<Refusal> },
+    VerificationFailed { kek: KekName, reason: String, refusal: Option<VaultRefusal> },
     /// Vault has none of the key versions that this control plane node has used. `key` is
     /// `<mount>/<name>`.
     #[error("KEK `{kek}`: {}", loss.describe(key))]
@@ -95,7 +95,7 @@ impl KeyringError {
     }
 
     /// Returns Vault's reason for rejecting the request, if a rejection caused this error.
-    pub(super) fn refusal(&self) -> Option<&Refusal> {
+    pub(super) fn refusal(&self) -> Option<&VaultRefusal> {
         match self {
             Self::Transit { source, .. } => source.refusal(),
             Self::VerificationFailed { refusal, .. } => refusal.as_ref(),
@@ -116,7 +116,7 @@ impl KeyringError {
 
     /// Whether Vault responded that the key cannot decrypt the ciphertext.
     pub(super) fn is_wrong_key(&self) -> bool {
-        use Refusal::{BadRequest, KeyNotFound, TooNew, TooOld, Trimmed, WrongKey};
+        use VaultRefusal::{BadRequest, KeyNotFound, TooNew, TooOld, Trimmed, WrongKey};
         match self {
             Self::NoMatchingKek(_) => true,
             Self::Transit { source, .. } => matches!(
@@ -130,7 +130,7 @@ impl KeyringError {
     /// Whether Vault probably rejected the request because the key's versions have changed since
     /// the metadata was last fetched.
     pub(super) fn is_stale_metadata(&self) -> bool {
-        use Refusal::{
+        use VaultRefusal::{
             BelowMinimumEncryption, KeyNotFound, NoSuchVersion, TooNew, TooOld, WrongKey,
         };
         matches!(

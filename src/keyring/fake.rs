@@ -54,10 +54,10 @@ pub(super) struct FakeVault {
     /// Makes every Vault node unavailable.
     pub(super) is_down: bool,
     pub(super) latency: Duration,
-    pub(super) metadata_error: Option<Refusal>,
-    pub(super) encrypt_error: Option<Refusal>,
-    pub(super) decrypt_error: Option<Refusal>,
-    pub(super) hmac_error: Option<Refusal>,
+    pub(super) metadata_error: Option<VaultRefusal>,
+    pub(super) encrypt_error: Option<VaultRefusal>,
+    pub(super) decrypt_error: Option<VaultRefusal>,
+    pub(super) hmac_error: Option<VaultRefusal>,
     /// Makes only `transit/hmac` unavailable.
     pub(super) is_hmac_down: bool,
     /// The token's policy capabilities on the key's encrypt path.
@@ -292,9 +292,9 @@ impl FakeTransit {
     async fn respond<R>(
         &self,
         operation: &'static str,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
-        handler: impl FnOnce(&mut FakeVault) -> Result<R, Refusal> + Send,
+        handler: impl FnOnce(&mut FakeVault) -> Result<R, VaultRefusal> + Send,
     ) -> Result<R, TransitError> {
         let latency = self.vault.lock().unwrap().latency;
         let latency_result =
@@ -308,7 +308,7 @@ impl FakeTransit {
         };
         let cause = if latency_result.is_err() {
             unavailable(CallErrorKind::Deadline)
-        } else if vault.is_down || vault.is_leaderless && node == Node::Active {
+        } else if vault.is_down || vault.is_leaderless && node == RequiredNode::Active {
             unavailable(CallErrorKind::Unavailable)
         } else {
             match handler(&mut vault) {
@@ -321,9 +321,9 @@ impl FakeTransit {
 }
 
 impl FakeVault {
-    fn key_at(&self, node: Node) -> Result<&KeyMetadata, Refusal> {
-        let standby = self.standby.as_ref().filter(|_| node == Node::Any);
-        standby.or(self.key.as_ref()).ok_or(Refusal::KeyNotFound)
+    fn key_at(&self, node: RequiredNode) -> Result<&KeyMetadata, VaultRefusal> {
+        let standby = self.standby.as_ref().filter(|_| node == RequiredNode::Any);
+        standby.or(self.key.as_ref()).ok_or(VaultRefusal::KeyNotFound)
     }
 }
 
@@ -334,18 +334,18 @@ impl TransitKey for FakeTransit {
         version: Option<u32>,
         deadline: Deadline,
     ) -> TransitFuture<'a, VaultCiphertext> {
-        Box::pin(self.respond("encrypt", Node::Any, deadline, move |vault| {
+        Box::pin(self.respond("encrypt", RequiredNode::Any, deadline, move |vault| {
             vault.encrypt_versions.push(version);
             if let Some(refusal) = vault.encrypt_error.clone() {
                 return Err(refusal);
             }
-            let key = vault.key_at(Node::Any)?;
+            let key = vault.key_at(RequiredNode::Any)?;
             let version = version.unwrap_or(key.latest_version);
             if version > key.latest_version {
-                return Err(Refusal::NoSuchVersion);
+                return Err(VaultRefusal::NoSuchVersion);
             }
             if version < key.min_encryption_version {
-                return Err(Refusal::BelowMinimumEncryption);
+                return Err(VaultRefusal::BelowMinimumEncryption);
             }
             let mut payload = vec![vault.key_material; NONCE_LEN];
             payload.extend_from_slice(plaintext.expose());
@@ -357,7 +357,7 @@ impl TransitKey for FakeTransit {
     fn decrypt<'a>(
         &'a self,
         ciphertext: &'a VaultCiphertext,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> TransitFuture<'a, Plaintext> {
         Box::pin(self.respond("decrypt", node, deadline, move |vault| {
@@ -367,14 +367,14 @@ impl TransitKey for FakeTransit {
             }
             let key = vault.key_at(node)?;
             if ciphertext.version() > key.latest_version {
-                return Err(Refusal::TooNew);
+                return Err(VaultRefusal::TooNew);
             }
             if ciphertext.version() < key.min_decryption_version {
-                return Err(Refusal::TooOld);
+                return Err(VaultRefusal::TooOld);
             }
             let payload = STANDARD.decode(ciphertext.payload()).unwrap();
             if payload[0] != vault.key_material {
-                return Err(Refusal::WrongKey);
+                return Err(VaultRefusal::WrongKey);
             }
             let mut plaintext = payload[NONCE_LEN..payload.len() - TAG_LEN].to_vec();
             plaintext[0] ^= u8::from(vault.corrupts_plaintext);
@@ -392,7 +392,7 @@ impl TransitKey for FakeTransit {
             return Box::pin(async { Err(error) });
         }
         let input = input.to_vec();
-        Box::pin(self.respond("hmac", Node::Any, deadline, move |vault| {
+        Box::pin(self.respond("hmac", RequiredNode::Any, deadline, move |vault| {
             if let Some(refusal) = vault.hmac_error.clone() {
                 return Err(refusal);
             }
@@ -401,7 +401,7 @@ impl TransitKey for FakeTransit {
         }))
     }
 
-    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
+    fn read(&self, node: RequiredNode, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
         Box::pin(self.respond("read", node, deadline, move |vault| {
             match vault.metadata_error.clone() {
                 Some(refusal) => Err(refusal),
@@ -411,7 +411,7 @@ impl TransitKey for FakeTransit {
     }
 
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {
-        Box::pin(self.respond("capabilities", Node::Any, deadline, |vault| {
+        Box::pin(self.respond("capabilities", RequiredNode::Any, deadline, |vault| {
             Ok(vault.capabilities.iter().map(|capability| (*capability).to_owned()).collect())
         }))
     }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::rotation::{self, KeyVersion};
 use crate::clock::{UnixSeconds, node_time};
-use crate::transit::{KeyMetadata, Node, VaultCiphertext};
+use crate::transit::{KeyMetadata, RequiredNode, VaultCiphertext};
 
 /// The minimum time between the metadata fetch that suggests a loss and the one that confirms it.
 pub(super) const CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
@@ -212,10 +212,10 @@ impl History {
     pub(super) fn observe(
         &mut self,
         mut listed: Option<KeyMetadata>,
-        node: Node,
+        node: RequiredNode,
         requested_at: Instant,
     ) {
-        if node == Node::Active {
+        if node == RequiredNode::Active {
             self.active_node_missing_since = None;
         } else {
             let missing_since = self.active_node_missing_since.get_or_insert_with(Instant::now);
@@ -406,7 +406,7 @@ impl History {
     /// Returns the reason that no version can encrypt, or `None` if the metadata has not been
     /// fetched yet.
     pub(super) fn select_active(
-        &mut self,
+        &self,
         pinned: Option<u32>,
         activation_delay: Duration,
         now: UnixSeconds,
@@ -417,11 +417,13 @@ impl History {
         let required = pinned.or(previous.filter(|_| is_metadata_stale));
         let is_due = |version: KeyVersion| version.created.plus(activation_delay) <= now;
 
-        let active = rotation::select_version(key, previous, required, is_due)?;
-        if pinned.is_none() {
-            self.record.active = Some(active.number);
-        }
-        Ok(active)
+        Ok(rotation::select_version(key, previous, required, is_due)?)
+    }
+
+    /// Records `version` as active. [`Self::select_active`] does not go back to an older version
+    /// for as long as this one can encrypt.
+    pub(super) fn activate(&mut self, version: KeyVersion) {
+        self.record.active = Some(version.number);
     }
 
     /// Returns the version to use with local keys (see [`super::outage`]) until the metadata has

@@ -10,13 +10,13 @@
 //! - `refresh` fetches the key's metadata in the background.
 //! - `self_test` periodically encrypts and decrypts a test value.
 //! - `status` reports the KMS v2 Status and the findings (health reports) for operators.
+//! - `snapshot` collects the values that `/statusz` and `/metrics` report.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future;
-use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -31,15 +31,18 @@ use crate::clock::{Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
-use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{Node, Refusal, TransitCause, TransitError, TransitKey, VaultCiphertext};
+use crate::transit::{
+    RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
+};
 
 pub use last_copy::LastCopyError;
+pub use snapshot::KekSnapshot;
 
 mod last_copy;
 mod local;
 mod refresh;
 mod self_test;
+mod snapshot;
 mod status;
 mod versions;
 
@@ -113,15 +116,15 @@ struct State {
     /// The error from the last self-test or verification of a new ciphertext, or `None` if it
     /// succeeded.
     round_trip_error: Option<KeyringError>,
-    /// When a Decrypt call (other than a test request from an operator command) last needed this
+    /// When a Decrypt call (other than a verification by an operator command) last needed this
     /// KEK for decryption. After a restart, the initial value is the startup time, because the
     /// previous process may have just used the KEK.
     last_decrypt: Option<Instant>,
     /// The key_ids that the operator has listed in the `retired` setting as no longer needed. The
     /// loss of these versions is not reported.
     retired: Vec<String>,
-    /// The version that was most recently logged as active.
-    logged_version: Option<KeyVersion>,
+    /// The version that was most recently activated.
+    last_activated: Option<KeyVersion>,
     /// See [`Kek::refresh_task`].
     refresh_task: Weak<OwnedTask>,
 }
@@ -187,6 +190,7 @@ impl Kek {
         let state = &mut *self.state.lock();
         let previous_state = previous.state.lock();
         state.last_decrypt = previous_state.last_decrypt;
+        state.last_activated = previous_state.last_activated;
         state.local_keys.inherit_from(&previous_state.local_keys);
     }
 
@@ -194,10 +198,6 @@ impl Kek {
     pub fn set_outage_protection(&self, protection: Option<&OutageProtection>) {
         let state = &mut *self.state.lock();
         state.local_keys.set_outage_protection(protection, &mut state.history.record.active);
-        if protection.is_none() {
-            metrics::set(Metric::ProtectedUntil, f64::NAN, &self.metric_labels());
-            metrics::set(Metric::StateKeyLost, f64::NAN, &self.metric_labels());
-        }
     }
 
     /// Returns the configured name, which appears in ciphertexts and key_ids.
@@ -279,7 +279,7 @@ impl Kek {
             Ciphertext::Local(local) => (local.wrapped.version(), false),
         };
         let refusal = error.and_then(KeyringError::refusal);
-        let is_archived = matches!(refusal, Some(Refusal::TooOld | Refusal::Trimmed));
+        let is_archived = matches!(refusal, Some(VaultRefusal::TooOld | VaultRefusal::Trimmed));
 
         let state = &mut *self.state.lock();
         state.last_decrypt = Some(Instant::now());
@@ -308,16 +308,6 @@ impl Kek {
     pub fn time_since_last_success(&self) -> Option<Duration> {
         self.state.lock().last_success.map(|time| time.elapsed())
     }
-
-    fn metric_labels(&self) -> [KeyValue; 1] {
-        [KeyValue::new("kek", self.name().as_str().to_owned())]
-    }
-}
-
-impl Drop for Kek {
-    fn drop(&mut self) {
-        self.set_outage_protection(None);
-    }
 }
 
 // === impl Kek: Encrypt and Decrypt ===
@@ -341,7 +331,7 @@ impl Kek {
 
         let mut delay = Duration::ZERO;
         loop {
-            let result = match self.version_for(caller) {
+            let result = match self.activate_version_for(caller) {
                 Ok(version) => self.encrypt_and_verify(version, plaintext, deadline).await,
                 Err(error) => Err(error),
             };
@@ -398,7 +388,7 @@ impl Kek {
     pub(super) async fn decrypt(
         &self,
         ciphertext: &VaultCiphertext,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let result = self.transit.decrypt(ciphertext, node, deadline).await;
@@ -407,11 +397,11 @@ impl Kek {
             // distinguishes them.
             let min_available =
                 self.state.lock().history.metadata.as_ref().map(|key| key.min_available_version);
-            if let TransitCause::Refused { refusal: refusal @ Refusal::TooOld, .. } =
+            if let TransitCause::Refused { refusal: refusal @ VaultRefusal::TooOld, .. } =
                 &mut error.cause
                 && min_available.is_some_and(|minimum| ciphertext.version() < minimum)
             {
-                *refusal = Refusal::Trimmed;
+                *refusal = VaultRefusal::Trimmed;
             }
             self.transit_error(error)
         })
@@ -430,7 +420,7 @@ impl Kek {
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let mut active_request =
-            pin!(self.decrypt_unless_replaced(ciphertext, version, Node::Active, deadline));
+            pin!(self.decrypt_unless_replaced(ciphertext, version, RequiredNode::Active, deadline));
         let wait = MIN_HEDGE_DELAY.max(hedge_delay).min(deadline.remaining() / 2);
         let first_response = timeout(wait, &mut active_request).await;
         let is_still_pending = first_response.is_err();
@@ -443,7 +433,7 @@ impl Kek {
         // The active node may just be slow. Keep its request running, because starting over could
         // double the latency of the call.
         let mut hedged_request =
-            pin!(self.decrypt_unless_replaced(ciphertext, version, Node::Any, deadline));
+            pin!(self.decrypt_unless_replaced(ciphertext, version, RequiredNode::Any, deadline));
         tokio::select! {
             result = &mut active_request, if is_still_pending => match result {
                 Err(error) if error.is_outage() => hedged_request.await,
@@ -463,7 +453,7 @@ impl Kek {
         &self,
         ciphertext: &VaultCiphertext,
         version: Option<KeyVersion>,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         self.check_same_cluster()?;
@@ -485,11 +475,11 @@ impl Kek {
                 Some(created) => *created != version.created,
                 // A new version may not have reached the standbys yet, so a missing version counts
                 // as replaced only on the active node.
-                None => node == Node::Active,
+                None => node == RequiredNode::Active,
             };
             if is_replaced {
                 let reason = format!("Vault has replaced version v{} of the key", version.number);
-                return Err(self.verification_error(reason, Some(Refusal::WrongKey)));
+                return Err(self.verification_error(reason, Some(VaultRefusal::WrongKey)));
             }
         }
         decrypt_result
@@ -558,7 +548,7 @@ impl Kek {
         KeyringError::NotReady { kek: self.name().clone(), reason }
     }
 
-    fn verification_error(&self, reason: String, refusal: Option<Refusal>) -> KeyringError {
+    fn verification_error(&self, reason: String, refusal: Option<VaultRefusal>) -> KeyringError {
         KeyringError::VerificationFailed { kek: self.name().clone(), reason, refusal }
     }
 
@@ -632,12 +622,23 @@ impl State {
 /// Returns a string that identifies the Transit key. The string is used as associated data when
 /// local keys are encrypted for `state.json`.
 ///
-/// Rust does not guarantee that `Debug` output is stable. If it changed, existing records could no
-/// longer be decrypted, so the test `the_associated_data_of_sealed_records_is_frozen` pins these
-/// bytes.
+/// An example is `("prod-1", Some("team-a"), "kms", "prod-1", None)`. This format must never change,
+/// because existing records could no longer be decrypted.
 pub(super) fn record_associated_data(settings: &KekSettings) -> String {
     let KekSettings { name, namespace, mount, transit_key, epoch, .. } = settings;
-    format!("{:?}", (name.as_str(), namespace, mount, transit_key, epoch))
+    let quote = |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', r#"\""#));
+    let optional = |text: &Option<String>| match text {
+        Some(text) => format!("Some({})", quote(text)),
+        None => "None".to_owned(),
+    };
+    let fields = [
+        quote(name.as_str()),
+        optional(namespace),
+        quote(mount),
+        quote(transit_key),
+        optional(epoch),
+    ];
+    format!("({})", fields.join(", "))
 }
 
 /// Whether there is enough time before `deadline` to wait for [`RETRY_DELAY`] and try again.

@@ -38,7 +38,7 @@ use super::rotation::KeyVersion;
 use super::state_key::StateKey;
 use crate::config::settings::OutageSettings;
 use crate::secret::Plaintext;
-use crate::transit::{Refusal, VaultCiphertext};
+use crate::transit::{VaultCiphertext, VaultRefusal};
 
 /// The maximum number of local keys in memory. A Kubernetes cluster has one for each key version in
 /// use.
@@ -632,9 +632,11 @@ impl LocalKeyEntry {
                 Some(Verdict::Lost)
             }
             Err(error) => match error.refusal() {
-                Some(Refusal::PolicyDenied) => Some(Verdict::Denied),
-                Some(Refusal::TooOld | Refusal::Trimmed) => Some(Verdict::Archived),
-                Some(Refusal::BadRequest(_) | Refusal::BelowMinimumEncryption) | None => None,
+                Some(VaultRefusal::PolicyDenied) => Some(Verdict::Denied),
+                Some(VaultRefusal::TooOld | VaultRefusal::Trimmed) => Some(Verdict::Archived),
+                Some(VaultRefusal::BadRequest(_) | VaultRefusal::BelowMinimumEncryption) | None => {
+                    None
+                }
                 Some(_) => Some(Verdict::Lost),
             },
         }

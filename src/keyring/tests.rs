@@ -31,7 +31,8 @@ const HOUR: u64 = 3_600;
 
 /// Returns the text of the finding for `subject`, unless its level is `Ok`.
 fn problem_text(harness: &Harness, subject: &str) -> Option<String> {
-    let findings = harness.keyring.findings();
+    let mut findings = harness.keyring.findings();
+    findings.push(harness.keyring.status_finding());
     let is_problem = |finding: &&Finding| finding.subject == subject && finding.level != Level::Ok;
     findings.iter().find(is_problem).map(|finding| finding.text.clone())
 }

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use super::NotServing;
 use crate::keyring::KeyringError;
 use crate::text::shorten;
-use crate::transit::{Refusal, TransitCause, TransitError};
+use crate::transit::{TransitCause, TransitError, VaultRefusal};
 use crate::vault::CallErrorKind;
 
 /// The maximum length of an error message, in characters. gRPC sends the message in a trailer, and
@@ -46,16 +46,16 @@ fn keyring_code(error: &KeyringError) -> Code {
 fn transit_code(error: &TransitError) -> Code {
     match &error.cause {
         TransitCause::Refused { refusal, .. } => match refusal {
-            Refusal::WrongKey | Refusal::BadRequest(_) => Code::InvalidArgument,
-            Refusal::PolicyDenied => Code::PermissionDenied,
-            Refusal::KeyNotFound => Code::NotFound,
-            Refusal::TooOld
-            | Refusal::Trimmed
-            | Refusal::TooNew
-            | Refusal::KeyDeleted
-            | Refusal::BelowMinimumEncryption
-            | Refusal::NoSuchVersion
-            | Refusal::Misconfigured(_) => Code::FailedPrecondition,
+            VaultRefusal::WrongKey | VaultRefusal::BadRequest(_) => Code::InvalidArgument,
+            VaultRefusal::PolicyDenied => Code::PermissionDenied,
+            VaultRefusal::KeyNotFound => Code::NotFound,
+            VaultRefusal::TooOld
+            | VaultRefusal::Trimmed
+            | VaultRefusal::TooNew
+            | VaultRefusal::KeyDeleted
+            | VaultRefusal::BelowMinimumEncryption
+            | VaultRefusal::NoSuchVersion
+            | VaultRefusal::Misconfigured(_) => Code::FailedPrecondition,
         },
         TransitCause::Unavailable(error) if matches!(error.kind, CallErrorKind::Deadline) => {
             Code::DeadlineExceeded
@@ -77,8 +77,8 @@ mod tests {
         };
         let refused =
             |refusal| Status::from(transit(TransitCause::Refused { refusal, address: "a".into() }));
-        assert_eq!(refused(Refusal::WrongKey).code(), Code::InvalidArgument);
-        assert_eq!(refused(Refusal::PolicyDenied).code(), Code::PermissionDenied);
+        assert_eq!(refused(VaultRefusal::WrongKey).code(), Code::InvalidArgument);
+        assert_eq!(refused(VaultRefusal::PolicyDenied).code(), Code::PermissionDenied);
         let unavailable = |kind| {
             let cluster = crate::config::settings::ClusterName::try_new("default").unwrap();
             let attempts = Vec::new();

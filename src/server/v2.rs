@@ -14,7 +14,9 @@ use super::CurrentKeyring;
 use super::connection::ReportedKeyId;
 use super::middleware::deadline::request_deadline;
 use crate::clock::Deadline;
-use crate::keyring::{DecryptHints, EncryptCaller, Encrypted, SELF_TEST_UID, TEST_UID};
+use crate::keyring::{
+    DecryptHints, DecryptPurpose, EncryptCaller, Encrypted, SELF_TEST_UID, VERIFY_UID,
+};
 use crate::proto::v2::key_management_service_server::KeyManagementService;
 use crate::proto::v2::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
@@ -67,7 +69,9 @@ impl KeyManagementService for Service {
         let deadline = request_deadline(request.extensions());
         let DecryptRequest { ciphertext, key_id, annotations, uid } = request.into_inner();
         traces::record_uid(&uid);
-        let hints = DecryptHints { key_id, annotations, is_test: uid == TEST_UID };
+        let purpose =
+            if uid == VERIFY_UID { DecryptPurpose::Verify } else { DecryptPurpose::Serve };
+        let hints = DecryptHints { key_id, annotations, purpose };
         let plaintext = self.keyring.current()?.decrypt(&ciphertext, &hints, deadline).await?;
         Ok(Response::new(DecryptResponse { plaintext: plaintext.expose().to_vec() }))
     }

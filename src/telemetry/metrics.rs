@@ -1,4 +1,7 @@
-//! The table of all metrics, and the functions that update them: [`add`], [`record`] and [`set`].
+//! The table of all metrics, and their rendering for `/metrics`.
+//!
+//! Counters and histograms accumulate events, which [`add`] and [`record`] report. Gauges are not
+//! stored: `daemon/gauges.rs` computes a new set of [`Gauges`] for each scrape.
 //!
 //! Metric names follow the OpenTelemetry conventions. `/metrics` translates them to Prometheus
 //! names: `a.b.c` with unit `s` becomes `a_b_c_seconds`, and counters end in `_total`.
@@ -9,11 +12,14 @@
 //! The doc comments in the table become the help texts and the rows of `docs/reference/metrics.md`.
 //! `metrics/introduction.md` defines the terms used in those comments.
 
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use opentelemetry::KeyValue;
-use opentelemetry::metrics::{Counter, Gauge, Histogram, Meter, MeterProvider, UpDownCounter};
+use opentelemetry::metrics::{Counter, Histogram, Meter, MeterProvider, UpDownCounter};
 use opentelemetry_sdk::metrics::SdkMeterProvider;
+use prometheus::proto::LabelPair;
+use prometheus::{GaugeVec, Opts};
 
 /// The name, type and other metadata of a metric.
 #[derive(Debug)]
@@ -39,7 +45,7 @@ pub enum Kind {
     UpDownCounter,
     /// A distribution with the given upper bucket bounds. Update it with [`record`].
     Histogram(&'static [f64]),
-    /// The most recent value. Update it with [`set`].
+    /// A value that is computed for each scrape. Report it with [`Gauges::set`].
     Gauge,
 }
 
@@ -50,11 +56,6 @@ const DURATION_BUCKETS: &[f64] = &[
 
 /// Buckets up to 190, which is `MAX_BATCH_SIZE` in `transit::batch`.
 const BATCH_SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 190.0];
-
-/// Labels whose values can go out of use while the daemon runs. Together they identify a series'
-/// *component*: a `/readyz` check, a Vault cluster, credential or endpoint, a key encryption key
-/// (KEK), or a key ID. [`render`] omits the series of components that no longer exist.
-const COMPONENT_LABELS: &[&str] = &["check", "cluster", "credential", "endpoint", "kek", "key_id"];
 
 /// Generates [`Metric`] and [`METRICS`] from one table.
 macro_rules! metrics {
@@ -178,9 +179,25 @@ metrics! {
         ["cluster", "verb"];
 }
 
-/// One instrument for each metric.
+/// The gauges of one scrape. A series that is not set is absent from that scrape.
+#[derive(Default)]
+pub struct Gauges {
+    by_metric: HashMap<Metric, GaugeVec>,
+    registry: prometheus::Registry,
+}
+
+/// What a series of a counter or a histogram describes, if a reload or DNS can remove it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Component<'a> {
+    Kek(&'a str),
+    Cluster(&'a str),
+    Endpoint { cluster: &'a str, endpoint: &'a str },
+}
+
+/// The counters and histograms.
 struct Instruments {
-    by_metric: Vec<Instrument>,
+    /// In the order of [`Metric`]. `None` for a gauge.
+    by_metric: Vec<Option<Instrument>>,
     registry: prometheus::Registry,
     _provider: SdkMeterProvider,
 }
@@ -189,7 +206,6 @@ enum Instrument {
     Counter(Counter<u64>),
     UpDownCounter(UpDownCounter<i64>),
     Histogram(Histogram<f64>),
-    Gauge(Gauge<f64>),
 }
 
 static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(|| {
@@ -203,10 +219,6 @@ static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(|| {
     instruments
 });
 
-/// Marks a gauge as having no value, so that [`render`] omits it. Callers pass NaN to [`set`], but
-/// it is stored as this value, because the SDK ignores NaN and keeps the previous value.
-const UNSET: f64 = f64::MIN;
-
 /// Adds `value` to a counter or an up-down counter. For a counter, `value` must not be negative.
 pub fn add(metric: Metric, value: i64, labels: &[KeyValue]) {
     INSTRUMENTS.add(metric, value, labels);
@@ -217,20 +229,64 @@ pub fn record(metric: Metric, value: f64, labels: &[KeyValue]) {
     INSTRUMENTS.record(metric, value, labels);
 }
 
-/// Sets a gauge. Setting it to NaN removes the series.
-pub fn set(metric: Metric, value: f64, labels: &[KeyValue]) {
-    INSTRUMENTS.record(metric, value, labels);
+/// Renders `gauges`, the counters and the histograms in the Prometheus text format.
+///
+/// The OpenTelemetry SDK cannot delete a series, so the counters and histograms of a removed
+/// component are omitted here. `exists` returns whether a component is still in use.
+pub fn render(gauges: &Gauges, exists: impl Fn(Component<'_>) -> bool) -> String {
+    INSTRUMENTS.render(gauges, exists)
 }
 
-/// Renders the current values in the Prometheus text format.
-///
-/// Omits gauges that were set to NaN. Also omits stale series: those whose Vault cluster, endpoint,
-/// KEK, key ID or `/readyz` check no longer exists.
-///
-/// `exists` receives those labels of a series, such as `kek=prod-1` or
-/// `cluster=default,endpoint=https://vault:8200`, and returns whether what they name still exists.
-pub fn render(exists: impl Fn(&str) -> bool) -> String {
-    INSTRUMENTS.render(exists)
+// === impl Definition ===
+
+impl Definition {
+    /// Returns the metric's name in the Prometheus text format.
+    fn prometheus_name(&self) -> String {
+        let unit = if self.unit == "s" { "_seconds" } else { "" };
+        let total = if self.kind == Kind::Counter { "_total" } else { "" };
+        format!("{}{unit}{total}", self.name.replace('.', "_"))
+    }
+}
+
+// === impl Gauges ===
+
+impl Gauges {
+    /// Sets one series of a gauge.
+    ///
+    /// # Panics
+    /// If `labels` does not have one value for each of [`Definition::labels`].
+    pub fn set(&mut self, metric: Metric, labels: &[&str], value: impl Into<f64>) {
+        let definition = &METRICS[metric as usize];
+        debug_assert_eq!(definition.kind, Kind::Gauge, "{metric:?}");
+        let gauge = self.by_metric.entry(metric).or_insert_with(|| {
+            let options = Opts::new(definition.prometheus_name(), definition.description);
+            let gauge = GaugeVec::new(options, definition.labels).expect("the names are valid");
+            self.registry.register(Box::new(gauge.clone())).expect("the name is unique");
+            gauge
+        });
+        gauge.with_label_values(labels).set(value.into());
+    }
+
+    /// Like [`Self::set`], but leaves the series absent if `value` is `None`.
+    pub fn set_if_some(&mut self, metric: Metric, labels: &[&str], value: Option<impl Into<f64>>) {
+        if let Some(value) = value {
+            self.set(metric, labels, value);
+        }
+    }
+}
+
+// === impl Component ===
+
+impl<'a> Component<'a> {
+    /// Returns `None` for a series that describes the daemon as a whole.
+    fn from_labels(labels: &'a [LabelPair]) -> Option<Self> {
+        let value = |name| labels.iter().find(|label| label.name() == name).map(LabelPair::value);
+        match (value("cluster"), value("endpoint")) {
+            (Some(cluster), Some(endpoint)) => Some(Self::Endpoint { cluster, endpoint }),
+            (Some(cluster), None) => Some(Self::Cluster(cluster)),
+            (None, _) => value("kek").map(Self::Kek),
+        }
+    }
 }
 
 // === impl Instruments ===
@@ -254,38 +310,30 @@ impl Instruments {
 
     fn add(&self, metric: Metric, value: i64, labels: &[KeyValue]) {
         match (&self.by_metric[metric as usize], u64::try_from(value)) {
-            (Instrument::Counter(counter), Ok(value)) => counter.add(value, labels),
-            (Instrument::UpDownCounter(counter), _) => counter.add(value, labels),
+            (Some(Instrument::Counter(counter)), Ok(value)) => counter.add(value, labels),
+            (Some(Instrument::UpDownCounter(counter)), _) => counter.add(value, labels),
             _ => debug_assert!(false, "{metric:?} does not take {value}"),
         }
     }
 
     fn record(&self, metric: Metric, value: f64, labels: &[KeyValue]) {
         match &self.by_metric[metric as usize] {
-            Instrument::Histogram(histogram) => histogram.record(value, labels),
-            Instrument::Gauge(gauge) if value.is_nan() => gauge.record(UNSET, labels),
-            Instrument::Gauge(gauge) => gauge.record(value, labels),
-            _ => debug_assert!(false, "{metric:?} is a counter"),
+            Some(Instrument::Histogram(histogram)) => histogram.record(value, labels),
+            _ => debug_assert!(false, "{metric:?} is not a histogram"),
         }
     }
 
     /// See [`render`].
-    fn render(&self, exists: impl Fn(&str) -> bool) -> String {
+    fn render(&self, gauges: &Gauges, exists: impl Fn(Component<'_>) -> bool) -> String {
         let mut families = self.registry.gather();
         for family in &mut families {
-            family.mut_metric().retain(|series| {
-                let component = series
-                    .get_label()
-                    .iter()
-                    .filter(|label| COMPONENT_LABELS.contains(&label.name()))
-                    .map(|label| format!("{}={}", label.name(), label.value()))
-                    .collect::<Vec<_>>()
-                    .join(",");
-                let is_set = series.get_gauge().get_value() != UNSET;
-                is_set && (component.is_empty() || exists(&component))
-            });
+            family
+                .mut_metric()
+                .retain(|series| Component::from_labels(series.get_label()).is_none_or(&exists));
         }
         families.retain(|family| !family.get_metric().is_empty());
+        families.extend(gauges.registry.gather());
+        families.sort_by(|left, right| left.name().cmp(right.name()));
         prometheus::TextEncoder::new()
             .encode_to_string(&families)
             .expect("each family has a name and a series")
@@ -295,7 +343,8 @@ impl Instruments {
 // === impl Instrument ===
 
 impl Instrument {
-    fn new(meter: &Meter, metric: &Definition) -> Self {
+    /// Returns `None` for a gauge.
+    fn new(meter: &Meter, metric: &Definition) -> Option<Self> {
         let Definition { name, unit, description, kind, .. } = *metric;
         // A macro rather than a function, because the builders have different types.
         macro_rules! build {
@@ -304,13 +353,15 @@ impl Instrument {
             };
         }
         match kind {
-            Kind::Counter => Self::Counter(build!(meter.u64_counter(name))),
-            Kind::UpDownCounter => Self::UpDownCounter(build!(meter.i64_up_down_counter(name))),
+            Kind::Counter => Some(Self::Counter(build!(meter.u64_counter(name)))),
+            Kind::UpDownCounter => {
+                Some(Self::UpDownCounter(build!(meter.i64_up_down_counter(name))))
+            }
             Kind::Histogram(bounds) => {
                 let builder = meter.f64_histogram(name).with_boundaries(bounds.to_vec());
-                Self::Histogram(build!(builder))
+                Some(Self::Histogram(build!(builder)))
             }
-            Kind::Gauge => Self::Gauge(build!(meter.f64_gauge(name))),
+            Kind::Gauge => None,
         }
     }
 }

@@ -16,13 +16,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use opentelemetry::KeyValue;
 use serde::{Deserialize, Serialize};
-use strum::IntoEnumIterator as _;
 
 use super::findings::{Finding, Level};
 use super::logs::human_duration;
-use super::metrics::{Metric, set};
 use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
 
@@ -186,7 +183,7 @@ impl ScanReport {
 
     /// Returns the recorded drift. If no drift was recorded, and the first scan has failed or is
     /// overdue, returns [`DriftKind::NeverScanned`].
-    fn current_drift(&self, now: UnixSeconds) -> Vec<ReportedDrift> {
+    pub(crate) fn current_drift(&self, now: UnixSeconds) -> Vec<ReportedDrift> {
         let Some(expected_since) = self.expected_since else { return Vec::new() };
         if !self.drift.is_empty() || self.last_scan.is_some() {
             return self.drift.clone();
@@ -245,33 +242,13 @@ impl ScanReport {
         }
         Some(Finding::new(SUBJECT, level, sentences.join(" ")))
     }
-
-    /// Publishes the report as metrics. The scan gauges are removed if no scan has completed.
-    pub(crate) fn update_metrics(&self, now: UnixSeconds) {
-        let scan = self.last_scan;
-        set(Metric::ScanTime, scan.map_or(f64::NAN, |scan| scan.time.0 as f64), &[]);
-        set(Metric::StaleObjects, scan.map_or(f64::NAN, |scan| scan.stale_objects as f64), &[]);
-        // A rescue can run out of room before any scan has completed.
-        let is_known = scan.is_some() || self.is_etcd_full;
-        set(Metric::EtcdFull, if is_known { f64::from(self.is_etcd_full) } else { f64::NAN }, &[]);
-
-        let current_drift = self.current_drift(now);
-        for kind in DriftKind::iter() {
-            let is_present = current_drift.iter().any(|drift| drift.kind == kind);
-            let labels = [
-                KeyValue::new("kind", <&str>::from(kind)),
-                KeyValue::new("command", kind.repair_command()),
-            ];
-            set(Metric::Drift, f64::from(is_present), &labels);
-        }
-    }
 }
 
 // === impl DriftKind ===
 
 impl DriftKind {
     /// The command that repairs this kind of drift, or explains what the operator must change.
-    fn repair_command(self) -> &'static str {
+    pub(crate) fn repair_command(self) -> &'static str {
         match self {
             Self::NeverScanned | Self::HalfDisabled | Self::UnknownResource => {
                 "vault-kms-proxy reencrypt"

@@ -53,27 +53,14 @@ pub(crate) fn chain_expires_within(
 // === impl Validity ===
 
 impl Validity {
-    /// Reads the validity period of a certificate. webpki exposes the dates only in its errors, so
-    /// this verifies the certificate at the earliest and at the latest possible time, and takes the
-    /// dates from the resulting "not valid yet" and "expired" errors.
+    /// Reads the validity period of a certificate, or returns `None` if it cannot be parsed.
     pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-        let error_at = |seconds| {
-            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let usage = webpki::KeyUsage::server_auth();
-            certificate.verify_for_usage(&[], &[], &[], time, usage, None, None).err()
-        };
-        let seconds = |time: UnixTime| i64::try_from(time.as_secs()).ok().map(UnixSeconds);
-        let not_before = match error_at(0) {
-            Some(webpki::Error::CertNotValidYet { not_before, .. }) => seconds(not_before)?,
-            _ => UnixSeconds(0),
-        };
-        match error_at(u64::MAX) {
-            Some(webpki::Error::CertExpired { not_after, .. }) => {
-                Some(Self { not_before, not_after: seconds(not_after)? })
-            }
-            _ => None,
-        }
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+        let validity = parsed.validity();
+        Some(Self {
+            not_before: UnixSeconds(validity.not_before.timestamp()),
+            not_after: UnixSeconds(validity.not_after.timestamp()),
+        })
     }
 
     /// Returns how many seconds before expiry the warning starts: a tenth of the certificate's
@@ -117,6 +104,24 @@ mod tests {
         let in_2001 = UnixSeconds(978_307_200);
         assert_eq!(validity, Validity { not_before: in_1975, not_after: in_2001 });
         assert_eq!(Validity::from_certificate(&CertificateDer::from(vec![0_u8])), None);
+    }
+
+    /// rustls accepts both, so such a certificate must not expire without a warning.
+    #[test]
+    fn reads_a_certificate_with_a_long_serial_number_and_a_large_oid() {
+        let mut params = rcgen::CertificateParams::default();
+        params.serial_number = Some(vec![1; 32].into());
+        let extension = rcgen::CustomExtension::from_oid_content(&[2, 25, u64::MAX], vec![5, 0]);
+        params.custom_extensions.push(extension);
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        assert!(Validity::from_certificate(certificate.der()).is_some());
+    }
+
+    /// Vault accepts these as client certificates.
+    #[test]
+    fn reads_a_version_1_certificate() {
+        let certificates = crate::tls::pem::parse(include_bytes!("testdata/old-certificates.pem"));
+        assert!(Validity::from_certificate(&certificates[1]).is_some());
     }
 
     /// For example, the server certificate is valid for another 300 days, but its CA for only two.

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{Instrument as _, Span, info_span};
 
 use super::wire::{self, Item};
-use super::{Node, Refusal, TransitCause, TransitError};
+use super::{RequiredNode, TransitCause, TransitError, VaultRefusal};
 use crate::clock::{Deadline, VaultClock, parse_http_date};
 use crate::config::settings::KekSettings;
 use crate::task::{catch_panic, report_panic};
@@ -75,7 +75,7 @@ pub(super) struct Batcher<I: Item> {
 struct Sender {
     key: Arc<Key>,
     /// Which Vault node must serve the requests.
-    node: Node,
+    node: RequiredNode,
     /// The labels of the batch metrics.
     labels: [KeyValue; 2],
     /// One permit for each request in flight.
@@ -107,7 +107,7 @@ impl Key {
         verb: Verb,
         path: String,
         body: Value,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Response, TransitError> {
         let namespace = self.settings.namespace.clone();
@@ -130,7 +130,7 @@ impl Key {
     pub(super) async fn send_one<I: Item>(
         &self,
         item: &I,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> Result<I::Output, TransitError> {
         let path = self.path(I::OPERATION);
@@ -155,7 +155,7 @@ impl Key {
 
 impl<I: Item> Batcher<I> {
     /// Spawns the task that sends the requests. The task ends when the batcher is dropped.
-    pub(super) fn new(key: &Arc<Key>, node: Node) -> Self {
+    pub(super) fn new(key: &Arc<Key>, node: RequiredNode) -> Self {
         let labels = [
             KeyValue::new("cluster", key.cluster.name().as_str().to_owned()),
             KeyValue::new("verb", I::VERB.as_str()),
@@ -282,7 +282,7 @@ impl Sender {
                 Ok(response) => response,
                 // Vault before 1.10 rejects the whole batch if one item was encrypted with another
                 // Transit key, so retry each item individually.
-                Err(error) if error.refusal() == Some(&Refusal::WrongKey) => {
+                Err(error) if error.refusal() == Some(&VaultRefusal::WrongKey) => {
                     return Ok(vec![None; count]);
                 }
                 Err(error) if may_be_caused_by_batching(&error.cause) => {
@@ -345,7 +345,7 @@ fn deliver_results<I: Item>(
 
 /// Whether a batch that failed with this `cause` might succeed if its items were sent individually.
 fn may_be_caused_by_batching(cause: &TransitCause) -> bool {
-    use Refusal::{KeyDeleted, KeyNotFound, Misconfigured};
+    use VaultRefusal::{KeyDeleted, KeyNotFound, Misconfigured};
     match cause {
         TransitCause::Refused { refusal, .. } => {
             !matches!(refusal, KeyNotFound | KeyDeleted | Misconfigured(_))

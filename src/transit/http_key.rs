@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::batch::{Batcher, Key};
 use super::wire::{self, Encrypt, ReadKey};
-use super::{KeyMetadata, Node, TransitFuture, TransitKey, VaultCiphertext};
+use super::{KeyMetadata, RequiredNode, TransitFuture, TransitKey, VaultCiphertext};
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::KekSettings;
 use crate::secret::Plaintext;
@@ -33,10 +33,10 @@ impl HttpTransitKey {
     pub fn new(cluster: Arc<Cluster>, kek: &KekSettings) -> Self {
         let key = Arc::new(Key { cluster, settings: kek.clone(), clock: VaultClock::default() });
         Self {
-            encrypts: Batcher::new(&key, Node::Any),
-            decrypts: Batcher::new(&key, Node::Any),
-            decrypts_on_active: Batcher::new(&key, Node::Active),
-            metadata_on_active: Batcher::new(&key, Node::Active),
+            encrypts: Batcher::new(&key, RequiredNode::Any),
+            decrypts: Batcher::new(&key, RequiredNode::Any),
+            decrypts_on_active: Batcher::new(&key, RequiredNode::Active),
+            metadata_on_active: Batcher::new(&key, RequiredNode::Active),
             key,
         }
     }
@@ -56,12 +56,12 @@ impl TransitKey for HttpTransitKey {
     fn decrypt<'a>(
         &'a self,
         ciphertext: &'a VaultCiphertext,
-        node: Node,
+        node: RequiredNode,
         deadline: Deadline,
     ) -> TransitFuture<'a, Plaintext> {
         let batcher = match node {
-            Node::Any => &self.decrypts,
-            Node::Active => &self.decrypts_on_active,
+            RequiredNode::Any => &self.decrypts,
+            RequiredNode::Active => &self.decrypts_on_active,
         };
         Box::pin(batcher.send(ciphertext.clone(), deadline))
     }
@@ -72,16 +72,16 @@ impl TransitKey for HttpTransitKey {
         Box::pin(async move {
             let body = json!({ "input": input, "key_version": version });
             let response =
-                key.send(Verb::Hmac, key.path("hmac"), body, Node::Any, deadline).await?;
+                key.send(Verb::Hmac, key.path("hmac"), body, RequiredNode::Any, deadline).await?;
             wire::hmac(&response.body["data"], version)
                 .map_err(|defect| key.invalid_response(&response, defect))
         })
     }
 
-    fn read(&self, node: Node, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
+    fn read(&self, node: RequiredNode, deadline: Deadline) -> TransitFuture<'_, KeyMetadata> {
         match node {
-            Node::Active => Box::pin(self.metadata_on_active.send(ReadKey, deadline)),
-            Node::Any => Box::pin(self.key.send_one(&ReadKey, node, deadline)),
+            RequiredNode::Active => Box::pin(self.metadata_on_active.send(ReadKey, deadline)),
+            RequiredNode::Any => Box::pin(self.key.send_one(&ReadKey, node, deadline)),
         }
     }
 
@@ -92,7 +92,8 @@ impl TransitKey for HttpTransitKey {
             let path = format!("{mount}/encrypt/{transit_key}"); // a policy path, so not URL-encoded
             let url = "/v1/sys/capabilities-self".to_owned();
             let body = json!({ "paths": [&path] });
-            let response = key.send(Verb::Read, url, body, Node::Any, deadline).await?;
+            let response =
+                key.send(Verb::CapabilitiesSelf, url, body, RequiredNode::Any, deadline).await?;
             wire::capabilities(&response.body["data"], &path)
                 .map_err(|defect| key.invalid_response(&response, defect))
         })

@@ -1,10 +1,17 @@
-//! Defines [`Attempt`], the request type that the per-endpoint middleware handles.
+//! Defines [`Attempt`], the request type that the middleware below failover handles.
 
 use std::sync::Arc;
 
+use tower::util::BoxCloneSyncService;
+
 use super::endpoints::{Endpoint, Endpoints};
+use super::error::Fault;
 use super::health::Permit;
 use super::request::Call;
+use super::response::Response;
+
+/// Performs one attempt at one endpoint.
+pub(super) type AttemptService = BoxCloneSyncService<Arc<Attempt>, Response, Fault>;
 
 /// One attempt to send a [`Call`] to one endpoint. Retries and hedged requests are further attempts
 /// of the same call.

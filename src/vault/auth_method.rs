@@ -11,7 +11,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::error::{CallError, CallErrorKind, Fault, Refusal};
+use super::error::{CallError, CallErrorKind, Fault, VaultRefusal};
 use super::request::{encode_path, encode_segment};
 use crate::clock::node_time;
 use crate::config::settings::{AuthSettings, Login, SecretSource};
@@ -341,7 +341,7 @@ impl AuthError {
         };
 
         let reason = match refusal {
-            Refusal::BadRequest(reason) | Refusal::Misconfigured(reason) => reason,
+            VaultRefusal::BadRequest(reason) | VaultRefusal::Misconfigured(reason) => reason,
             _ => "permission denied (HTTP 403)",
         };
         let wrong_secret_hint = Hint::find(&WRONG_SECRET_HINTS, reason);
@@ -358,7 +358,7 @@ impl AuthError {
             let message = format!("{message}. {LOCKOUT_NOTE}");
             return Self::WrongSecret { message, is_confirmed };
         }
-        if *refusal == Refusal::PolicyDenied
+        if *refusal == VaultRefusal::PolicyDenied
             && let Some(cause) = other_cause_of_denial(auth)
         {
             message = format!("{message}. {cause}");

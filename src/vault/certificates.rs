@@ -8,7 +8,6 @@
 //! TLS problems that affect only new connections, this module periodically opens a new connection
 //! to every endpoint.
 
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use opentelemetry::KeyValue;
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, sleep};
 
+use super::certificate_report::{CertificateReport, Inspection};
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::Fault;
 use super::health_check;
@@ -45,7 +45,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// is normal.
 const FAILURE_THRESHOLD: u32 = 2;
 
-/// Keeps `tls` and [`Endpoints::certificate_findings`] up to date. Runs until the task is dropped.
+/// Keeps `tls` and [`Endpoints::certificates`] up to date. Runs until the task is dropped.
 pub(super) async fn watch(
     tls: LoadedTls,
     settings: Arc<ClusterSettings>,
@@ -57,12 +57,12 @@ pub(super) async fn watch(
         metrics::add(Metric::TlsReloads, 1, &[label.clone(), KeyValue::new("result", result)]);
     };
 
-    let mut warnings = Vec::new();
+    let mut report = CertificateReport::default();
     let mut next_inspection = Instant::now();
     let mut failures = 0;
     loop {
         if next_inspection <= Instant::now() {
-            warnings = inspect_certificates(&tls, &endpoints, &warnings).await;
+            inspect_certificates(&tls, &endpoints, &mut report).await;
             next_inspection = Instant::now() + jitter::around(INSPECTION_INTERVAL);
         }
 
@@ -74,17 +74,15 @@ pub(super) async fn watch(
         } else if failures == FAILURE_THRESHOLD {
             count_reload("failed");
         }
-        let is_failing = failures >= FAILURE_THRESHOLD;
-        metrics::set(Metric::TlsFilesOk, f64::from(u8::from(!is_failing)), slice::from_ref(&label));
 
-        let reload_failure = result.err().filter(|_| is_failing).map(|error| {
+        let is_failing = failures >= FAILURE_THRESHOLD;
+        report.reload_failure = result.err().filter(|_| is_failing).map(|error| {
             let text = format!(
                 "the changed files are not in use yet, but a restart would load them: {error}"
             );
             Finding::new(format!("certificates of cluster {cluster}"), Level::Warning, text)
         });
-        let findings = reload_failure.into_iter().chain(warnings.iter().cloned()).collect();
-        endpoints.certificate_findings.store(Arc::new(findings));
+        endpoints.certificates.store(Arc::new(report.clone()));
 
         sleep(POLL_INTERVAL).await;
     }
@@ -150,69 +148,77 @@ async fn test_connections(endpoints: &Endpoints, tls: &LoadedTls) -> Result<(), 
     Err(fault)
 }
 
-/// Returns warnings, as [`Finding`]s, about certificates that expire soon, and about endpoints
-/// where TLS fails. `previous` is the result of the last inspection.
+/// Inspects the client certificate and the certificate of every endpoint, and updates `report`.
 async fn inspect_certificates(
     tls: &LoadedTls,
     endpoints: &Endpoints,
-    previous: &[Finding],
-) -> Vec<Finding> {
+    report: &mut CertificateReport,
+) {
     endpoints.wait_for_dns().await;
-    let client_warning = inspect_client_certificate(tls, endpoints.cluster.as_str());
+    report.client = inspect_client_certificate(tls, endpoints.cluster.as_str());
     let current = endpoints.current();
-    let server_warnings =
-        join_all(current.iter().map(|endpoint| inspect_endpoint(endpoint, tls, previous))).await;
-    client_warning.into_iter().chain(server_warnings.into_iter().flatten()).collect()
+    let inspections = current.iter().map(|endpoint| {
+        let previous = report.server(&endpoint.name).cloned().unwrap_or_default();
+        async move { (endpoint.name.clone(), inspect_endpoint(endpoint, tls, previous).await) }
+    });
+    report.servers = join_all(inspections).await;
 }
 
-/// Records when the client certificate expires, and returns a warning if that is soon.
-fn inspect_client_certificate(tls: &LoadedTls, cluster: &str) -> Option<Finding> {
+/// Returns when the client certificate expires, with a warning if that is soon.
+fn inspect_client_certificate(tls: &LoadedTls, cluster: &str) -> Inspection {
     let snapshot = tls.snapshot();
     let validity = snapshot
         .client
         .as_ref()
         .and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
-    let labels = [KeyValue::new("cluster", cluster.to_owned())];
-    record_expiry(Metric::ClientCertificateExpiry, validity, &labels);
 
     let subject = format!("TLS client certificate of cluster {cluster}");
-    validity?.warning(subject, "renew the file in `clientCert`")
+    Inspection {
+        expires_at: validity.map(|validity| validity.not_after),
+        warning: validity
+            .and_then(|validity| validity.warning(subject, "renew the file in `clientCert`")),
+    }
 }
 
-/// Opens a new connection to `endpoint`, and returns any problem with its certificate. If the
-/// attempt is inconclusive, returns the endpoint's finding from `previous`.
+/// Opens a new connection to `endpoint`, and inspects its certificate. If the attempt is
+/// inconclusive, returns the `previous` result.
 async fn inspect_endpoint(
     endpoint: &Endpoint,
     tls: &LoadedTls,
-    previous: &[Finding],
-) -> Option<Finding> {
+    previous: Inspection,
+) -> Inspection {
     let client = new_client(endpoint, tls);
     let result = client.send(health_check::request(RESPONSE_TIMEOUT)).await;
     let name = endpoint.name.as_str();
     let health = endpoint.health.state();
     match (result, client.certificates()) {
-        (Ok(_), Some(chain)) => inspect_server_chain(endpoint, &chain, tls),
+        (Ok(_), Some(chain)) => {
+            let validity = chain.first().and_then(Validity::from_certificate);
+            Inspection {
+                expires_at: validity.map(|validity| validity.not_after),
+                warning: validity
+                    .and_then(|validity| server_chain_warning(endpoint, validity, &chain, tls)),
+            }
+        }
         // If the open connections fail too, the endpoint is already reported as failing, so warn
         // only if they still work.
         (Err(Fault::Tls(error)), _) if health.is_checked && health.last_error.is_none() => {
             let text = format!("fails for new connections: {error}");
-            Some(Finding::new(format!("TLS to {name}"), Level::Warning, text))
+            let warning = Finding::new(format!("TLS to {name}"), Level::Warning, text);
+            Inspection { warning: Some(warning), ..previous }
         }
-        _ => previous.iter().find(|finding| finding.subject.ends_with(name)).cloned(),
+        _ => previous,
     }
 }
 
-/// Records when the server certificate expires, and returns a warning if that certificate or an
-/// intermediate CA certificate expires soon.
-fn inspect_server_chain(
+/// Returns a warning if the server certificate, which has the given `validity`, or an intermediate
+/// CA certificate expires soon.
+fn server_chain_warning(
     endpoint: &Endpoint,
+    validity: Validity,
     chain: &[CertificateDer<'_>],
     tls: &LoadedTls,
 ) -> Option<Finding> {
-    let validity = Validity::from_certificate(chain.first()?);
-    record_expiry(Metric::CertificateExpiry, validity, &endpoint.health.labels);
-    let validity = validity?;
-
     let subject = format!("TLS certificate of {}", endpoint.name.as_str());
     if let Some(finding) = validity.warning(subject.clone(), "renew it and reload Vault") {
         return Some(finding);
@@ -227,12 +233,4 @@ fn inspect_server_chain(
         );
         Finding::new(subject, Level::Warning, text)
     })
-}
-
-/// Sets a certificate's expiry metric. If there is no certificate, sets the metric to NaN, so that
-/// `/metrics` omits it.
-#[allow(clippy::cast_precision_loss)] // exact for millions of years
-fn record_expiry(metric: Metric, validity: Option<Validity>, labels: &[KeyValue]) {
-    let expiry = validity.map_or(f64::NAN, |validity| validity.not_after.0 as f64);
-    metrics::set(metric, expiry, labels);
 }

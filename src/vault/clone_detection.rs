@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt as _;
 
 use super::endpoint_name::EndpointName;
-use super::endpoints::{Endpoint, Endpoints};
+use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
 use super::request::{Call, Verb};
 use super::role::Role;
 use crate::clock::Deadline;
@@ -42,19 +42,6 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// How often to check whether the first health checks have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The active nodes of a Vault cluster and its clone, in the order of `addr`.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "{first} and {second} are the active nodes of two Vaults, and one is a copy of the other. Only \
-     the first one encrypts. Do not rotate the key now. Make sure that the Vault that you want to \
-     keep comes first in `addr`. Then run `vault-kms-proxy reencrypt`, and remove the other Vault \
-     from `addr` or DNS"
-)]
-pub(crate) struct ClonedCluster {
-    pub(super) first: EndpointName,
-    pub(super) second: EndpointName,
-}
 
 /// A node that reports itself as the active node, which `sys/leader` calls the leader.
 #[derive(PartialEq, Eq)]
@@ -191,10 +178,10 @@ mod tests {
     use crate::vault::testing::{response, settings, static_token};
 
     /// Maps the elapsed seconds to the node's `active_time`, or to `None` while it is a standby.
-    type Node = fn(u64) -> Option<&'static str>;
+    type ScriptedNode = fn(u64) -> Option<&'static str>;
 
     /// Creates one endpoint for each of `nodes`.
-    fn start_endpoints(nodes: &'static [Node]) -> Arc<Endpoints> {
+    fn start_endpoints(nodes: &'static [ScriptedNode]) -> Arc<Endpoints> {
         let addresses = (0..nodes.len()).map(|n| format!("https://127.0.0.{n}:8200"));
         let addresses = addresses.map(|url| url.parse().unwrap()).collect();
         let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
@@ -224,7 +211,7 @@ mod tests {
 
     /// Runs clone detection with one endpoint for each of `nodes`. Returns whether it finds a
     /// clone.
-    async fn has_cloned_cluster(nodes: &'static [Node]) -> bool {
+    async fn has_cloned_cluster(nodes: &'static [ScriptedNode]) -> bool {
         let endpoints = start_endpoints(nodes);
         let watched = Arc::clone(&endpoints);
         let _task = OwnedTask::spawn_restartable("test", move || watch(Arc::clone(&watched)));

@@ -4,7 +4,7 @@
 //! secret ID that it has not replicated yet, or serve data that has since been deleted. This layer
 //! therefore reports a rejection as final ([`Fault::Refused`]) only if the active node sent it.
 //! Otherwise it reports [`Fault::Stale`], and failover tries again. If the call requires
-//! [`Node::Active`], a successful response must also come from the active node.
+//! [`RequiredNode::Active`], a successful response must also come from the active node.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use super::attempt::Attempt;
 use super::auth_method::HIDDEN_REJECTION;
 use super::response::NOT_FROM_VAULT;
 use super::role::Role;
-use super::{Fault, Node, Refusal, Response, Verb, health_check};
+use super::{Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
 
 /// Checks which node sent the responses of `S`. This service returns `Ok` only if Vault performed
 /// the request.
@@ -83,7 +83,7 @@ async fn confirm(
         async || !clone_may_differ() && is_from_active_node(attempt, was_active || is_login).await;
 
     let refusal = match result {
-        Ok(response) if call.node == Node::Any => return Ok(response),
+        Ok(response) if call.node == RequiredNode::Any => return Ok(response),
         Ok(response) if is_confirmed().await => {
             return Ok(Response { is_from_active: true, ..response });
         }
@@ -91,10 +91,10 @@ async fn confirm(
             let reason = "may no longer be the active node, which this request requires".into();
             return Err(Fault::Declined { status: 200, reason, delay: None });
         }
-        Err(Fault::Refused(refusal)) if is_login || call.node == Node::Active => refusal,
+        Err(Fault::Refused(refusal)) if is_login || call.node == RequiredNode::Active => refusal,
         Err(Fault::Stale(refusal)) => refusal,
         Err(fault) if is_hidden_login_failure(attempt, &fault) => {
-            Refusal::BadRequest(HIDDEN_REJECTION.to_owned())
+            VaultRefusal::BadRequest(HIDDEN_REJECTION.to_owned())
         }
         Err(fault) => return Err(fault),
     };
@@ -174,7 +174,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_rejection_is_final_only_from_the_active_node() {
-        assert_eq!(rejection_by(Role::Active).await, Fault::Refused(Refusal::TooNew));
-        assert_eq!(rejection_by(Role::Standby).await, Fault::Stale(Refusal::TooNew));
+        assert_eq!(rejection_by(Role::Active).await, Fault::Refused(VaultRefusal::TooNew));
+        assert_eq!(rejection_by(Role::Standby).await, Fault::Stale(VaultRefusal::TooNew));
     }
 }

@@ -19,17 +19,16 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::findings::OTHER_CLUSTER;
-use super::clone_detection::ClonedCluster;
+use super::certificate_report::CertificateReport;
 use super::endpoint_name::EndpointName;
 use super::error::{AttemptError, Fault};
 use super::forwarding::Forwarding;
 use super::health::Health;
 use super::health_check;
 use super::role::Role;
-use super::stack::{self, EndpointService, Transport};
+use super::transport::Transport;
 use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
-use crate::telemetry::findings::Finding;
 
 /// The maximum number of endpoints per cluster. Additional endpoints are ignored.
 const MAX_ENDPOINTS: usize = 64;
@@ -53,11 +52,9 @@ pub struct Endpoint {
     /// The HTTP proxy through which the endpoint is reached.
     pub proxy: Option<Intercept>,
     pub health: Arc<Health>,
-    /// Sends requests directly, bypassing the circuit breaker. Used by health checks and token
-    /// probes (periodic token lookups).
+    /// The bottom of the middleware stack. Health checks and token probes (periodic token lookups)
+    /// use it directly, bypassing the circuit breaker.
     pub transport: Transport,
-    /// The transport with the per-endpoint middleware on top. Failover uses it.
-    pub(super) service: EndpointService,
     _health_checks: OwnedTask,
 }
 
@@ -76,8 +73,21 @@ pub struct Endpoints {
     pub(crate) cloned_cluster: ArcSwapOption<ClonedCluster>,
     /// When two nodes last claimed to be the active node at the same time.
     pub(super) last_leader_conflict: Mutex<Option<Instant>>,
-    /// The current and upcoming problems with the cluster's certificates.
-    pub(super) certificate_findings: ArcSwap<Vec<Finding>>,
+    /// When the cluster's certificates expire, and any problems with them.
+    pub(crate) certificates: ArcSwap<CertificateReport>,
+}
+
+/// The active nodes of a Vault cluster and its clone, in the order of `addr`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "{first} and {second} are the active nodes of two Vaults, and one is a copy of the other. Only \
+     the first one encrypts. Do not rotate the key now. Make sure that the Vault that you want to \
+     keep comes first in `addr`. Then run `vault-kms-proxy reencrypt`, and remove the other Vault \
+     from `addr` or DNS"
+)]
+pub(crate) struct ClonedCluster {
+    pub(super) first: EndpointName,
+    pub(super) second: EndpointName,
 }
 
 /// One URL from the `addr` setting, and the IP addresses that its host resolves to.
@@ -134,7 +144,7 @@ impl Endpoints {
             current: ArcSwap::default(),
             cloned_cluster: ArcSwapOption::empty(),
             last_leader_conflict: Mutex::default(),
-            certificate_findings: ArcSwap::default(),
+            certificates: ArcSwap::default(),
         });
         endpoints.rebuild(&endpoints.addresses.lock());
 
@@ -290,7 +300,6 @@ impl Endpoints {
             url: address.url.clone(),
             ip,
             proxy: address.proxy.clone(),
-            service: stack::endpoint(&health, transport.clone()),
             health,
             transport,
             _health_checks: health_checks,

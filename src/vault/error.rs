@@ -1,8 +1,8 @@
 //! The errors of calls to a Vault cluster.
 //!
 //! A *call* consists of one or more *attempts*, each of which is one request to one endpoint. A
-//! [`Fault`] describes a failed attempt, and a [`CallError`] describes a failed call. A [`Refusal`]
-//! is Vault's reason for rejecting the request itself.
+//! [`Fault`] describes a failed attempt, and a [`CallError`] describes a failed call. A
+//! [`VaultRefusal`] is Vault's reason for rejecting the request itself.
 //!
 //! These terms have specific meanings throughout the Vault client:
 //!
@@ -13,7 +13,7 @@
 //! - **Stale:** the rejection is not final yet, because it may come from a standby that lags behind
 //!   the active node. See [`Fault::Stale`].
 //! - **Denied:** the request was rejected because the token's policy does not allow it. See
-//!   [`Refusal::PolicyDenied`].
+//!   [`VaultRefusal::PolicyDenied`].
 //! - **Declined:** the endpoint cannot serve the request right now, for example during a leader
 //!   election. This is not a rejection: the request may succeed later or at another endpoint. See
 //!   [`Fault::Declined`].
@@ -63,7 +63,7 @@ pub enum CallErrorKind {
     #[error("the token was rejected")]
     TokenRejected,
     #[error("{endpoint}: {refusal}")]
-    Refused { refusal: Refusal, endpoint: EndpointName },
+    Refused { refusal: VaultRefusal, endpoint: EndpointName },
     #[error("no token: {0}")]
     NoToken(String),
 }
@@ -150,11 +150,11 @@ pub enum Fault {
     CannotServe { status: u16, role: Role },
     /// The endpoint rejected the request, and any other endpoint would do the same.
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(VaultRefusal),
     /// The endpoint rejected the request, but may be a lagging standby, and the active node has not
     /// confirmed the rejection.
     #[error("{0}")]
-    Stale(Refusal),
+    Stale(VaultRefusal),
     /// The endpoint cannot use the hardware security module (HSM) that holds the Transit key.
     /// Another endpoint may succeed, because each node has its own connection to the HSM.
     #[error("the HSM, or Vault's connection to it, rejected the request: {0}")]
@@ -169,7 +169,7 @@ pub enum Fault {
 /// Why Vault rejected a request. In these messages, *key* means the Transit key. Some messages also
 /// tell the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum VaultRefusal {
     #[error("the ciphertext was not encrypted with this key, or it is corrupted")]
     WrongKey,
     #[error(
@@ -245,11 +245,11 @@ impl CallError {
     /// Whether a policy may have denied the call. This includes denials that the active node has
     /// not confirmed, and 403 responses whose reason a proxy has hidden.
     pub(crate) fn is_denial(&self) -> bool {
-        matches!(self.kind, CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. })
+        matches!(self.kind, CallErrorKind::Refused { refusal: VaultRefusal::PolicyDenied, .. })
             || self
                 .attempts
                 .iter()
-                .any(|attempt| attempt.fault == Fault::Stale(Refusal::PolicyDenied))
+                .any(|attempt| attempt.fault == Fault::Stale(VaultRefusal::PolicyDenied))
             || self.first_ambiguous_403().is_some()
     }
 }

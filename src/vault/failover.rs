@@ -38,14 +38,15 @@ use tokio::time::{Instant, sleep_until};
 use tower::{Service, ServiceExt as _};
 
 use self::retry_policy::RETRY_DELAY;
-use super::attempt::{Attempt, Reason};
+use super::attempt::{Attempt, AttemptService, Reason};
+use super::circuit_state::OpenCircuit;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
-use super::error::{AttemptError, CallError, CallErrorKind, Fault, Refusal};
+use super::error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
 use super::forwarding;
-use super::health::{OpenCircuit, Permit, State};
+use super::health::{Permit, State};
 use super::redirects::ServedBy;
-use super::request::{Call, Node, Verb};
+use super::request::{Call, RequiredNode, Verb};
 use super::response::Response;
 use super::role::Role;
 use crate::clock::Deadline;
@@ -94,6 +95,7 @@ const LATENCY_TOLERANCE: Duration = Duration::from_millis(5);
 /// If that does not happen before the call's deadline, the error lists each endpoint and its fault.
 #[derive(Clone)]
 pub(super) struct Failover {
+    inner: AttemptService,
     endpoints: Arc<Endpoints>,
     hedging: Arc<Hedging>,
 }
@@ -108,6 +110,7 @@ struct Hedging {
 
 /// The failover state of one call.
 struct CallState<'a> {
+    inner: &'a AttemptService,
     endpoints: &'a Arc<Endpoints>,
     hedging: &'a Hedging,
     call: Call,
@@ -125,8 +128,8 @@ struct CallState<'a> {
     /// Whether the next attempt should be served by the active node.
     needs_active: bool,
     /// Whether this call has retried an endpoint after a failure there, and the endpoint rejected
-    /// the retry. If so, waiting is unlikely to help, so a [`Node::Any`] call fails as soon as no
-    /// endpoint is eligible.
+    /// the retry. If so, waiting is unlikely to help, so a [`RequiredNode::Any`] call fails as
+    /// soon as no endpoint is eligible.
     is_retry_rejected: bool,
 }
 
@@ -164,12 +167,12 @@ impl Service<Call> for Failover {
 }
 
 impl Failover {
-    pub(super) fn new(endpoints: Arc<Endpoints>) -> Self {
+    pub(super) fn new(inner: AttemptService, endpoints: Arc<Endpoints>) -> Self {
         let hedging = Hedging {
             delay: ArcSwap::from_pointee(INITIAL_HEDGE_DELAY),
             permits: Semaphore::new(MAX_HEDGING_CALLS),
         };
-        Self { endpoints, hedging: Arc::new(hedging) }
+        Self { inner, endpoints, hedging: Arc::new(hedging) }
     }
 
     async fn send(self, call: Call) -> Result<Response, CallError> {
@@ -212,9 +215,10 @@ impl Failover {
 impl<'a> CallState<'a> {
     fn new(failover: &'a Failover, call: Call) -> Self {
         Self {
+            inner: &failover.inner,
             endpoints: &failover.endpoints,
             hedging: &failover.hedging,
-            needs_active: call.node == Node::Active,
+            needs_active: call.node == RequiredNode::Active,
             call,
             hedge_delay: **failover.hedging.delay.load(),
             hedge_permit: None,
@@ -294,7 +298,7 @@ impl<'a> CallState<'a> {
                 health.cluster_id.as_ref().is_none_or(|id| *id == current_id)
             });
         }
-        if self.call.node == Node::Active && self.endpoints.forwarding.header().is_none() {
+        if self.call.node == RequiredNode::Active && self.endpoints.forwarding.header().is_none() {
             // No header can make a standby forward the request (see `forwarding`), so a standby
             // qualifies only if it always forwards.
             candidates.retain(|(health, _)| health.role == Role::Active || health.standbys_forward);
@@ -312,7 +316,7 @@ impl<'a> CallState<'a> {
             candidates.retain(|(health, _)| health.is_checked);
         }
 
-        let prefers_active = self.needs_active || self.call.verb.is_write();
+        let prefers_active = self.needs_active || self.call.verb.grants_lease();
         sort_by_preference(&mut candidates, prefers_active);
         candidates
     }
@@ -334,7 +338,7 @@ impl<'a> CallState<'a> {
             reason,
             _permit: permit,
         };
-        let response = endpoint.service.clone().oneshot(Arc::new(attempt));
+        let response = self.inner.clone().oneshot(Arc::new(attempt));
         self.in_flight.push(response.map(move |result| (index, result)).boxed());
 
         let started_at = Instant::now();
@@ -349,7 +353,7 @@ impl<'a> CallState<'a> {
         let mut call = self.call.clone();
         if self.needs_active {
             call.forwarding_index = self.endpoints.forwarding.header();
-            if call.node == Node::Any {
+            if call.node == RequiredNode::Any {
                 call.deadline = call.deadline.min(Deadline::after(CONFIRMATION_TIMEOUT));
             }
         }
@@ -437,7 +441,7 @@ impl CallState<'_> {
             self.is_retry_rejected = true;
         }
         self.needs_active =
-            (fault.is_rejection() && !is_hsm_error) || self.call.node == Node::Active;
+            (fault.is_rejection() && !is_hsm_error) || self.call.node == RequiredNode::Active;
 
         let now = Instant::now();
         self.attempts[index].failure = Some(Failure { fault, retry_at: now + retry_delay });
@@ -479,7 +483,7 @@ impl CallState<'_> {
         self.hedging.delay.store(Arc::new(delay));
     }
 
-    fn refusal_error(&self, refusal: Refusal, endpoint: &EndpointName) -> CallError {
+    fn refusal_error(&self, refusal: VaultRefusal, endpoint: &EndpointName) -> CallError {
         let kind = CallErrorKind::Refused { refusal, endpoint: endpoint.clone() };
         CallError { cluster: self.endpoints.cluster.clone(), kind, attempts: Vec::new() }
     }
@@ -500,9 +504,9 @@ impl CallState<'_> {
         let are_all_hsm_errors = errors.iter().all(|error| matches!(error.fault, Fault::Hsm(_)));
         if let Some(AttemptError { endpoint, fault: Fault::Hsm(message) }) = errors.first()
             && are_all_hsm_errors
-            && self.call.node == Node::Any
+            && self.call.node == RequiredNode::Any
         {
-            return self.refusal_error(Refusal::BadRequest(message.clone()), endpoint);
+            return self.refusal_error(VaultRefusal::BadRequest(message.clone()), endpoint);
         }
 
         for last_error in self.endpoints.errors(&Fault::NotTried(None)) {

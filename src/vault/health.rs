@@ -3,7 +3,7 @@
 //!
 //! Requests, health checks and the token probe (a periodic token lookup) all record their outcomes
 //! here. Failover reads the result to choose an endpoint, and the `status` command displays it. The
-//! rules for opening and closing the circuit are in `vault::circuit_breaker`.
+//! rules for opening and closing the circuit are in `vault::circuit_state`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub use super::circuit_breaker::OpenCircuit;
-use super::circuit_breaker::{Circuit, FailureSource};
+use super::circuit_state::{Circuit, FailureSource, OpenCircuit};
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::redirects::{Redirects, ServedBy};
 use super::role::{HealthReport, Role};
 use crate::config::settings::ClusterName;
-use crate::telemetry::metrics::{self, Metric};
 
 /// A failure raises the latency estimate to at least this, so that other endpoints are preferred.
 const FAILURE_PENALTY: Duration = Duration::from_millis(250);
@@ -107,15 +105,13 @@ impl Health {
             KeyValue::new("cluster", shared(cluster.as_str())),
             KeyValue::new("endpoint", shared(endpoint.as_str())),
         ];
-        let health = Self {
+        Arc::new(Self {
             endpoint,
             labels,
             availability_changed,
             check_trigger: Notify::new(),
             state: Mutex::default(),
-        };
-        health.update_metrics(&health.state.lock());
-        Arc::new(health)
+        })
     }
 
     /// Returns a snapshot of the current state.
@@ -258,7 +254,6 @@ impl Health {
             // The first check includes the TCP and TLS handshakes, so it overstates the latency.
             let latency = if is_first_check { latency / 4 } else { latency };
             state.record_passed_check(latency);
-            self.update_metrics(&state);
         }
 
         // Calls may be waiting for the active node, or for any usable node.
@@ -294,7 +289,6 @@ impl Health {
         let was_limited = state.circuit.limits_requests();
         state.circuit.close();
         if was_limited {
-            self.update_metrics(state);
             self.availability_changed.notify_waiters();
         }
     }
@@ -310,12 +304,6 @@ impl Health {
         state.circuit.record_failure(source, open);
         state.last_error = Some(fault);
         state.penalize();
-        self.update_metrics(state);
-    }
-
-    fn update_metrics(&self, state: &State) {
-        metrics::set(Metric::EndpointRole, f64::from(state.role as u8), &self.labels);
-        metrics::set(Metric::CircuitOpen, f64::from(state.circuit.is_open()), &self.labels);
     }
 }
 

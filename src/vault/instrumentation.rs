@@ -12,12 +12,11 @@ use tracing::{Instrument as _, Span, field, info_span};
 
 use super::attempt::Attempt;
 use super::response::fault_of;
-use super::{Call, Fault, Response};
+use super::{Fault, Response};
 use crate::config::values::port;
 use crate::telemetry::metrics::{self, Metric};
 
-/// Passes the request in each [`Attempt`] (one try at one endpoint) to the transport `S`, and
-/// records the outcome.
+/// Passes each [`Attempt`] (one try at one endpoint) to `S`, and records the outcome.
 #[derive(Clone)]
 pub(super) struct Instrumentation<S> {
     inner: S,
@@ -35,7 +34,7 @@ impl<S> Instrumentation<S> {
 
 impl<S> Service<Arc<Attempt>> for Instrumentation<S>
 where
-    S: Service<Call, Response = Response, Error = Fault>,
+    S: Service<Arc<Attempt>, Response = Response, Error = Fault>,
     S::Future: Send + 'static,
 {
     type Response = Response;
@@ -49,7 +48,7 @@ where
     fn call(&mut self, attempt: Arc<Attempt>) -> Self::Future {
         let span = RequestSpan::new(&attempt);
         let started = Instant::now();
-        let response = self.inner.call(attempt.call.clone()).instrument(span.0.clone());
+        let response = self.inner.call(Arc::clone(&attempt)).instrument(span.0.clone());
         Box::pin(async move {
             let result = response.await;
             record_latency(&attempt, fault_of(&result), started.elapsed());

@@ -24,7 +24,7 @@ pub struct Call {
     /// A JSON body. A request with a body is a POST, and one without is a GET.
     pub body: Option<Bytes>,
     /// Which node must serve the request.
-    pub node: Node,
+    pub node: RequiredNode,
     /// Sent as `X-Vault-Token`. `None` for logins and health checks.
     pub token: Option<Arc<SecretString>>,
     /// Covers all attempts of the call.
@@ -50,15 +50,23 @@ pub enum Verb {
     RenewSelf,
     /// `sys/health` or `sys/leader`, which need no token.
     Health,
-    /// Any other request, such as those that the `check` command sends. Despite the name, this
-    /// includes POST requests.
+    /// `auth/token/revoke-self`.
+    #[strum(serialize = "read")]
+    RevokeSelf,
+    /// AppRole's `secret-id/lookup`.
+    #[strum(serialize = "read")]
+    LookupSecretId,
+    /// `sys/capabilities-self`.
+    #[strum(serialize = "read")]
+    CapabilitiesSelf,
+    /// A GET request whose response the `check` command only displays, so any body is accepted.
     Read,
 }
 
 /// Which Vault node must serve a request. A standby may lack recent data, or still have deleted
 /// data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Node {
+pub enum RequiredNode {
     /// Any node, including a standby.
     Any,
     /// The active node. The request fails if none is found.
@@ -88,7 +96,7 @@ impl Call {
             path: path.into(),
             namespace: None,
             body: None,
-            node: Node::Any,
+            node: RequiredNode::Any,
             token: None,
             deadline,
             forwarding_index: None,
@@ -103,7 +111,7 @@ impl Call {
     /// that was restored from a snapshot. Only Decrypt may, because the clone may have encrypted
     /// data before the daemon detected it.
     pub(super) fn may_reach_clone(&self) -> bool {
-        self.verb == Verb::Decrypt && self.node == Node::Any
+        self.verb == Verb::Decrypt && self.node == RequiredNode::Any
     }
 }
 
@@ -128,12 +136,13 @@ impl Verb {
         matches!(self, Self::Encrypt | Self::Decrypt | Self::Hmac | Self::ReadKey)
     }
 
-    /// Whether the request changes Vault's storage. Only the active node can do this.
-    pub const fn is_write(self) -> bool {
+    /// Whether the request creates or extends a token's lease. Only the active node can do this.
+    pub const fn grants_lease(self) -> bool {
         matches!(self, Self::Login | Self::RenewSelf)
     }
 
-    /// The value used in metric labels and span attributes.
+    /// The value used in metric labels and span attributes. Several infrequent operations share the
+    /// value `read`.
     pub fn as_str(self) -> &'static str {
         self.into()
     }

@@ -18,7 +18,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 
 use super::endpoint_name::EndpointName;
-use super::error::{ELECTION_DELAY, Fault, Refusal};
+use super::error::{ELECTION_DELAY, Fault, VaultRefusal};
 use super::request::Verb;
 use super::role::Role;
 use crate::text::redact;
@@ -46,7 +46,7 @@ const REQUEST_OR_SERVER_ERROR: Scope = |status, _| status == 400 || status >= 50
 /// Includes server errors, because Vault before 1.10 sends some Transit errors with status 500.
 const TRANSIT_ERROR: Scope =
     |status, verb| REQUEST_OR_SERVER_ERROR(status, verb) && verb.is_served_by_any_node();
-const WRITE_ERROR: Scope = |status, verb| status >= 500 && verb.is_write();
+const LEASE_ERROR: Scope = |status, verb| status >= 500 && verb.grants_lease();
 const TOKEN_403: Scope = |status, verb| status == 403 && verb != Verb::Login;
 const LOGIN_403: Scope = |status, verb| status == 403 && verb == Verb::Login;
 
@@ -59,15 +59,15 @@ type KnownError = (Scope, &'static [&'static str], fn(&Response, Verb) -> Fault)
 /// match, and [`finality`] chooses among them.
 #[rustfmt::skip]
 const KNOWN_ERRORS: &[KnownError] = &[
-    (TRANSIT_ERROR, &["message authentication failed"], |_, _| Fault::Stale(Refusal::WrongKey)),
-    (TRANSIT_ERROR, &["(too old)"], |_, _| Fault::Stale(Refusal::TooOld)),
-    (TRANSIT_ERROR, &["version is too new"], |_, _| Fault::Stale(Refusal::TooNew)),
-    (TRANSIT_ERROR, &["encryption key not found"], |_, _| Fault::Stale(Refusal::KeyNotFound)),
-    (TRANSIT_ERROR, &["soft-deleted"], |_, _| Fault::Stale(Refusal::KeyDeleted)),
-    (TRANSIT_ERROR, &["soft deleted"], |_, _| Fault::Stale(Refusal::KeyDeleted)),
-    (TRANSIT_ERROR, &["higher than the latest key version"], |_, _| Fault::Stale(Refusal::NoSuchVersion)),
-    (TRANSIT_ERROR, &["no such key version"], |_, _| Fault::Stale(Refusal::NoSuchVersion)),
-    (TRANSIT_ERROR, &["less than the minimum encryption"], |_, _| Fault::Refused(Refusal::BelowMinimumEncryption)),
+    (TRANSIT_ERROR, &["message authentication failed"], |_, _| Fault::Stale(VaultRefusal::WrongKey)),
+    (TRANSIT_ERROR, &["(too old)"], |_, _| Fault::Stale(VaultRefusal::TooOld)),
+    (TRANSIT_ERROR, &["version is too new"], |_, _| Fault::Stale(VaultRefusal::TooNew)),
+    (TRANSIT_ERROR, &["encryption key not found"], |_, _| Fault::Stale(VaultRefusal::KeyNotFound)),
+    (TRANSIT_ERROR, &["soft-deleted"], |_, _| Fault::Stale(VaultRefusal::KeyDeleted)),
+    (TRANSIT_ERROR, &["soft deleted"], |_, _| Fault::Stale(VaultRefusal::KeyDeleted)),
+    (TRANSIT_ERROR, &["higher than the latest key version"], |_, _| Fault::Stale(VaultRefusal::NoSuchVersion)),
+    (TRANSIT_ERROR, &["no such key version"], |_, _| Fault::Stale(VaultRefusal::NoSuchVersion)),
+    (TRANSIT_ERROR, &["less than the minimum encryption"], |_, _| Fault::Refused(VaultRefusal::BelowMinimumEncryption)),
     (TRANSIT_ERROR, &["external key"], |response, _| Fault::Hsm(response.error_summary())),
 
     (TOKEN_403, &["invalid token"], |_, _| Fault::TokenRejected),
@@ -78,12 +78,12 @@ const KNOWN_ERRORS: &[KnownError] = &[
     // Transit key yet treats Encrypt as a request to create the key. The policy denies key
     // creation, so a denied Encrypt may be caused by lag, and is not final.
     (TOKEN_403, &["1 error occurred", "permission denied"], |_, verb| match verb {
-        Verb::Encrypt => Fault::Stale(Refusal::PolicyDenied),
-        _ => Fault::Refused(Refusal::PolicyDenied),
+        Verb::Encrypt => Fault::Stale(VaultRefusal::PolicyDenied),
+        _ => Fault::Refused(VaultRefusal::PolicyDenied),
     }),
     // Vault also sends this if the auth mount does not exist, or has not been replicated yet, so
     // the rejection is not final.
-    (LOGIN_403, &["permission denied"], |_, _| Fault::Stale(Refusal::PolicyDenied)),
+    (LOGIN_403, &["permission denied"], |_, _| Fault::Stale(VaultRefusal::PolicyDenied)),
 
     (SERVER_ERROR, &["is sealed"], |response, _| response.cannot_serve(Role::Sealed)),
     (SERVER_ERROR, &["not initialized"], |response, _| response.cannot_serve(Role::Uninitialized)),
@@ -105,8 +105,8 @@ const KNOWN_ERRORS: &[KnownError] = &[
     (SERVER_ERROR, &["exceeds allowed"], Response::bad_request),
     (SERVER_ERROR, &["role", "does not exist"], Response::bad_request),
     // The client certificate is not accepted, or differs from the one used to log in.
-    (WRITE_ERROR, &["certificate"], Response::bad_request),
-    (WRITE_ERROR, &["failed to renew entry"], Response::bad_request),
+    (LEASE_ERROR, &["certificate"], Response::bad_request),
+    (LEASE_ERROR, &["failed to renew entry"], Response::bad_request),
 ];
 
 const UNKNOWN_INDEX: &str = "does not understand the X-Vault-Index header";
@@ -178,7 +178,11 @@ impl Response {
                     && self.body["data"]["batch_results"].is_array()
             }
             Verb::Login | Verb::RenewSelf => self.body["auth"].is_object(),
-            Verb::Health | Verb::Read => true,
+            Verb::Health
+            | Verb::RevokeSelf
+            | Verb::LookupSecretId
+            | Verb::CapabilitiesSelf
+            | Verb::Read => true,
             _ => self.body["data"].is_object(),
         }
     }
@@ -220,15 +224,15 @@ impl Response {
                         .into_iter()
                         .any(mentions) =>
             {
-                Fault::Stale(Refusal::KeyNotFound)
+                Fault::Stale(VaultRefusal::KeyNotFound)
             }
-            (404 | 405, true) => Fault::Stale(Refusal::Misconfigured(self.error_summary())),
+            (404 | 405, true) => Fault::Stale(VaultRefusal::Misconfigured(self.error_summary())),
             (408, _) => self.declined("timed out waiting for the request", ELECTION_DELAY),
             (412, true) => self.declined(LAGGING, Some(REPLICATION_LAG_DELAY)),
             (412, false) => self.declined(UNEXPLAINED, Some(REPLICATION_LAG_DELAY)),
             // The server may accept a smaller batch.
             (413, true) => self.bad_request(verb),
-            (413, false) => Fault::Refused(Refusal::BadRequest(TOO_LARGE.to_owned())),
+            (413, false) => Fault::Refused(VaultRefusal::BadRequest(TOO_LARGE.to_owned())),
             // An OpenBao standby sends 429 if it has not reached the index in `X-Vault-Index`.
             // Vault sends 412 in that case.
             (429, true) if !mentions("quota") => {
@@ -273,7 +277,7 @@ impl Response {
     }
 
     fn bad_request(&self, _: Verb) -> Fault {
-        Fault::Refused(Refusal::BadRequest(self.error_summary()))
+        Fault::Refused(VaultRefusal::BadRequest(self.error_summary()))
     }
 
     fn no_active_node(&self, _: Verb) -> Fault {

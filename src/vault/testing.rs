@@ -14,7 +14,7 @@ use super::endpoints::Endpoints;
 use super::role::Role;
 use super::{
     AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
-    Node, Response, Transport, Verb,
+    RequiredNode, Response, Transport, Verb,
 };
 use crate::clock::Deadline;
 use crate::config::settings::{
@@ -30,7 +30,7 @@ pub(crate) struct ReceivedRequest {
     pub(crate) namespace: Option<String>,
     pub(crate) token: Option<String>,
     pub(crate) body: String,
-    pub(crate) node: Node,
+    pub(crate) node: RequiredNode,
 }
 
 /// How the scripted Vault responds to a request.
@@ -339,7 +339,8 @@ impl ScriptedVault {
             let attempts = vec![AttemptError { endpoint: endpoint(), fault }];
             Err(CallError { cluster: ClusterName::try_new("bao").unwrap(), kind, attempts })
         };
-        let is_from_active = matches!(reply, Reply::FromActive(..)) || call.node == Node::Active;
+        let is_from_active =
+            matches!(reply, Reply::FromActive(..)) || call.node == RequiredNode::Active;
         let (status, body, date) = match reply {
             Reply::Http(status, body) | Reply::FromActive(status, body) => (status, body, None),
             Reply::HttpWithDate(status, body, date) => (status, body, Some(date)),

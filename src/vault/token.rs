@@ -4,6 +4,7 @@
 //! to Vault take their token from that state, and wait if no token is available.
 //!
 //! - `lifecycle` is the background task.
+//! - `login` makes one login attempt, and `login_retry` repeats it until it succeeds.
 //! - `next_login` checks that the next login would work, and logs in early if requests are denied.
 //! - `reload` logs in again if a reload finds that the credentials have changed.
 //! - `probe` periodically checks that every endpoint accepts the token.
@@ -11,6 +12,8 @@
 
 mod client;
 mod lifecycle;
+mod login;
+mod login_retry;
 mod next_login;
 mod probe;
 mod reload;
@@ -27,14 +30,14 @@ use tracing::{Instrument as _, info, info_span};
 
 use self::client::Client;
 pub use self::client::{LOOKUP_SELF, role_name};
-use self::lifecycle::{Digest, Login};
+use self::login::{Digest, Login};
 use super::ClusterService;
 use super::auth_method::{self, AuthError};
 use super::endpoints::Endpoints;
 use super::error::{CallError, CallErrorKind};
 use super::request::Call;
-use crate::clock::Deadline;
-use crate::config::settings::ClusterSettings;
+use crate::clock::{Deadline, UnixSeconds};
+use crate::config::settings::{AuthSettings, ClusterSettings};
 use crate::telemetry::findings::{Finding, Level};
 
 /// How long a new token may take to replicate to the standbys.
@@ -59,6 +62,12 @@ const MAX_TTL_SECS: u64 = 100 * 366 * 24 * 3_600;
 pub struct TokenState {
     /// `None` before the first login, and after Vault has rejected the token.
     token: Option<Token>,
+    /// When the token expires unless it is renewed. `None` if it never expires, or if the time is
+    /// unknown.
+    pub expires_at: Option<UnixSeconds>,
+    /// The TTL that the token expiry alert compares the remaining time with. Zero if Vault reported
+    /// no TTL, and `None` before the first token.
+    pub reported_ttl: Option<Duration>,
     /// The login that produced the token.
     login: Option<Login>,
     /// The name of the secret ID, and the credentials for which Vault reported it.
@@ -481,7 +490,7 @@ impl TokenManager {
         causes.join("; ")
     }
 
-    /// Discards `token` if it is still the current one. The token metrics are not reset, because
+    /// Discards `token` if it is still the current one. Its expiry time and TTL are kept, because
     /// the token expiry alert depends on them.
     fn discard(&self, token: &Token) {
         let was_discarded = self.state.send_if_modified(|state| {
@@ -501,6 +510,10 @@ impl TokenManager {
     async fn wait_for(&self, condition: impl Fn(&TokenState) -> bool) -> TokenState {
         let mut receiver = self.state.subscribe();
         receiver.wait_for(condition).await.expect("`self` owns the sender").clone()
+    }
+
+    fn auth(&self) -> &AuthSettings {
+        &self.client.settings.auth
     }
 }
 

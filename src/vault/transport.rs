@@ -80,6 +80,10 @@ const X_VAULT_REQUEST: HeaderName = HeaderName::from_static("x-vault-request");
 const X_VAULT_TOKEN: HeaderName = HeaderName::from_static("x-vault-token");
 const X_VAULT_NAMESPACE: HeaderName = HeaderName::from_static("x-vault-namespace");
 
+/// Exchanges a request and a response with one endpoint. Every HTTP response is `Ok`, whatever its
+/// status.
+pub type Transport = BoxCloneSyncService<Call, Response, Fault>;
+
 type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 type Connecting = BoxFuture<'static, Result<Stream, BoxError>>;
 type Connector<S> = BoxCloneSyncService<Uri, S, BoxError>;

@@ -17,7 +17,7 @@ const IMAGE: &str = concat!("registry.example/vault-kms-proxy:", env!("CARGO_PKG
 const PROBE: [&str; 3] =
     ["/usr/bin/vault-kms-proxy", "probe", "--socket=/run/vault-kms-proxy/kms.sock"];
 
-fn config_folder() -> PathBuf {
+fn config_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("config")
 }
 
@@ -33,15 +33,16 @@ fn rules(policy: &str) -> BTreeSet<String> {
 
 #[test]
 fn both_packages_contain_the_same_files() -> lab::Result {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR"));
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let described = Command::new(cargo)
         .args(["metadata", "--no-deps", "--format-version=1", "--manifest-path"])
-        .arg(folder.join("Cargo.toml"))
+        .arg(repository.join("Cargo.toml"))
         .output()?;
     let described: Value = serde_json::from_slice(&described.stdout)?;
     let packages = described["packages"].as_array().expect("a list");
-    let manifest = packages.iter().find(|it| it["name"] == "vault-kms-proxy").expect("a package");
+    let manifest =
+        packages.iter().find(|package| package["name"] == "vault-kms-proxy").expect("a package");
     let sources = |package: &str| -> BTreeSet<String> {
         let assets = manifest["metadata"][package]["assets"].as_array();
         let assets = assets.expect("a list").iter();
@@ -55,8 +56,8 @@ fn both_packages_contain_the_same_files() -> lab::Result {
     assert_eq!(deb, sources("generate-rpm"));
     for source in deb.iter().filter(|source| !source.starts_with("target/")) {
         match source.split_once('*') {
-            Some((directory, _)) => assert!(folder.join(directory).is_dir(), "{source}"),
-            None => assert!(folder.join(source).is_file(), "{source}"),
+            Some((directory, _)) => assert!(repository.join(directory).is_dir(), "{source}"),
+            None => assert!(repository.join(source).is_file(), "{source}"),
         }
     }
     Ok(())
@@ -72,7 +73,7 @@ async fn the_version_is_followed_by_the_commit() -> lab::Result {
 
 #[test]
 fn the_static_pod_has_this_version_and_its_liveness_probe_ignores_vault() -> lab::Result {
-    let manifest = config_folder().join("examples/static-pod/static-pod.yaml");
+    let manifest = config_directory().join("examples/static-pod/static-pod.yaml");
     let pod: Value = serde_saphyr::from_str(&std::fs::read_to_string(manifest)?)?;
     let container = &pod["spec"]["containers"][0];
     assert_eq!(container["image"], IMAGE);
@@ -82,19 +83,19 @@ fn the_static_pod_has_this_version_and_its_liveness_probe_ignores_vault() -> lab
 
 #[tokio::test]
 async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
-    let manifests = config_folder().join("kubernetes");
+    let manifests = config_directory().join("kubernetes");
     let text = std::fs::read_to_string(manifests.join("sidecar.yaml"))?;
     let parts = text.split("\n---\n");
     let documents: Vec<Value> =
         parts.map(|part| serde_saphyr::from_str(part).expect("valid YAML")).collect();
 
-    let folder = tempfile::tempdir()?;
-    let at = |name: &str| folder.path().join(name);
-    let here = folder.path().display().to_string();
+    let directory = tempfile::tempdir()?;
+    let at = |name: &str| directory.path().join(name);
+    let root = directory.path().display().to_string();
     write_private(&at("token"), "x")?;
     for (name, text) in documents[0]["data"].as_object().expect("the files of the ConfigMap") {
         let text = text.as_str().expect("a text");
-        std::fs::write(at(name), text.replace("/var/run/secrets/vault", &here))?;
+        std::fs::write(at(name), text.replace("/var/run/secrets/vault", &root))?;
     }
     let checked = cli(["check", "--config"]).arg(at("vault-plugin.yaml")).run().await?;
     assert_eq!(checked.code, 0, "{checked}");
@@ -122,7 +123,7 @@ async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
 
 #[test]
 fn the_tests_use_the_same_policy_as_the_script() -> lab::Result {
-    let mut script = Command::new(config_folder().join("vault.sh"));
+    let mut script = Command::new(config_directory().join("vault.sh"));
     let printed = String::from_utf8(script.args(["policy", "kube"]).output()?.stdout)?;
     let printed = rules(&printed);
     let outage = "path\"kms/hmac/kube\"{capabilities=[\"update\"]";

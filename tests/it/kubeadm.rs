@@ -30,13 +30,13 @@ const TIMER: &str = "systemctl start vault-kms-proxy-reencrypt.service";
 
 const SECRET: &str = "kubectl create secret generic before --from-literal=password=hunter2";
 
-/// Returns the code block below `heading` that begins with `words`.
-fn block(page: &str, heading: &str, words: &str) -> lab::Result<String> {
+/// Returns the code block below `heading` that begins with `phrase`.
+fn block(page: &str, heading: &str, phrase: &str) -> lab::Result<String> {
     let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
     let level = heading.split(' ').next().unwrap_or_default();
     let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
-    let found = code_blocks(section).find(|text| text.starts_with(words));
-    found.context(format!("{heading} has no commands that begin with {words}"))
+    let found = code_blocks(section).find(|text| text.starts_with(phrase));
+    found.context(format!("{heading} has no commands that begin with {phrase}"))
 }
 
 /// Checks that the README's short form of the quickstart has the commands and the output that
@@ -51,8 +51,8 @@ fn the_readme_has_the_commands_of_the_quickstart() -> lab::Result {
         ("## 5. Verify", "kubectl create"),
         ("## 5. Verify", "k8s:enc:"),
     ];
-    for (heading, words) in steps {
-        assert_eq!(block(readme, "## Quickstart", words)?, block(QUICKSTART, heading, words)?);
+    for (heading, phrase) in steps {
+        assert_eq!(block(readme, "## Quickstart", phrase)?, block(QUICKSTART, heading, phrase)?);
     }
     Ok(())
 }
@@ -62,10 +62,10 @@ async fn install(node: &Machine) -> lab::Result {
     node.run(&block(QUICKSTART, "## 2. Install the daemon", "apt install")?).await.map(drop)
 }
 
-/// Waits until the output of `vault-kms-proxy status` contains `words`, wherever its lines are wrapped.
-async fn wait_for_status(node: &Machine, words: &str) -> lab::Result {
+/// Waits until the output of `vault-kms-proxy status` contains `phrase`, wherever its lines are wrapped.
+async fn wait_for_status(node: &Machine, phrase: &str) -> lab::Result {
     let status = "(vault-kms-proxy status || true) | tr -s ' \\n' ' '";
-    wait_for(node, &format!("status=$( {status}); echo \"$status\"; [[ $status == *'{words}'* ]]"))
+    wait_for(node, &format!("status=$( {status}); echo \"$status\"; [[ $status == *'{phrase}'* ]]"))
         .await
 }
 
@@ -84,8 +84,8 @@ async fn join(node: &Machine, first: &Machine) -> lab::Result {
         node.copy(&file, &format!("root/prod-1/{name}"))?;
     }
     node.copy(&first.path("etc/kubernetes/encryption/config.yaml")?, "root/config.yaml")?;
-    for words in ["apt install", "install"] {
-        node.run(&block(NODES, "## Add a node", words)?).await?;
+    for phrase in ["apt install", "install"] {
+        node.run(&block(NODES, "## Add a node", phrase)?).await?;
     }
     node.join(first).await?;
     wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
@@ -95,7 +95,7 @@ async fn join(node: &Machine, first: &Machine) -> lab::Result {
 /// kube-apiserver.
 async fn wait_for(node: &Machine, command: &str) -> lab::Result {
     let again = format!(
-        "for _ in {{1..180}}; do said=$({command}) && exit; sleep 1; done; echo \"$said\"; exit 1"
+        "for _ in {{1..180}}; do output=$({command}) && exit; sleep 1; done; echo \"$output\"; exit 1"
     );
     node.run(&again).await.map(drop)
 }

@@ -1,6 +1,6 @@
-//! Integration tests of the daemon, one module for each behavior. They share one binary, so that
-//! the dependencies are linked only once. The tests run in parallel in one process, so no test may
-//! change the environment, the current directory or the resource limits of the process.
+//! Integration tests, one module for each behavior. They share one binary, so that the dependencies
+//! are linked only once. The tests run in parallel in one process, so no test may change the
+//! environment, the current directory or the resource limits of the process.
 //!
 //! A test that needs more than Rust, a C compiler and pip is marked `#[ignore]` with the reason.
 //! `.ci/run` runs those tests in separate phases, which docs/development/testing.md describes.
@@ -13,6 +13,7 @@ mod daemon;
 mod install;
 mod kubeadm;
 mod lab_self_tests;
+mod layers;
 mod support;
 mod vault_setup;
 

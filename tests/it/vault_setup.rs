@@ -71,9 +71,9 @@ pub(crate) async fn other_teams_token(vault: &Cluster) -> lab::Result<Admin> {
 /// Whether the token may encrypt with this key in the mount `kms`.
 async fn can_use_key(token: &Admin, key: &str) -> lab::Result<bool> {
     let path = format!("kms/encrypt/{key}");
-    let reply = token.request("POST", &path, &json!({ "plaintext": "AA==" })).await?;
-    assert!(matches!(reply.status, 200 | 403), "{reply}");
-    Ok(reply.status == 200)
+    let response = token.request("POST", &path, &json!({ "plaintext": "AA==" })).await?;
+    assert!(matches!(response.status, 200 | 403), "{response}");
+    Ok(response.status == 200)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -279,9 +279,9 @@ fn assert_succeeded(output: &Output) {
     assert_eq!(output.code, 0, "{output}");
 }
 
-/// Asserts that the tool failed with a message that contains `words`, wherever its lines are wrapped.
+/// Asserts that the tool failed with a message that contains `phrase`, wherever its lines are wrapped.
 #[track_caller]
-fn assert_refused(output: &Output, words: &str) {
+fn assert_refused(output: &Output, phrase: &str) {
     let message = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(output.code != 0 && message.contains(words), "expected {words:?}: {output}");
+    assert!(output.code != 0 && message.contains(phrase), "expected {phrase:?}: {output}");
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::cli::output::Conclusion;
 use crate::commands::control_plane::dek_verification::{self, KeyVersionResult};
 use crate::commands::control_plane::drift::Drift;
-use crate::commands::control_plane::inventory::{Category, Kek};
+use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::etcd::value::Api;
 use crate::commands::scan::{self, Bypass, Report};
 use crate::telemetry::scan_report::ReportedDrift;
@@ -99,12 +99,12 @@ fn objects<'a>(category: &'a Category, count: u64, report: &Report) -> Objects<'
         Some(Api::V1) => "kms_v1",
         Some(Api::V2) => "kms_v2",
         None if category.is_unencrypted() => "none",
-        None if category.kek == Kek::None => "static_key",
+        None if category.kek == RequiredKek::None => "static_key",
         None => "unknown",
     };
     let key = match &category.kek {
-        Kek::Named(name) => Some(name.as_str()),
-        Kek::Unnamed | Kek::None | Kek::Unknown => None,
+        RequiredKek::Named(name) => Some(name.as_str()),
+        RequiredKek::Unnamed | RequiredKek::None | RequiredKek::Unknown => None,
     };
     let key_id = category.key_id.as_deref();
     Objects {

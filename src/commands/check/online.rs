@@ -16,9 +16,9 @@ use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{is_legacy_rsa_key, unusable_reason};
 use crate::secret::Plaintext;
 use crate::tls::LoadedTls;
-use crate::transit::{HttpTransitKey, KeyMetadata, Refusal, TransitError, TransitKey};
+use crate::transit::{HttpTransitKey, KeyMetadata, TransitError, TransitKey, VaultRefusal};
 use crate::vault::token::{LOOKUP_SELF, NextLogin, role_name};
-use crate::vault::{Call, CallError, CallErrorKind, Cluster, Node, Verb, clone_detection};
+use crate::vault::{Call, CallError, CallErrorKind, Cluster, RequiredNode, Verb, clone_detection};
 
 /// A token TTL below this value causes a warning, because the token could expire during a Vault
 /// outage.
@@ -171,7 +171,10 @@ impl ClusterChecker<'_> {
     async fn report_role(&mut self) {
         self.role = self.cluster.token_state().role;
         let namespace = self.cluster.settings.auth_namespace.clone();
-        let Ok(response) = self.send(LOOKUP_SELF, namespace.as_deref(), None).await else { return };
+        let Ok(response) = self.send(Verb::Read, LOOKUP_SELF, namespace.as_deref(), None).await
+        else {
+            return;
+        };
 
         let token = &response["data"];
         let policies = token["policies"].as_array().into_iter().flatten();
@@ -202,7 +205,7 @@ impl ClusterChecker<'_> {
         self.report.heading(format_args!("KEK {name} ({mount}/{transit_key})"));
         let is_primary = *name == keyring.keks[0].name;
         let key = HttpTransitKey::new(Arc::clone(&self.cluster), kek);
-        let metadata = key.read(Node::Any, self.deadline()).await;
+        let metadata = key.read(RequiredNode::Any, self.deadline()).await;
 
         // Outage protection derives a local key through Transit's HMAC endpoint, so that the daemon
         // can keep working while Vault is unavailable. RSA keys and HSM-backed keys have no local
@@ -233,7 +236,7 @@ impl ClusterChecker<'_> {
             // The capabilities are unknown, but the policy denied the request for the metadata.
             None if metadata
                 .as_ref()
-                .is_err_and(|error| error.refusal() == Some(&Refusal::PolicyDenied)) =>
+                .is_err_and(|error| error.refusal() == Some(&VaultRefusal::PolicyDenied)) =>
             {
                 return self.report_missing_rules(kek, &[Operation::Read], &needed);
             }
@@ -242,7 +245,7 @@ impl ClusterChecker<'_> {
 
         let has_capabilities = missing.is_some();
         let explain = |operation: Operation, error: TransitError| {
-            if has_capabilities && error.refusal() == Some(&Refusal::PolicyDenied) {
+            if has_capabilities && error.refusal() == Some(&VaultRefusal::PolicyDenied) {
                 policy::explain_constraints(operation, kek)
             } else {
                 error.to_string()
@@ -292,7 +295,7 @@ impl ClusterChecker<'_> {
             .await
             .map_err(|error| (Operation::Encrypt, error))?;
         let decrypted = key
-            .decrypt(&ciphertext, Node::Any, self.deadline())
+            .decrypt(&ciphertext, RequiredNode::Any, self.deadline())
             .await
             .map_err(|error| (Operation::Decrypt, error))?;
         if decrypted == value {
@@ -374,7 +377,8 @@ impl ClusterChecker<'_> {
     ) -> Result<Capabilities, CallError> {
         let paths: Vec<_> = rules.iter().map(|rule| &rule.path).collect();
         let body = json!({ "paths": paths });
-        self.send("/v1/sys/capabilities-self", namespace, Some(body)).await.map(Capabilities)
+        let path = "/v1/sys/capabilities-self";
+        self.send(Verb::CapabilitiesSelf, path, namespace, Some(body)).await.map(Capabilities)
     }
 
     /// Reports the Transit key's type and versions, and returns whether the key can encrypt. An RSA
@@ -405,6 +409,7 @@ impl ClusterChecker<'_> {
     /// Sends a request that [`TransitKey`] has no method for. Uses POST if there is a body.
     async fn send(
         &self,
+        verb: Verb,
         path: &str,
         namespace: Option<&str>,
         body: Option<Value>,
@@ -412,7 +417,7 @@ impl ClusterChecker<'_> {
         let call = Call {
             namespace: namespace.map(str::to_owned),
             body: body.map(|body| body.to_string().into()),
-            ..Call::new(Verb::Read, path, self.deadline())
+            ..Call::new(verb, path, self.deadline())
         };
         Ok(self.cluster.call(call).await?.body)
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::report::Report;
-use crate::commands::control_plane::daemon::{self, AdminError};
+use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::change::{differences, rejected_changes};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
@@ -30,13 +30,13 @@ pub(crate) async fn compare(
     settings: &Settings,
 ) {
     if let Some(url) = url {
-        return match daemon::fetch(url, "/configz", TIMEOUT).await {
+        return match daemon_client::fetch(url, "/configz", TIMEOUT).await {
             Ok(running) => compare_with(report, &running, sources),
             Err(error) => report
                 .fail(format_args!("cannot read the running configuration from {url}: {error}")),
         };
     }
-    if let Some(running) = daemon::running_config(settings, sources.file.as_deref()).await {
+    if let Some(running) = daemon_client::running_config(settings, sources.file.as_deref()).await {
         compare_with(report, &running, sources);
     }
 }
@@ -53,8 +53,8 @@ pub(crate) async fn check_status(
     settings: &Settings,
     ignored_subjects: &[&str],
 ) {
-    let Some(url) = daemon::admin_url(settings) else { return };
-    let mut status: DaemonStatus = match daemon::fetch(&url, "/statusz", TIMEOUT).await {
+    let Some(url) = daemon_client::admin_url(settings) else { return };
+    let mut status: DaemonStatus = match daemon_client::fetch(&url, "/statusz", TIMEOUT).await {
         Ok(status) => status,
         Err(AdminError::Request(error)) if error.is_connect() && !error.is_timeout() => return,
         Err(error) => {
@@ -65,7 +65,7 @@ pub(crate) async fn check_status(
             ));
         }
     };
-    if daemon::uses_file(status.file.as_deref(), sources.file.as_deref()) {
+    if daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref()) {
         report.heading(format_args!("running daemon (pid {})", status.pid));
         let is_ignored = |problem: &str| {
             ignored_subjects.iter().any(|subject| problem.starts_with(&format!("{subject}: ")))

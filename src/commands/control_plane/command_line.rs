@@ -5,7 +5,13 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::manifest::{RELOAD_FLAG, items};
+use crate::commands::kubernetes_yaml::items;
+
+/// The flag that sets the path of the EncryptionConfiguration.
+pub(crate) const ENCRYPTION_CONFIG_FLAG: &str = "encryption-provider-config";
+
+/// The flag that makes kube-apiserver reload a changed EncryptionConfiguration without a restart.
+pub(crate) const RELOAD_FLAG: &str = "encryption-provider-config-automatic-reload";
 
 /// kube-apiserver's command line: the program, followed by its arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

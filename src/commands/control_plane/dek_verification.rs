@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt as _, stream};
 use indicatif::HumanCount;
 
-use super::daemon::{DecryptOutcome, Plugin};
-use super::inventory::{Category, Inventory, Kek, MAX_EXAMPLES};
+use super::daemon_client::{DecryptOutcome, Plugin};
+use super::inventory::{Category, Inventory, MAX_EXAMPLES, RequiredKek};
 use super::progress::Progress;
 use crate::commands::etcd::value::Body;
 
@@ -82,9 +82,9 @@ pub(crate) async fn verify(
     let mut versions = BTreeMap::<_, Vec<_>>::new();
     for (category, count) in inventory.sorted() {
         let kek = match &category.kek {
-            Kek::Named(name) => name.clone(),
-            Kek::Unnamed | Kek::Unknown => String::new(),
-            Kek::None => continue,
+            RequiredKek::Named(name) => name.clone(),
+            RequiredKek::Unnamed | RequiredKek::Unknown => String::new(),
+            RequiredKek::None => continue,
         };
         versions.entry((kek, category.version)).or_default().push((category, count));
     }
@@ -95,7 +95,7 @@ pub(crate) async fn verify(
         let mut deks = Vec::new();
         for (category, count) in categories {
             *result.objects.entry(category.resource.clone()).or_default() += count.objects;
-            if category.kek == Kek::Unknown {
+            if category.kek == RequiredKek::Unknown {
                 let reason = "the values are corrupt, or were written by an unknown plugin";
                 result.undecryptable = Some(reason.into());
                 result.unknown_examples.extend_from_slice(&count.examples);
@@ -136,7 +136,7 @@ pub(crate) async fn test_keys<'a>(
 pub(crate) fn static_key_objects(inventory: &Inventory) -> Vec<String> {
     let mut descriptions = Vec::new();
     for (category, count) in inventory.sorted() {
-        if category.kek == Kek::None && !category.is_unencrypted() {
+        if category.kek == RequiredKek::None && !category.is_unencrypted() {
             let objects = HumanCount(count.objects);
             descriptions
                 .push(format!("{}: {objects} with {}", category.resource, category.provider));

@@ -7,8 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
 use super::kubernetes::objects::{ApiGroupList, ApiResourceList, ApiService};
-use super::kubernetes::{ApiError, Client};
+use super::kubernetes::{ApiError, Client, Kubernetes};
 use super::resource::{self, Groups};
+use crate::commands::etcd::Revision;
 use crate::vault::request::encode_segment;
 
 /// The list of APIServices. It shows which API groups belong to aggregated API servers.
@@ -51,8 +52,13 @@ pub(crate) struct Api {
 // === impl Discovery ===
 
 impl Discovery {
+    /// Runs API discovery on any kube-apiserver.
+    pub(crate) async fn read(kubernetes: &Kubernetes) -> Result<Self, ApiError> {
+        kubernetes.try_each(async |client| Self::read_all_groups(client).await).await
+    }
+
     /// Reads the discovery documents of all API groups.
-    pub(super) async fn read(client: &Client) -> Result<Self, ApiError> {
+    async fn read_all_groups(client: &Client) -> Result<Self, ApiError> {
         let services: Vec<ApiService> = client.list(API_SERVICES).await?;
         let mut discovery = Self::read_core_group(client).await?;
         for group in client.get::<ApiGroupList>("/apis").await?.groups {
@@ -195,8 +201,19 @@ fn storage_version_hash(group: &str, version: &str, kind: &str) -> String {
 // === impl Api ===
 
 impl Api {
+    /// The etcd revision that kube-apiserver reports when it lists the objects of the resource. If
+    /// it cannot read the first object, this lists a namespace without objects instead.
+    pub(super) async fn revision(&self, client: &Client) -> Result<Revision, ApiError> {
+        match (client.list_revision(&self.list_path()).await, self.empty_list_path()) {
+            (Err(error), Some(path)) if error.is_server_error() => {
+                client.list_revision(&path).await
+            }
+            (result, _) => result,
+        }
+    }
+
     /// The URL path that lists all objects of the resource.
-    pub(crate) fn list_path(&self) -> String {
+    fn list_path(&self) -> String {
         format!("{}/{}", self.path, self.plural)
     }
 

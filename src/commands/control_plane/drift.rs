@@ -7,7 +7,7 @@
 //!
 //! [`detect`] is a pure function. It is called by `scan`, `enable`, `reencrypt` (which a systemd
 //! timer runs), and the check that runs before the OS package is removed. Each caller passes the
-//! facts that it was able to gather. [`ClusterFacts::check`] also lists what remained unknown.
+//! facts that it was able to gather. [`ApiFacts::check`] also lists what remained unknown.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,13 +15,12 @@ use std::path::{Path, PathBuf};
 use indicatif::HumanCount;
 
 use super::apiservers::{ApiServer, ApiServers};
-use super::command_line::CommandLine;
-use super::discovery::UnknownResource;
-use super::inventory::{Category, Inventory, Kek};
+use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG};
+use super::discovery::{Discovery, UnknownResource};
+use super::inventory::{Category, Inventory, RequiredKek};
 use super::kubernetes::objects::ConfigMap;
 use super::kubernetes::{ApiError, Kubernetes};
-use super::manifest::ENCRYPTION_CONFIG_FLAG;
-use super::node::{ConfigFile, Node, is_daemon};
+use super::node::{ConfigFile, LocalNode, is_daemon};
 use super::readability::{self, Unreadable};
 use super::resource::Groups;
 use super::{MIN_MINOR_VERSION, paths};
@@ -43,16 +42,16 @@ const MANAGED_FILE_HINT: &str = "If another tool manages the file, finish the ro
 /// The input of [`detect`]. A fact that is `None` or empty is unknown, and never counts as drift.
 #[derive(Clone, Copy)]
 pub(crate) struct Facts<'a> {
-    pub(crate) node: &'a Node,
+    pub(crate) node: &'a LocalNode,
     /// The EncryptionConfiguration, or the default value if the file does not exist.
     pub(crate) file: &'a ConfigFile,
-    pub(crate) cluster: Option<&'a ClusterFacts>,
+    pub(crate) cluster: Option<&'a ApiFacts>,
     pub(crate) objects: Option<&'a Inventory>,
 }
 
 /// The facts that come from the Kubernetes API.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterFacts {
+pub(crate) struct ApiFacts {
     pub(crate) servers: Vec<ApiServer>,
     /// Whether kubeadm's ClusterConfiguration passes an EncryptionConfiguration to kube-apiserver.
     /// `None` if the cluster does not use kubeadm.
@@ -167,7 +166,7 @@ pub(crate) fn detect(facts: Facts<'_>) -> Vec<Drift> {
 pub(crate) fn needs_daemon(category: &Category, config: &EncryptionConfig, socket: &Path) -> bool {
     match config.providers().find(|provider| provider.prefixes().contains(&category.prefix)) {
         Some(provider) => is_daemon(provider, socket),
-        None => matches!(category.kek, Kek::Named(_)),
+        None => matches!(category.kek, RequiredKek::Named(_)),
     }
 }
 
@@ -212,13 +211,13 @@ fn unfinished_changes(file: &ConfigFile, socket: &Path) -> Vec<Drift> {
     file.config.entries.iter().filter(is_half_enabled).filter_map(to_drift).collect()
 }
 
-// === impl ClusterFacts ===
+// === impl ApiFacts ===
 
-impl ClusterFacts {
+impl ApiFacts {
     /// Queries the kube-apiservers. Failures are listed in [`Self::untested`].
     pub(crate) async fn observe(
         kubernetes: &mut Kubernetes,
-        node: &Node,
+        node: &LocalNode,
         file: &ConfigFile,
     ) -> Self {
         let mut facts = Self::default();
@@ -241,7 +240,7 @@ impl ClusterFacts {
                 Err(error) => facts.untested.push(format!("the flags in kubeadm-config: {error}")),
             }
         }
-        match kubernetes.discover().await {
+        match Discovery::read(kubernetes).await {
             Ok(discovery) => {
                 facts.unknown_resources =
                     discovery.unknown_resources(file.config.named_resources());
@@ -255,7 +254,7 @@ impl ClusterFacts {
     /// Detects drift. With `objects`, this includes the kinds that require a scan of etcd.
     pub(crate) fn check(
         &self,
-        node: &Node,
+        node: &LocalNode,
         file: &ConfigFile,
         objects: Option<&Inventory>,
     ) -> DriftCheck {
@@ -268,7 +267,10 @@ impl ClusterFacts {
 }
 
 /// Queries the kube-apiservers, provided that they report which file they have loaded.
-async fn observe_servers(kubernetes: &mut Kubernetes, node: &Node) -> Result<ApiServers, ApiError> {
+async fn observe_servers(
+    kubernetes: &mut Kubernetes,
+    node: &LocalNode,
+) -> Result<ApiServers, ApiError> {
     if kubernetes.minor_version().await? < MIN_MINOR_VERSION {
         let reason = format!("this check requires Kubernetes 1.{MIN_MINOR_VERSION} or later");
         return Err(ApiError::no_response(reason));
@@ -276,7 +278,7 @@ async fn observe_servers(kubernetes: &mut Kubernetes, node: &Node) -> Result<Api
     ApiServers::observe(kubernetes, node.apiserver_address()).await
 }
 
-/// Reads [`ClusterFacts::kubeadm_has_flags`].
+/// Reads [`ApiFacts::kubeadm_has_flags`].
 async fn kubeadm_has_flags(kubernetes: &Kubernetes) -> Result<Option<bool>, ApiError> {
     let Some(config_map) = kubernetes.kubeadm_config().await? else { return Ok(None) };
     let invalid = || ApiError::no_response("it has no valid ClusterConfiguration".to_owned());

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::node::Node;
+use super::node::LocalNode;
 use super::{Error, k3s};
 use crate::commands::etcd::{Endpoint, Etcd, EtcdSettings, KeyPrefix};
 use crate::config::settings::{ClientIdentity, TlsSettings};
@@ -34,17 +34,17 @@ pub(crate) struct EtcdOptions {
 
 impl EtcdOptions {
     /// Loads the certificates and creates a client. No connection is opened yet.
-    pub(crate) fn client(&self, node: &Node) -> Result<Etcd, Error> {
+    pub(crate) fn client(&self, node: &LocalNode) -> Result<Etcd, Error> {
         Ok(Etcd::try_new(&self.settings(node)?)?)
     }
 
     /// The prefix of this Kubernetes cluster's keys.
-    pub(crate) fn prefix(&self, node: &Node) -> KeyPrefix {
+    pub(crate) fn prefix(&self, node: &LocalNode) -> KeyPrefix {
         let from_flag = || node.apiserver_flags().etcd_prefix().map(KeyPrefix::new);
         self.prefix.clone().or_else(from_flag).unwrap_or_default()
     }
 
-    fn settings(&self, node: &Node) -> Result<EtcdSettings, Error> {
+    fn settings(&self, node: &LocalNode) -> Result<EtcdSettings, Error> {
         let servers = node.apiserver_flags().etcd_servers();
         let endpoints = if self.endpoints.is_empty() {
             default_endpoints(servers.as_deref(), node)?
@@ -76,7 +76,7 @@ impl EtcdOptions {
 
 /// Parses `servers`, the value of kube-apiserver's `--etcd-servers` flag. If the flag is not set,
 /// falls back to kine (the k3s datastore), and then to the local etcd member.
-fn default_endpoints(servers: Option<&str>, node: &Node) -> Result<Vec<Endpoint>, Error> {
+fn default_endpoints(servers: Option<&str>, node: &LocalNode) -> Result<Vec<Endpoint>, Error> {
     if servers.is_none()
         && let Some(socket) = k3s::kine_socket()
     {
@@ -102,19 +102,19 @@ mod tests {
     use super::*;
     use crate::commands::control_plane::manifest::Manifest;
 
-    fn node_without_apiserver() -> Node {
-        Node::without_inspection(None, Path::new("/run/kms.sock"))
+    fn node_without_apiserver() -> LocalNode {
+        LocalNode::without_inspection(None, Path::new("/run/kms.sock"))
     }
 
     fn urls(settings: &EtcdSettings) -> Vec<String> {
         settings.endpoints.iter().map(Endpoint::to_string).collect()
     }
 
-    fn node_with_external_etcd() -> Node {
+    fn node_with_external_etcd() -> LocalNode {
         node_with_etcd_servers("https://a:2379,https://b:2379")
     }
 
-    fn node_with_etcd_servers(servers: &str) -> Node {
+    fn node_with_etcd_servers(servers: &str) -> LocalNode {
         let flags = format!(
             "'--etcd-servers={servers}', --etcd-cafile=/tls/ca.pem, \
              --etcd-certfile=/tls/node.pem, --etcd-keyfile=/tls/node-key.pem"
@@ -124,7 +124,7 @@ mod tests {
              volumeMounts: [{{name: tls, mountPath: /tls}}]}}], \
              volumes: [{{name: tls, hostPath: {{path: /etc/ssl/etcd}}}}]}}"
         );
-        Node { manifest: Some(Manifest::parse(pod).unwrap()), ..node_without_apiserver() }
+        LocalNode { manifest: Some(Manifest::parse(pod).unwrap()), ..node_without_apiserver() }
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl Storage {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::commands::control_plane::inventory::Kek;
+    use crate::commands::control_plane::inventory::RequiredKek;
     use crate::commands::encryption_config::tests::{
         SOCKET, config_from_shorthand, yaml_from_shorthand,
     };
@@ -265,7 +265,7 @@ pub(crate) mod tests {
             resource: resource.to_owned(),
             prefix: prefix.to_owned(),
             key_id: Some(key_id.to_owned()),
-            kek: if prefix.is_empty() { Kek::None } else { Kek::Unnamed },
+            kek: if prefix.is_empty() { RequiredKek::None } else { RequiredKek::Unnamed },
             ..Category::default()
         }
     }

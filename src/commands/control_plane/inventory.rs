@@ -31,7 +31,7 @@ pub(crate) struct Category {
     pub(crate) provider: String,
     /// The KMS API version. `None` unless a KMS provider encrypted the objects.
     pub(crate) api: Option<Api>,
-    pub(crate) kek: Kek,
+    pub(crate) kek: RequiredKek,
     /// The version of the key encryption key (KEK).
     pub(crate) version: Option<u32>,
     /// The KMS v2 key ID.
@@ -43,7 +43,7 @@ pub(crate) struct Category {
 
 /// The key encryption key (KEK) that is needed to decrypt a stored value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Kek {
+pub(crate) enum RequiredKek {
     /// The value is encrypted with the KEK that has this name.
     Named(String),
     /// The value is encrypted with a Transit key, but does not record the key's name.
@@ -193,12 +193,12 @@ impl Category {
         match Value::parse(value, known_prefixes) {
             Value::Unencrypted => {
                 category.provider = "identity".to_owned();
-                category.kek = Kek::None;
+                category.kek = RequiredKek::None;
             }
             Value::StaticKey { provider, key } => {
                 category.provider = format!("{provider} {}", one_line(key));
                 category.prefix = format!("k8s:enc:{provider}:v1:{key}");
-                category.kek = Kek::None;
+                category.kek = RequiredKek::None;
             }
             Value::Unknown => {
                 category.prefix = "unknown".to_owned();
@@ -209,8 +209,9 @@ impl Category {
                 category.prefix = format!("k8s:enc:kms:{}:{}", kms.api, kms.provider);
                 category.api = Some(kms.api);
                 if let Some(origin) = kms.origin() {
-                    category.kek =
-                        origin.kek.map_or(Kek::Unnamed, |kek| Kek::Named(kek.to_owned()));
+                    category.kek = origin
+                        .kek
+                        .map_or(RequiredKek::Unnamed, |kek| RequiredKek::Named(kek.to_owned()));
                     category.version = origin.version;
                     category.uses_local_key = origin.uses_local_key;
                 }
@@ -226,12 +227,12 @@ impl Category {
 
     /// Whether the objects are unencrypted.
     pub(crate) fn is_unencrypted(&self) -> bool {
-        self.kek == Kek::None && self.prefix.is_empty()
+        self.kek == RequiredKek::None && self.prefix.is_empty()
     }
 
     /// Whether decrypting the objects requires the KEK named `kek`.
     pub(crate) fn needs(&self, kek: &str) -> bool {
-        matches!(&self.kek, Kek::Named(named) if named == kek)
+        matches!(&self.kek, RequiredKek::Named(named) if named == kek)
     }
 }
 
@@ -270,15 +271,17 @@ pub(crate) mod tests {
         let count = |wanted: &dyn Fn(&Category) -> bool| inventory.count(wanted).objects;
         assert_eq!(count(&|category| category.needs("kube") && category.version == Some(3)), 2);
         assert_eq!(
-            count(&|category| category.kek == Kek::Unnamed && category.version == Some(2)),
+            count(&|category| category.kek == RequiredKek::Unnamed && category.version == Some(2)),
             1
         );
         assert_eq!(
-            count(&|category| category.kek == Kek::None && category.provider == "aescbc key1"),
+            count(
+                &|category| category.kek == RequiredKek::None && category.provider == "aescbc key1"
+            ),
             1
         );
         assert_eq!(count(&Category::is_unencrypted), 1);
-        let unknown = inventory.count(|category| category.kek == Kek::Unknown);
+        let unknown = inventory.count(|category| category.kek == RequiredKek::Unknown);
         assert_eq!(unknown.objects, 3);
         let expected = ["/registry/secrets/a/5", "/registry/secrets/a/6", "/registry/secrets/a/9"];
         let mut examples = unknown.examples;
@@ -297,7 +300,7 @@ pub(crate) mod tests {
             (inventory.total, inventory.sorted().len()),
             (objects as u64, MAX_CATEGORIES + 1)
         );
-        let unknown = inventory.count(|category| category.kek == Kek::Unknown);
+        let unknown = inventory.count(|category| category.kek == RequiredKek::Unknown);
         assert_eq!(unknown.objects, MAX_CATEGORIES as u64);
     }
 }

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::manifest::ENCRYPTION_CONFIG_FLAG;
+use super::command_line::ENCRYPTION_CONFIG_FLAG;
 use super::{Error, list_directory, read_optional};
 
 /// The server directory under the default `--data-dir`.

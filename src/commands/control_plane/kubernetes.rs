@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep, timeout};
 use self::objects::{List, Status, Version, Versioned};
 use self::transport::Transport;
 use super::Error;
-use super::discovery::{Api, Discovery};
 use super::kubeconfig::Kubeconfig;
 use crate::commands::etcd::Revision;
 
@@ -180,11 +179,6 @@ impl Kubernetes {
         }
     }
 
-    /// Runs API discovery on any kube-apiserver.
-    pub(crate) async fn discover(&self) -> Result<Discovery, ApiError> {
-        self.try_each(async |client| Discovery::read(client).await).await
-    }
-
     /// The minor version of Kubernetes, such as 34.
     pub(crate) async fn minor_version(&self) -> Result<u32, ApiError> {
         let version: Version = self.try_each(async |client| client.get("/version").await).await?;
@@ -270,16 +264,8 @@ impl Client {
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
-    /// The etcd revision that kube-apiserver reports when it lists the objects of `api`. If it
-    /// cannot read the first object, this lists a namespace without objects instead.
-    pub(crate) async fn revision(&self, api: &Api) -> Result<Revision, ApiError> {
-        match (self.list_revision(&api.list_path()).await, api.empty_list_path()) {
-            (Err(error), Some(path)) if error.is_server_error() => self.list_revision(&path).await,
-            (result, _) => result,
-        }
-    }
-
-    async fn list_revision(&self, list_path: &str) -> Result<Revision, ApiError> {
+    /// The etcd revision that kube-apiserver reports for the list at `list_path`.
+    pub(super) async fn list_revision(&self, list_path: &str) -> Result<Revision, ApiError> {
         self.resource_version(&format!("{list_path}?limit=1&includeObject=None")).await
     }
 
@@ -403,7 +389,7 @@ fn parse_error(status: StatusCode, body: &[u8]) -> ApiError {
 // === impl ApiError ===
 
 impl ApiError {
-    fn is_server_error(&self) -> bool {
+    pub(super) fn is_server_error(&self) -> bool {
         self.status.is_some_and(|status| status.is_server_error())
     }
 

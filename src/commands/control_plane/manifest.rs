@@ -5,15 +5,9 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
 
-use super::command_line::CommandLine;
+use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use super::{Error, read_optional_bytes};
-use crate::commands::kubernetes_yaml;
-
-/// The flag that sets the path of the EncryptionConfiguration.
-pub(crate) const ENCRYPTION_CONFIG_FLAG: &str = "encryption-provider-config";
-
-/// The flag that makes kube-apiserver reload a changed EncryptionConfiguration without a restart.
-pub(crate) const RELOAD_FLAG: &str = "encryption-provider-config-automatic-reload";
+use crate::commands::kubernetes_yaml::{self, items};
 
 /// The flags whose values the commands must know. The address is optional.
 const NEEDED_FLAGS: [&str; 7] = [
@@ -78,11 +72,6 @@ pub(crate) enum ManifestError {
          all flags directly in `command`"
     )]
     HiddenFlags,
-}
-
-/// Iterates over a list in a manifest. A missing list is empty.
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 // === impl Manifest ===

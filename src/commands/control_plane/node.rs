@@ -22,7 +22,7 @@ const PROPAGATION_TIME: Duration = Duration::from_secs(120);
 
 /// The kube-apiserver setup of this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct LocalNode {
     /// The daemon's socket.
     pub(crate) socket: PathBuf,
     /// The path of the EncryptionConfiguration, which may not exist.
@@ -69,9 +69,9 @@ fn invalid_manifest(source: ManifestError) -> Error {
     Error::InvalidManifest { path: paths::MANIFEST.into(), source }
 }
 
-// === impl Node ===
+// === impl LocalNode ===
 
-impl Node {
+impl LocalNode {
     /// Finds kube-apiserver and its EncryptionConfiguration. In order of precedence, the file's
     /// path comes from `file_override`, kube-apiserver's flags, or the default.
     pub(crate) fn inspect(file_override: Option<&Path>, socket: &Path) -> Result<Self, Error> {

@@ -19,6 +19,10 @@ pub(crate) const MANIFESTS: &str = "/etc/kubernetes/manifests";
 /// The kube-apiserver manifest that kubeadm generates.
 pub(crate) const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 
+/// Where the old manifest is backed up until kube-apiserver is ready with the new one. The backup
+/// must be outside the static pod directory, or kubelet would run it too.
+pub(crate) const MANIFEST_BACKUP: &str = "/etc/kubernetes/kube-apiserver.yaml.before-encryption";
+
 /// The kube-apiserver manifest that RKE2 regenerates on every start.
 pub(crate) const RKE2_MANIFEST: &str =
     "/var/lib/rancher/rke2/agent/pod-manifests/kube-apiserver.yaml";

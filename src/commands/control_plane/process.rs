@@ -5,8 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::command_line::CommandLine;
-use super::manifest::ENCRYPTION_CONFIG_FLAG;
+use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG};
 use crate::file::User;
 
 /// A running kube-apiserver. On k3s, kube-apiserver runs inside the `k3s` process and cannot be

@@ -134,9 +134,21 @@ pub(crate) fn stored_names(resource: &str) -> Vec<String> {
     names
 }
 
+/// Whether `name` is one of the two APIs that serve Kubernetes Events.
+pub(crate) fn is_events(name: &str) -> bool {
+    matches!(name, "events" | "events.events.k8s.io")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn custom_resources_are_not_mistaken_for_events() {
+        assert!(is_events("events") && is_events("events.events.k8s.io"));
+        assert!(!is_events("eventsources.argoproj.io"));
+        assert!(!is_events("events.example.com"));
+    }
 
     #[test]
     fn finds_the_resource_of_a_key() {

@@ -7,12 +7,12 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::commands::control_plane::command_line::CommandLine;
-use crate::commands::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest};
+use crate::commands::control_plane::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG};
+use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::control_plane::paths::{DAEMON_SOCKET, ENCRYPTION_CONFIG};
 use crate::commands::encryption_config::{EncryptionConfig, Provider, SECRETS};
 use crate::commands::kubernetes_yaml::{Error, parse};
-use crate::commands::rollout::{kubeadm, manifest};
+use crate::commands::rollout::{desired_kubeadm_config, desired_manifest};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -90,7 +90,7 @@ fn check(table: &str, read: impl Fn(Vec<u8>) -> Result<Value>) {
 }
 
 fn with_flags(pod: &Manifest) -> Result<Manifest> {
-    Ok(manifest::with_flags(pod, Path::new(ENCRYPTION_CONFIG), Path::new(DAEMON_SOCKET))?)
+    Ok(desired_manifest::with_flags(pod, Path::new(ENCRYPTION_CONFIG), Path::new(DAEMON_SOCKET))?)
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn reads_cluster_configurations_like_kubeadm() {
         let config = parse(text.as_bytes())?;
         let mut added = Value::Null;
         if let Ok(Some(change)) =
-            kubeadm::change_to_add_flags(&config_map, &pod, Path::new(DAEMON_SOCKET))
+            desired_kubeadm_config::change_to_add_flags(&config_map, &pod, Path::new(DAEMON_SOCKET))
         {
             added = change.patch["metadata"]["annotations"]["vault-kms-proxy.io/added"].clone();
-            let removal = kubeadm::change_to_remove_flags(&change.patch)?.unwrap();
+            let removal = desired_kubeadm_config::change_to_remove_flags(&change.patch)?.unwrap();
             let restored = parse(removal.after.as_bytes())?;
             for field in ["/clusterName", "/apiServer/extraArgs", "/apiServer/extraVolumes"] {
                 assert_eq!(restored.pointer(field), config.pointer(field));

@@ -8,7 +8,7 @@ use crate::commands::control_plane::drift::{self, Drift, Facts};
 use crate::commands::control_plane::etcd_options::EtcdOptions;
 use crate::commands::control_plane::inventory::Inventory;
 use crate::commands::control_plane::manifest::Manifest;
-use crate::commands::control_plane::node::{ConfigFile, Node, is_daemon};
+use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::process::Process;
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{self, k3s, paths, scan};
@@ -33,7 +33,7 @@ const ADVICE: &str = "To stop encrypting, run `vault-kms-proxy disable --apply` 
 
 /// Why the package cannot be removed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum RemovalRefusal {
     /// An EncryptionConfiguration in use refers to the daemon's socket.
     #[error(
         "kube-apiserver needs this package, because {0} refers to the daemon's socket. {ADVICE}"
@@ -56,7 +56,7 @@ pub(crate) enum Refusal {
 }
 
 /// Checks that no EncryptionConfiguration and no object in etcd depends on the daemon at `socket`.
-pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
+pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), RemovalRefusal> {
     for path in encryption_configs_in_use(socket)? {
         let file = ConfigFile::read(&path)?
             .ok_or_else(|| control_plane::Error::MissingFile(path.clone()))?;
@@ -67,7 +67,7 @@ pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
                 || provider.socket().is_some_and(|path| path.contains("/vault-kms-proxy/"))
         });
         if uses_daemon {
-            return Err(Refusal::EncryptionConfigInUse(path));
+            return Err(RemovalRefusal::EncryptionConfigInUse(path));
         }
     }
 
@@ -75,7 +75,7 @@ pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
     // encrypted if kube-apiserver's flags or its EncryptionConfiguration were lost. To detect that,
     // also check whether this node's EncryptionConfiguration on disk, or any object in etcd, needs
     // the daemon.
-    let node = Node::inspect(None, socket)?;
+    let node = LocalNode::inspect(None, socket)?;
     // Without a kube-apiserver manifest or process, this is not a control plane node.
     if node.manifest.is_none() && node.process.is_none() {
         return Ok(());
@@ -83,7 +83,7 @@ pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), Refusal> {
     let file = node.read_file()?.unwrap_or_default();
     let refusal = |objects| {
         let drift = drift::detect(Facts { node: &node, file: &file, cluster: None, objects });
-        Refusal::ClusterEncrypted(drift.into_iter().next())
+        RemovalRefusal::ClusterEncrypted(drift.into_iter().next())
     };
     if file.encrypts_with_daemon(socket) {
         return Err(refusal(None));

@@ -3,7 +3,6 @@
 //! encryption key that the EncryptionConfiguration and the daemon currently select.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
@@ -11,32 +10,24 @@ use tokio::time::{Instant, sleep};
 use super::pass::{Failure, Pass, Reencrypter};
 use super::permissions::Permissions;
 use super::readiness::{self, AcceptedFiles, Cause, Problem};
+use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::clock::UnixSeconds;
 use crate::commands::control_plane::apiservers::ApiServers;
-use crate::commands::control_plane::daemon::{self, DaemonError, Plugin};
+use crate::commands::control_plane::daemon_client::{self, Plugin};
 use crate::commands::control_plane::dek_verification::{
     self, OnUndecryptable, Verdict, Verification,
 };
-use crate::commands::control_plane::discovery::{Discovery, UnknownResource};
-use crate::commands::control_plane::expected::{ExpectationError, Expected};
-use crate::commands::control_plane::inventory::{Inventory, Kek};
+use crate::commands::control_plane::discovery::Discovery;
+use crate::commands::control_plane::expected::Expected;
+use crate::commands::control_plane::inventory::{Inventory, RequiredKek};
 use crate::commands::control_plane::kubernetes::ApiError;
-use crate::commands::control_plane::node::Node;
+use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::progress::{Activity, Progress};
-use crate::commands::control_plane::{self, Clients, scan};
+use crate::commands::control_plane::resource::is_events;
+use crate::commands::control_plane::{Clients, scan};
 use crate::commands::encryption_config::hash;
-use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
-use crate::telemetry::scan_report::{CompletedScan, ETCD_FULL_MESSAGE};
-
-/// The number of concurrent requests to kube-apiserver.
-pub(super) const CONCURRENCY: u32 = 8;
-
-/// The interval between observations of the kube-apiservers.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The interval between progress messages.
-pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+use crate::telemetry::scan_report::CompletedScan;
 
 /// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
 /// kine's table also stores the value that the row replaced. Compaction keeps the current row, so
@@ -46,30 +37,10 @@ const KINE_WARNING: &str = "\
     `etcdctl defrag` does not remove it. See \"Remove unencrypted values from SQLite\" in \
     docs/get-started/k3s-rke2.md";
 
-/// What to do about objects that a rescue has not saved.
-pub(crate) const LOST_KEY_ADVICE: &str = "\
-    Some objects still need a lost or unreachable key. Do not restart kube-apiserver, because its \
-    cache may hold the only readable copy. See docs/incidents/lost-key.md.";
-
-/// Rate, time and space limits for re-encryption.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    /// The maximum number of objects per second, or 0 for no limit.
-    pub(crate) rate: u32,
-    /// How long to wait for the kube-apiservers to converge on the same EncryptionConfiguration and
-    /// key ID, and for room in etcd.
-    pub(crate) wait: Duration,
-    /// kube-apiserver's `--request-timeout`. After the key ID changes, a write that uses the
-    /// previous key ID can still reach etcd for this long.
-    pub(crate) request_timeout: Duration,
-    /// etcd's quota in bytes, or 0 for no limit. `None` uses the quota that etcd reports.
-    pub(crate) etcd_quota: Option<u64>,
-}
-
 /// Re-encrypts the objects in a cluster from one control plane node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Engine<'a> {
-    pub(crate) node: &'a Node,
+    pub(crate) node: &'a LocalNode,
     pub(crate) settings: &'a Settings,
     pub(crate) limits: &'a Limits,
     pub(crate) progress: &'a Progress,
@@ -131,39 +102,6 @@ pub(crate) struct Outcome {
     pub(crate) lost_keys: Vec<String>,
 }
 
-/// An error that stops re-encryption.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
-    #[error(transparent)]
-    ControlPlane(#[from] control_plane::Error),
-    #[error(
-        "--resource: {0} is not a resource. Use a name listed by `kubectl api-resources -o name`"
-    )]
-    UnknownResource(UnknownResource),
-    #[error(
-        "kube-apiserver does not store {resource} in {etcd}. Check its --etcd-servers and \
-         --etcd-servers-overrides flags. To re-encrypt only the resources in this etcd cluster, \
-         list them with --resource"
-    )]
-    OtherEtcd { resource: String, etcd: String },
-    #[error(
-        "the keys under {0} in etcd are not those of this Kubernetes cluster. Pass \
-         kube-apiserver's prefix with --etcd-prefix"
-    )]
-    OtherPrefix(KeyPrefix),
-    #[error("{0}")]
-    FilesDiffer(String),
-    #[error("{0}. When all kube-apiservers use the same file and key, run this command again")]
-    ServersDisagree(String),
-    #[error(
-        "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
-         key: {0}. Run `vault-kms-proxy status`"
-    )]
-    UnverifiedKey(String),
-    #[error("{ETCD_FULL_MESSAGE}")]
-    NoRoomForRescue,
-}
-
 /// What this node's EncryptionConfiguration and daemon currently require.
 struct LocalState {
     /// How objects should be stored.
@@ -205,7 +143,7 @@ impl Engine<'_> {
     /// Fails if the cluster cannot be observed, or the kube-apiservers do not agree in time.
     /// Failures of individual objects are reported in the [`Outcome`] instead.
     pub(crate) async fn run(self, clients: &mut Clients, job: &Job<'_>) -> Result<Outcome, Error> {
-        let discovery = clients.kubernetes.discover().await?;
+        let discovery = Discovery::read(&clients.kubernetes).await?;
         for unknown in
             discovery.unknown_resources(self.node.require_file()?.config.named_resources())
         {
@@ -223,7 +161,7 @@ impl Engine<'_> {
     /// proceed: it needs only etcd, the daemon, and one kube-apiserver with this node's
     /// EncryptionConfiguration.
     pub(crate) async fn rescue(self, clients: &mut Clients, job: &Job<'_>) -> Result<(), Error> {
-        let discovery = match clients.kubernetes.discover().await {
+        let discovery = match Discovery::read(&clients.kubernetes).await {
             Ok(discovery) => discovery,
             Err(_) => clients.kubernetes.try_each(Discovery::read_core_group).await?,
         };
@@ -331,7 +269,7 @@ impl<'a> Run<'a> {
                 untested,
                 found_unencrypted,
                 stopped_nodes: stopped.map(|absent| absent.name).collect(),
-                lost_keys: daemon::lost_keys(self.engine.settings).await,
+                lost_keys: daemon_client::lost_keys(self.engine.settings).await,
             });
         }
     }
@@ -340,7 +278,7 @@ impl<'a> Run<'a> {
     async fn read_local_state(&self) -> Result<LocalState, Error> {
         let node = self.engine.node;
         let file = node.require_file()?;
-        let key_id = daemon::current_key_id(&node.socket).await?;
+        let key_id = daemon_client::current_key_id(&node.socket).await?;
         let unknown = self.discovery.unknown_resources(file.config.named_resources());
         let expected = Expected::new(
             &file,
@@ -388,7 +326,7 @@ impl<'a> Run<'a> {
                 Box::pin(self.rescue()).await?;
                 has_rescued = true;
             } else if start.elapsed() >= self.engine.limits.wait {
-                return Err(Error::from_unresolved_problems(&observation.problems));
+                return Err(error_for_unresolved(&observation.problems));
             } else {
                 sleep(POLL_INTERVAL).await;
             }
@@ -496,8 +434,12 @@ impl<'a> Run<'a> {
         for server in responding {
             servers.push((server.name.clone(), self.clients.kubernetes.client(&server.address)?));
         }
+        let Engine { node, settings, limits, progress } = self.engine;
         Ok(Reencrypter {
-            engine: self.engine,
+            node,
+            settings,
+            limits,
+            progress,
             etcd: &self.clients.etcd,
             discovery: &self.discovery,
             expected: &observation.expected,
@@ -549,7 +491,7 @@ impl<'a> Run<'a> {
             }
         }
 
-        if let Some(resource) = missing_resources.iter().find(|name| !name.starts_with("events")) {
+        if let Some(resource) = missing_resources.iter().find(|name| !is_events(name)) {
             return Err(Error::OtherEtcd {
                 resource: resource.clone(),
                 etcd: self.clients.etcd.member_urls(),
@@ -588,6 +530,15 @@ impl<'a> Run<'a> {
     }
 }
 
+/// Builds the error for `problems` that did not clear in time.
+fn error_for_unresolved(problems: &[Problem]) -> Error {
+    if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
+        Error::FilesDiffer(join_problems(problems))
+    } else {
+        Error::ServersDisagree(join_problems(problems))
+    }
+}
+
 fn join_problems(problems: &[Problem]) -> String {
     problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("; ")
 }
@@ -612,30 +563,10 @@ impl Outcome {
     /// Summarizes the final scan for the scan report, which the daemon reads.
     pub(crate) fn completed_scan(&self, time: UnixSeconds) -> CompletedScan {
         let on_old_key = self.objects.count(|category| {
-            category.kek != Kek::None && category.key_id.as_ref() != Some(&self.expected.key_id)
+            category.kek != RequiredKek::None
+                && category.key_id.as_ref() != Some(&self.expected.key_id)
         });
         let all_on_current_key = self.is_complete() && on_old_key.objects == 0;
         CompletedScan { time, stale_objects: self.stale_objects(), all_on_current_key }
     }
 }
-
-// === impl Error ===
-
-impl Error {
-    /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
-    /// engine tries the rescue before it returns such an error.
-    pub(crate) fn needs_attention(&self) -> bool {
-        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue)
-    }
-
-    /// Builds the error for `problems` that did not clear in time.
-    fn from_unresolved_problems(problems: &[Problem]) -> Self {
-        if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
-            Self::FilesDiffer(join_problems(problems))
-        } else {
-            Self::ServersDisagree(join_problems(problems))
-        }
-    }
-}
-
-control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, ExpectationError);

@@ -18,20 +18,22 @@ use futures_util::{StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
-use super::engine::{CONCURRENCY, Engine, Error, LOST_KEY_ADVICE, POLL_INTERVAL, REPORT_INTERVAL};
 use super::permissions::{BackwardMove, Permissions};
 use super::space::{ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
-use crate::commands::control_plane::daemon::{self, DecryptOutcome, Plugin};
+use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
+use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
 use crate::commands::control_plane::dek_verification::{self, Verdict};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, Inventory};
 use crate::commands::control_plane::kubernetes::{ApiError, Client};
-use crate::commands::control_plane::progress::Activity;
+use crate::commands::control_plane::node::LocalNode;
+use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::scan::Pages;
 use crate::commands::control_plane::{drift, resource};
 use crate::commands::encryption_config::SECRETS;
 use crate::commands::etcd::{DatabaseSize, Entry, Etcd, EtcdError};
+use crate::config::settings::Settings;
 
 /// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
 /// policy or webhook of one namespace cannot keep all later ones on an old key. After this many
@@ -44,7 +46,10 @@ const LARGE_OBJECT: usize = 64 << 10;
 
 /// Re-encrypts objects through the kube-apiservers.
 pub(super) struct Reencrypter<'a> {
-    pub(super) engine: Engine<'a>,
+    pub(super) node: &'a LocalNode,
+    pub(super) settings: &'a Settings,
+    pub(super) limits: &'a Limits,
+    pub(super) progress: &'a Progress,
     pub(super) etcd: &'a Etcd,
     pub(super) discovery: &'a Discovery,
     pub(super) expected: &'a Expected,
@@ -141,7 +146,7 @@ impl Reencrypter<'_> {
         let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
         self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
         if self.pass.borrow().is_etcd_full {
-            self.engine.progress.report(LOST_KEY_ADVICE);
+            self.progress.report(LOST_KEY_ADVICE);
         }
 
         let categories = stale.sorted().into_iter().map(|(category, _)| category.clone());
@@ -169,7 +174,7 @@ impl Reencrypter<'_> {
     }
 
     async fn test_old_keys(&self, stale: &Inventory) -> Result<OldKeys, Error> {
-        let socket = &self.engine.node.socket;
+        let socket = &self.node.socket;
         let own =
             stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
         let plugin = Plugin::connect(socket).await?;
@@ -182,9 +187,7 @@ impl Reencrypter<'_> {
             };
         }
         if !keys.untested.is_empty() {
-            self.engine
-                .progress
-                .report("Warning: cannot tell whether Vault still has all old keys");
+            self.progress.report("Warning: cannot tell whether Vault still has all old keys");
         }
         Ok(keys)
     }
@@ -192,7 +195,7 @@ impl Reencrypter<'_> {
     /// Returns the categories whose key remains unusable while the current key works. Such a key
     /// may be gone for good, along with its policy or its Vault cluster.
     async fn find_unreachable(&self, objects: &Inventory) -> Result<BTreeSet<Category>, Error> {
-        let plugin = Plugin::connect(&self.engine.node.socket).await?;
+        let plugin = Plugin::connect(&self.node.socket).await?;
         if !matches!(plugin.test_current_key().await, DecryptOutcome::Decrypted) {
             return Ok(BTreeSet::new());
         }
@@ -221,7 +224,7 @@ impl Reencrypter<'_> {
             } else {
                 "Re-encrypting"
             };
-            let activity = self.engine.progress.begin(format_args!("{verb} {resource}"));
+            let activity = self.progress.begin(format_args!("{verb} {resource}"));
             activity.set_total(totals.get(resource).copied().unwrap_or_default());
             match mode {
                 Mode::Routine => {
@@ -236,7 +239,7 @@ impl Reencrypter<'_> {
             }
             self.report_count(resource);
             if self.pass.borrow().resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES {
-                self.engine.progress.report(format_args!(
+                self.progress.report(format_args!(
                     "Stopped re-encrypting {resource} after repeated failures"
                 ));
             }
@@ -296,7 +299,7 @@ impl Reencrypter<'_> {
                 remaining = rest;
             }
 
-            if last_report.elapsed() >= REPORT_INTERVAL && !self.engine.progress.has_status_line() {
+            if last_report.elapsed() >= REPORT_INTERVAL && !self.progress.has_status_line() {
                 last_report = Instant::now();
                 self.report_count(resource);
             }
@@ -313,9 +316,7 @@ impl Reencrypter<'_> {
         state.reported = state.reencrypted;
         let verb =
             if self.expected.writes_unencrypted(resource) { "Decrypted" } else { "Re-encrypted" };
-        self.engine
-            .progress
-            .report(format_args!("{verb} {resource}: {}", HumanCount(state.reencrypted)));
+        self.progress.report(format_args!("{verb} {resource}: {}", HumanCount(state.reencrypted)));
     }
 
     fn must_stop(&self) -> bool {
@@ -332,7 +333,7 @@ impl Reencrypter<'_> {
     ) -> Result<String, Failure> {
         let mut permissions = self.permissions;
         permissions.older_version |= mode == Mode::Rescue;
-        permissions.check(category, self.expected, &self.engine.settings.keyring.keks)?;
+        permissions.check(category, self.expected, &self.settings.keyring.keks)?;
 
         let name = &entry.key[self.directory(&category.resource).len()..];
         let api = self.discovery.api(&category.resource).ok_or(Failure::NoApi)?;
@@ -346,7 +347,7 @@ impl Reencrypter<'_> {
     /// Fails if readable objects would move to a key that Vault is not known to have. A
     /// kube-apiserver keeps encrypting during an outage, and for a while after its key was lost.
     async fn is_still_safe(&self, resource: &str, mode: Mode) -> Result<bool, Error> {
-        let node = self.engine.node;
+        let node = self.node;
         if node.require_file()?.config != self.expected.config {
             return Ok(false);
         }
@@ -355,7 +356,7 @@ impl Reencrypter<'_> {
         }
         match Plugin::connect(&node.socket).await?.test_current_key().await {
             DecryptOutcome::Decrypted => {
-                Ok(daemon::current_key_id(&node.socket).await? == self.expected.key_id)
+                Ok(daemon_client::current_key_id(&node.socket).await? == self.expected.key_id)
             }
             DecryptOutcome::Undecryptable(reason) | DecryptOutcome::Inconclusive(reason) => {
                 Err(Error::UnverifiedKey(reason))
@@ -367,7 +368,7 @@ impl Reencrypter<'_> {
     async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode, activity: &Activity<'_>) {
         // Limit the rate by making each concurrent request take at least this long.
         let min_duration = (CONCURRENCY * Duration::from_secs(1))
-            .checked_div(self.engine.limits.rate)
+            .checked_div(self.limits.rate)
             .unwrap_or_default();
         let reencrypt = async |target: &Target<'_>| {
             let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
@@ -376,7 +377,7 @@ impl Reencrypter<'_> {
             if mode == Mode::Routine {
                 let failures = self.pass.borrow_mut().count_consecutive(target, &result);
                 if failures == MAX_CONSECUTIVE_FAILURES {
-                    self.engine.progress.report(format_args!(
+                    self.progress.report(format_args!(
                         "Skipping the rest of {} after repeated failures",
                         target.collection()
                     ));
@@ -399,7 +400,7 @@ impl Reencrypter<'_> {
         let key = entry.key_lossy();
         let failures = &mut self.pass.borrow_mut().failures;
         if failures.is_empty() {
-            self.engine.progress.report(format_args!("Failed to re-encrypt {key}: {cause}"));
+            self.progress.report(format_args!("Failed to re-encrypt {key}: {cause}"));
         }
         let failure = match mode {
             Mode::Routine => cause,
@@ -468,7 +469,7 @@ impl Reencrypter<'_> {
         let sizes: Vec<_> = targets.iter().map(|target| target.entry.value.len() as u64).collect();
         let reserve = if mode == Mode::Rescue { Reserve::RESCUE } else { Reserve::ROUTINE };
         // A compaction can take exactly as long as the default `--wait`, so add a margin.
-        let timeout = self.engine.limits.wait.mul_f32(1.1);
+        let timeout = self.limits.wait.mul_f32(1.1);
         let start = Instant::now();
         let mut next_report = start;
         let mut activity = None;
@@ -483,11 +484,11 @@ impl Reencrypter<'_> {
                 return Ok(0);
             }
             let message = "Waiting for a compaction: etcd is close to its quota";
-            if self.engine.progress.has_status_line() {
-                activity.get_or_insert_with(|| self.engine.progress.begin(message));
+            if self.progress.has_status_line() {
+                activity.get_or_insert_with(|| self.progress.begin(message));
             } else if Instant::now() >= next_report {
                 next_report += REPORT_INTERVAL;
-                self.engine.progress.report(message);
+                self.progress.report(message);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -516,7 +517,7 @@ impl Reencrypter<'_> {
 
     /// Returns the databases whose quota limits the next batch.
     async fn database_sizes(&self, mode: Mode) -> Result<Vec<DatabaseSize>, Error> {
-        let quota_option = self.engine.limits.etcd_quota;
+        let quota_option = self.limits.etcd_quota;
         if quota_option == Some(0) || self.etcd.clone().header().await?.is_kine {
             return Ok(Vec::new());
         }
@@ -544,7 +545,7 @@ impl Reencrypter<'_> {
     fn estimate_sizes(&self) -> Vec<DatabaseSize> {
         let mut earlier = self.pass.borrow().reported_sizes.clone();
         if earlier.is_empty() {
-            let quota = self.engine.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
+            let quota = self.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
             self.warn_about_quota(&format!(
                 "cannot read the size of etcd's database. Continuing because a key is lost, and \
                  assuming that {ASSUMED_PERCENT_IN_USE}% of {} (--etcd-quota) is in use",
@@ -559,7 +560,7 @@ impl Reencrypter<'_> {
 
     fn warn_about_quota(&self, warning: &str) {
         if !std::mem::replace(&mut self.pass.borrow_mut().has_warned_about_quota, true) {
-            self.engine.progress.report(format_args!("Warning: {warning}"));
+            self.progress.report(format_args!("Warning: {warning}"));
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::commands::control_plane::expected::Expected;
-use crate::commands::control_plane::inventory::{Category, Kek};
+use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::control_plane::resource;
 use crate::config::settings::KekSettings;
 
@@ -68,12 +68,12 @@ fn split_key_id(key_id: &str) -> Option<(&str, u32)> {
 }
 
 /// Whether the versions of two KEKs are comparable. Several names can refer to one Transit key.
-fn is_same_transit_key(stored: &Kek, current: &str, keks: &[Arc<KekSettings>]) -> bool {
+fn is_same_transit_key(stored: &RequiredKek, current: &str, keks: &[Arc<KekSettings>]) -> bool {
     let transit_key = |name: &str| {
         let kek = keks.iter().find(|kek| kek.name.as_str() == name)?;
         Some((&kek.cluster, &kek.namespace, &kek.mount, &kek.transit_key))
     };
-    let Kek::Named(name) = stored else { return false };
+    let RequiredKek::Named(name) = stored else { return false };
     name == current || transit_key(name).is_some_and(|key| Some(key) == transit_key(current))
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::files::{Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
-use super::rules::Step;
+use super::plan::{Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
+use super::rules::{NodeChange, Step};
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::progress::CHECKING;
 
@@ -26,7 +26,7 @@ pub(super) fn activity(step: &Step) -> String {
             let message = blocker.to_string();
             format!("Waiting: {}", message.split(". ").next().unwrap_or_default())
         }
-        Step::Restart => {
+        Step::Change(NodeChange::Restart) => {
             "Waiting for all kube-apiservers to stay ready before the restart".to_owned()
         }
         _ => CHECKING.to_owned(),
@@ -80,20 +80,24 @@ fn describe_step(plan: &RolloutPlan, step: &Step) -> String {
         (Direction::Disable, _) => "the identity provider".to_owned(),
     };
     let action = match step {
-        Step::Restart => "restart kube-apiserver on this node with the encryption flags",
-        Step::Repair => {
+        Step::Change(NodeChange::Restart) => {
+            "restart kube-apiserver on this node with the encryption flags"
+        }
+        Step::Change(NodeChange::Repair) => {
             "restore the missing encryption flags, and restart kube-apiserver on this node"
         }
-        Step::AdvanceTo(READ_STAGE) => &format!("configure this node to read with {provider}"),
-        Step::AdvanceTo(WRITE_STAGE) | Step::CatchUp => {
+        Step::Change(NodeChange::AdvanceTo(READ_STAGE)) => {
+            &format!("configure this node to read with {provider}")
+        }
+        Step::Change(NodeChange::AdvanceTo(WRITE_STAGE) | NodeChange::CatchUp) => {
             &format!("configure this node to write with {provider}")
         }
-        Step::AdvanceTo(_) => "remove a provider that is no longer needed",
-        Step::AddTemporaryIdentity => {
+        Step::Change(NodeChange::AdvanceTo(_)) => "remove a provider that is no longer needed",
+        Step::Change(NodeChange::AddTemporaryIdentity) => {
             "temporarily add the `identity` provider, so that unencrypted objects stay readable \
              until they are encrypted"
         }
-        Step::RemoveTemporaryIdentity => "remove the temporary `identity`",
+        Step::Change(NodeChange::RemoveTemporaryIdentity) => "remove the temporary `identity`",
         Step::Reencrypt => &format!("scan etcd and migrate existing objects to {provider}"),
         Step::Blocked(blocker) if blocker.needs_operator() => {
             return format!("Action required: {blocker}");

@@ -9,15 +9,14 @@
 
 use std::path::PathBuf;
 
-use super::files::{Direction, READ_STAGE, WRITE_STAGE};
-use super::kubeadm::KubeadmError;
-use super::restart::LeaseHolder;
-use super::rules::{Blocker, Step, View};
+use super::desired_kubeadm_config::KubeadmError;
+use super::plan::{Direction, READ_STAGE, WRITE_STAGE};
+use super::rules::{Blocker, NodeChange, Step, View};
 use crate::commands::control_plane::MIN_MINOR_VERSION;
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::command_line::CommandLine;
 use crate::commands::control_plane::discovery::UnknownResource;
-use crate::commands::control_plane::installer::Installer;
+use crate::commands::control_plane::installer_detection::Installer;
 use crate::commands::encryption_config::hash;
 
 /// Why a rollout cannot begin.
@@ -161,6 +160,16 @@ pub(super) struct Conditions {
     pub(super) removal_blocker: Option<Blocker>,
 }
 
+/// The node that holds the restart Lease.
+#[derive(Clone, Debug)]
+pub(super) struct LeaseHolder {
+    /// The address of the node's kube-apiserver.
+    pub(super) address: String,
+    pub(super) node: String,
+    /// Whether the node's restart failed.
+    pub(super) has_failed: bool,
+}
+
 /// Checks that this node can take part in a rollout.
 pub(super) fn check_node(direction: Direction, facts: NodeFacts) -> Result<(), Refusal> {
     if !facts.has_apiserver {
@@ -231,7 +240,7 @@ pub(super) fn find_blocker(
 ) -> Option<Blocker> {
     // These steps never wait, because this node may be unable to read some objects until they are
     // done.
-    if matches!(step, Step::CatchUp | Step::AddTemporaryIdentity) {
+    if matches!(step, Step::Change(NodeChange::CatchUp | NodeChange::AddTemporaryIdentity)) {
         return None;
     }
     // Wait while another node holds the restart Lease. That node might still roll back its
@@ -248,23 +257,27 @@ pub(super) fn find_blocker(
         return Some(blocker.clone());
     }
 
+    let Step::Change(change) = step else { return None };
     let is_enabling = view.plan.direction == Direction::Enable;
-    match step {
-        Step::Restart | Step::Repair if conditions.differs_from_manifest => {
+    match change {
+        NodeChange::Restart | NodeChange::Repair if conditions.differs_from_manifest => {
             Some(Blocker::NotFromManifest)
         }
-        Step::Restart => health_blocker(view.servers(), conditions),
-        Step::AdvanceTo(_) if is_enabling && conditions.is_socket_unmounted => {
+        NodeChange::Restart => health_blocker(view.servers(), conditions),
+        NodeChange::AdvanceTo(_) if is_enabling && conditions.is_socket_unmounted => {
             Some(Blocker::SocketNotMounted)
         }
-        Step::AdvanceTo(stage) => reload_blocker(view).or_else(|| match *stage {
+        NodeChange::AdvanceTo(stage) => reload_blocker(view).or_else(|| match *stage {
             // `disable` skips the health check, because operators also use `disable` to recover an
             // unhealthy cluster.
             READ_STAGE if is_enabling => health_blocker(view.servers(), conditions),
             WRITE_STAGE if is_enabling => key_blocker(view, conditions),
             _ => None,
         }),
-        _ => None,
+        NodeChange::Repair
+        | NodeChange::CatchUp
+        | NodeChange::AddTemporaryIdentity
+        | NodeChange::RemoveTemporaryIdentity => None,
     }
 }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use similar::TextDiff;
 
-use super::driver::Rollout;
-use super::files::{Direction, SelectedEntry, WRITE_STAGE};
+use super::desired_manifest::to_yaml;
 use super::guards::Warning;
-use super::manifest::to_yaml;
-use super::rules::{Blocker, Step};
+use super::observer::Observer;
+use super::plan::{Direction, SelectedEntry, WRITE_STAGE};
+use super::rules::{Blocker, NodeChange, Step};
 use super::{Error, describe};
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::expected::Expected;
@@ -17,7 +17,7 @@ use crate::commands::control_plane::inventory::Inventory;
 use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::control_plane::node::is_daemon;
 use crate::commands::control_plane::paths::MANIFEST;
-use crate::commands::control_plane::{daemon, resource, webhooks};
+use crate::commands::control_plane::{daemon_client, resource, webhooks};
 use crate::commands::encryption_config::EncryptionConfig;
 use crate::commands::encryption_config::resource_list::ResourceList;
 
@@ -70,8 +70,8 @@ pub(crate) enum RollbackAdvice {
     Manual,
 }
 
-impl Rollout<'_> {
-    /// Computes what [`Self::apply`] would do, without changing anything.
+impl Observer<'_> {
+    /// Computes what [`apply`](super::driver::apply) would do, without changing anything.
     pub(crate) async fn preview(mut self) -> Result<Preview, Error> {
         let _activity = self.progress.begin_command();
         let warning = self.check_cluster().await?;
@@ -94,7 +94,7 @@ impl Rollout<'_> {
                 diff +=
                     &unified_diff("kubeadm's ClusterConfiguration", &change.before, &change.after);
             }
-            Err(error) if decision.step != Step::Repair => return Err(error),
+            Err(error) if decision.step != Step::Change(NodeChange::Repair) => return Err(error),
             Ok(None) | Err(_) => {}
         }
 
@@ -105,7 +105,7 @@ impl Rollout<'_> {
 
         let inventory = self.scan().await?;
         // `enable` starts the daemon, so it may not be running yet.
-        let key_id = daemon::current_key_id(&self.node.socket).await.ok();
+        let key_id = daemon_client::current_key_id(&self.node.socket).await.ok();
         let is_daemon_missing = key_id.is_none() && self.file.references_daemon(&self.node.socket);
         let objects = self.count_objects_to_reencrypt(&inventory, key_id);
 
@@ -248,7 +248,7 @@ fn to_redacted_yaml(text: impl AsRef<[u8]>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::rollout::manifest::with_flags;
+    use crate::commands::rollout::desired_manifest::with_flags;
 
     #[test]
     fn a_reformatted_manifest_is_not_shown_in_full() {

@@ -6,6 +6,7 @@
 //! wait until the operator reruns the command on the node that holds the Lease.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,22 +14,19 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::driver::POLL_INTERVAL;
-use super::guards::Refusal;
-use super::manifest::{self, EditError};
-use super::{Error, host};
+use super::desired_manifest::{self, EditError};
+use super::guards::{LeaseHolder, Refusal};
+use super::{Error, POLL_INTERVAL, RESTART_LEASE, write_etc_kubernetes};
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::kubernetes::objects::Lease;
 use crate::commands::control_plane::kubernetes::{ApiError, Client, Kubernetes};
 use crate::commands::control_plane::manifest::Manifest;
-use crate::commands::control_plane::node::Node;
-use crate::commands::control_plane::paths::MANIFEST;
+use crate::commands::control_plane::node::LocalNode;
+use crate::commands::control_plane::paths::{MANIFEST, MANIFEST_BACKUP};
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{self};
-use crate::file::{self, Access};
+use crate::file;
 
-/// The name of the restart Lease in `kube-system`.
-pub(super) const LEASE: &str = "vault-kms-proxy-restart";
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
 /// The Lease annotation that contains the holder's node name.
@@ -37,13 +35,12 @@ const NODE_ANNOTATION: &str = "vault-kms-proxy.io/node";
 /// The Lease annotation that is set if the holder's restart failed.
 const FAILED_ANNOTATION: &str = "vault-kms-proxy.io/failed";
 
-/// Where the old manifest is backed up until kube-apiserver is ready with the new one. The backup
-/// must be outside the static pod directory, or kubelet would run it too.
-const BACKUP_PATH: &str = "/etc/kubernetes/kube-apiserver.yaml.before-encryption";
-
 /// How long to wait for kube-apiserver to become ready. kubelet can take up to 75 seconds to
 /// replace the pod.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The number of kube-apiserver log lines to show after a failed restart.
+const LOG_TAIL_LINES: usize = 5;
 
 /// The static pod of this node's kube-apiserver.
 #[derive(Debug)]
@@ -54,16 +51,6 @@ pub(super) struct StaticPod {
     pub(super) desired: Manifest,
     /// A client for this kube-apiserver.
     client: Client,
-}
-
-/// The node that holds the restart Lease.
-#[derive(Clone, Debug)]
-pub(super) struct LeaseHolder {
-    /// The address of the node's kube-apiserver.
-    pub(super) address: String,
-    pub(super) node: String,
-    /// Whether the node's restart failed.
-    pub(super) has_failed: bool,
 }
 
 /// An error while restarting kube-apiserver.
@@ -88,12 +75,12 @@ pub(crate) enum Rollback {
     StillNotReady,
     #[error(
         "Another program has changed {MANIFEST}, so it was not restored. The old manifest is \
-         saved in {BACKUP_PATH}"
+         saved in {MANIFEST_BACKUP}"
     )]
     ManifestChanged,
     #[error(
         "An earlier run changed the manifest. To undo that change, run \
-         `mv {BACKUP_PATH} {MANIFEST}`"
+         `mv {MANIFEST_BACKUP} {MANIFEST}`"
     )]
     LeftToOperator,
 }
@@ -103,9 +90,12 @@ pub(crate) enum Rollback {
 impl StaticPod {
     /// Computes the desired manifest. Returns `None` if kube-apiserver on this node is not a
     /// kubeadm static pod.
-    pub(super) fn try_new(node: &Node, kubernetes: &mut Kubernetes) -> Result<Option<Self>, Error> {
+    pub(super) fn try_new(
+        node: &LocalNode,
+        kubernetes: &mut Kubernetes,
+    ) -> Result<Option<Self>, Error> {
         let Some(current) = node.manifest.clone() else { return Ok(None) };
-        let desired = manifest::with_flags(&current, &node.file, &node.socket)?;
+        let desired = desired_manifest::with_flags(&current, &node.file, &node.socket)?;
         let configured_file = desired.file().map_err(EditError::from)?;
         if let Some(other_file) = configured_file
             .filter(|configured_file| !file::is_same_file(configured_file, &node.file))
@@ -129,7 +119,7 @@ impl StaticPod {
 
     /// Returns the node that is restarting its kube-apiserver or whose restart failed, if any.
     pub(super) async fn lease_holder(&self) -> Result<Option<LeaseHolder>, ApiError> {
-        let lease = self.client.find(&format!("{LEASES_PATH}/{LEASE}")).await?;
+        let lease = self.client.find(&format!("{LEASES_PATH}/{RESTART_LEASE}")).await?;
         // A Lease that does not name its holder still blocks this node.
         Ok(lease.map(|Lease { mut metadata, spec }| LeaseHolder {
             address: spec.holder_identity.unwrap_or_default(),
@@ -167,16 +157,15 @@ impl StaticPod {
             return Err(RestartError::ManifestChanged.into());
         }
 
-        file::replace(Path::new(BACKUP_PATH), &self.current.bytes, Access::PRIVATE)
-            .map_err(control_plane::Error::at(BACKUP_PATH))?;
-        replace_manifest(&self.current, &self.desired)?;
+        write_etc_kubernetes::back_up_manifest(&self.current)?;
+        write_etc_kubernetes::replace_manifest(&self.current, &self.desired)?;
         progress.report(format_args!("Added the encryption flags to {MANIFEST}"));
         if self.wait_for_restart(progress).await? {
             self.current = self.desired.clone();
             return Ok(());
         }
 
-        let log = host::apiserver_log_tail();
+        let log = apiserver_log_tail();
         let rollback = self.roll_back(progress).await?;
         // Ignore errors. The other nodes wait for the Lease either way, and the annotation only
         // helps them report why they are waiting.
@@ -186,7 +175,7 @@ impl StaticPod {
 
     /// Whether a run has begun a restart, and has not seen it finish.
     pub(super) fn is_restarting(&self) -> bool {
-        Path::new(BACKUP_PATH).exists()
+        Path::new(MANIFEST_BACKUP).exists()
     }
 
     /// If an earlier run was interrupted during a restart, waits for that restart to finish. Never
@@ -196,13 +185,13 @@ impl StaticPod {
             return Ok(());
         }
         if self.lacks_flags() {
-            return remove_backup();
+            return write_etc_kubernetes::remove_manifest_backup();
         }
         if self.wait_for_restart(progress).await? {
             return Ok(());
         }
         Err(RestartError::NotReady {
-            log: host::apiserver_log_tail(),
+            log: apiserver_log_tail(),
             rollback: Rollback::LeftToOperator,
         }
         .into())
@@ -211,11 +200,13 @@ impl StaticPod {
     /// Tries to create the Lease, and returns whether this node holds it.
     async fn acquire_lease(&self, node_name: &str) -> Result<bool, ApiError> {
         let lease = json!({
-            "metadata": { "name": LEASE, "annotations": { NODE_ANNOTATION: node_name } },
+            "metadata": { "name": RESTART_LEASE, "annotations": { NODE_ANNOTATION: node_name } },
             "spec": { "holderIdentity": self.client.address },
         });
         match self.client.mutate(Method::POST, LEASES_PATH, &lease).await {
-            Err(error) if error.status != Some(StatusCode::CONFLICT) => Err(error.context(LEASE)),
+            Err(error) if error.status != Some(StatusCode::CONFLICT) => {
+                Err(error.context(RESTART_LEASE))
+            }
             _ => Ok(self.lease_holder().await?.is_some_and(|holder| self.is_holder(&holder))),
         }
     }
@@ -231,8 +222,9 @@ impl StaticPod {
     }
 
     async fn send_lease_request(&self, method: Method, body: Value) -> Result<(), ApiError> {
-        let result = self.client.mutate(method, &format!("{LEASES_PATH}/{LEASE}"), &body).await;
-        result.map_err(|error| error.context(LEASE))
+        let result =
+            self.client.mutate(method, &format!("{LEASES_PATH}/{RESTART_LEASE}"), &body).await;
+        result.map_err(|error| error.context(RESTART_LEASE))
     }
 
     /// Waits for a new kube-apiserver process, and returns whether it became ready. The old process
@@ -243,12 +235,12 @@ impl StaticPod {
         );
         // The backup was written just before the manifest, so its modification time is the time of
         // the edit.
-        let edited_at = time_before_modification(BACKUP_PATH)?;
+        let edited_at = time_before_modification(MANIFEST_BACKUP)?;
         if !self.wait_until_ready(progress, |started| started >= edited_at).await {
             return Ok(false);
         }
         progress.report("kube-apiserver on this node is ready");
-        remove_backup()?;
+        write_etc_kubernetes::remove_manifest_backup()?;
         Ok(true)
     }
 
@@ -259,9 +251,9 @@ impl StaticPod {
             return Ok(Rollback::ManifestChanged);
         }
         progress.report("kube-apiserver is not ready. Restoring the old manifest");
-        let edited_at = time_before_modification(BACKUP_PATH)?;
-        replace_manifest(&self.desired, &self.current)?;
-        remove_backup()?;
+        let edited_at = time_before_modification(MANIFEST_BACKUP)?;
+        write_etc_kubernetes::replace_manifest(&self.desired, &self.current)?;
+        write_etc_kubernetes::remove_manifest_backup()?;
 
         // Accept any kube-apiserver process that was not started from the failed manifest. That
         // includes the original process, which never stopped if kubelet is down.
@@ -303,16 +295,17 @@ fn time_before_modification(path: &str) -> Result<Duration, Error> {
     Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(POLL_INTERVAL))
 }
 
-fn remove_backup() -> Result<(), Error> {
-    Ok(fs::remove_file(BACKUP_PATH).map_err(control_plane::Error::at(BACKUP_PATH))?)
-}
+/// Returns the last lines of the most recent kube-apiserver container log.
+fn apiserver_log_tail() -> String {
+    let logs = fs::read_dir("/var/log/containers").into_iter().flatten().flatten();
+    let newest = logs
+        .filter(|log| log.file_name().to_string_lossy().starts_with("kube-apiserver-"))
+        .map(|log| log.path())
+        .max_by_key(|log| log.metadata().map(|metadata| metadata.mtime()).ok());
+    let bytes = newest.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    let log = String::from_utf8_lossy(&bytes);
 
-fn replace_manifest(old: &Manifest, new: &Manifest) -> Result<(), Error> {
-    fs::metadata(MANIFEST)
-        .and_then(|metadata| {
-            file::replace(Path::new(MANIFEST), &new.bytes, Access::from_metadata(&metadata))
-        })
-        .map_err(control_plane::Error::at(MANIFEST))?;
-    host::log_change(MANIFEST, &old.bytes, &new.bytes);
-    Ok(())
+    let mut lines: Vec<_> = log.lines().rev().take(LOG_TAIL_LINES).collect();
+    lines.reverse();
+    if lines.is_empty() { "none; see `journalctl -u kubelet`".to_owned() } else { lines.join("\n") }
 }

@@ -1,7 +1,7 @@
 //! The rules that choose a control plane node's next step in a [rollout](super). They ensure that
 //! every kube-apiserver can read every object at all times.
 //!
-//! See [`files`](super::files) for the terms *plan*, *stage*, *target provider* and *temporary
+//! See [`plan`](super::plan) for the terms *plan*, *stage*, *target provider* and *temporary
 //! `identity`*, and [`rollout`](super) for the *encryption flags*. *The file* is the
 //! EncryptionConfiguration. An object is *stale* if it is not stored with the current provider and
 //! key.
@@ -13,8 +13,8 @@
 
 use std::fmt;
 
-use super::files::{Direction, Removals, RolloutPlan, WRITE_STAGE};
-use super::restart::LEASE;
+use super::RESTART_LEASE;
+use super::plan::{Direction, Removals, RolloutPlan, WRITE_STAGE};
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::readability::Unreadable;
 
@@ -58,6 +58,19 @@ pub(crate) struct ObjectSummary {
 /// The next action for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// Edit this node's manifest or EncryptionConfiguration.
+    Change(NodeChange),
+    /// Scan etcd and re-encrypt stale objects.
+    Reencrypt,
+    /// Wait until the blocker clears.
+    Blocked(Blocker),
+    /// The goal has been reached.
+    Done,
+}
+
+/// A step that edits a file of kube-apiserver on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeChange {
     /// Add the encryption flags to this node's manifest, which restarts kube-apiserver.
     Restart,
     /// Restore lost encryption flags. Unlike [`Self::Restart`], this step does not wait for a
@@ -73,12 +86,6 @@ pub(crate) enum Step {
     AddTemporaryIdentity,
     /// Restore the file as it was before the temporary `identity` was added.
     RemoveTemporaryIdentity,
-    /// Scan etcd and re-encrypt stale objects.
-    Reencrypt,
-    /// Wait until the blocker clears.
-    Blocked(Blocker),
-    /// The goal has been reached.
-    Done,
 }
 
 /// Why a node cannot take its next step. The `Display` output is shown to the operator.
@@ -131,7 +138,7 @@ impl View<'_> {
     pub(crate) fn next_step(&self) -> Step {
         let furthest = self.servers().filter_map(|server| self.stage_of(server)).max();
         if self.plan.current_stage < WRITE_STAGE && furthest >= Some(WRITE_STAGE) {
-            return Step::CatchUp;
+            return Step::Change(NodeChange::CatchUp);
         }
         if let Some(other) = self.others.iter().find(|server| self.has_unknown_file(server)) {
             let may_still_reload = self.is_file_new || other.file_hash == self.own.file_hash;
@@ -157,7 +164,7 @@ impl View<'_> {
             return Step::Blocked(Blocker::NotLoadedYet(self.own.name.clone()));
         }
         if self.objects.need_identity && self.plan.lacks_identity() {
-            return Step::AddTemporaryIdentity;
+            return Step::Change(NodeChange::AddTemporaryIdentity);
         }
         if !self.absent.is_empty() {
             return Step::Blocked(Blocker::Absent(self.absent.to_vec()));
@@ -188,16 +195,16 @@ impl View<'_> {
             // The file therefore needs `identity`, or that object would be unreadable after the
             // restart.
             if self.plan.lacks_identity() {
-                return Step::AddTemporaryIdentity;
+                return Step::Change(NodeChange::AddTemporaryIdentity);
             }
             if self.objects.are_encrypted {
-                return Step::Repair;
+                return Step::Change(NodeChange::Repair);
             }
         }
         if !self.absent.is_empty() {
             return Step::Blocked(Blocker::Absent(self.absent.to_vec()));
         }
-        Step::Restart
+        Step::Change(NodeChange::Restart)
     }
 
     /// Chooses the next step toward the stage `last`. Waits if any kube-apiserver is behind this
@@ -226,13 +233,13 @@ impl View<'_> {
         }
 
         if !is_last && plan.current_stage < WRITE_STAGE {
-            Step::AdvanceTo(plan.current_stage + 1)
+            Step::Change(NodeChange::AdvanceTo(plan.current_stage + 1))
         } else if !self.is_reencrypted {
             Step::Reencrypt
         } else if !is_last {
-            Step::AdvanceTo(plan.current_stage + 1)
+            Step::Change(NodeChange::AdvanceTo(plan.current_stage + 1))
         } else if plan.has_temporary_identity() {
-            Step::RemoveTemporaryIdentity
+            Step::Change(NodeChange::RemoveTemporaryIdentity)
         } else {
             Step::Done
         }
@@ -361,7 +368,7 @@ impl fmt::Display for Blocker {
                 f,
                 "kube-apiserver on {node} did not start with the encryption flags, so no other \
                  node will restart. See this command's output on {node} for the cause. If that \
-                 node no longer exists, run `kubectl -n kube-system delete lease {LEASE}`"
+                 node no longer exists, run `kubectl -n kube-system delete lease {RESTART_LEASE}`"
             ),
             Self::NotReady { node, checks } => {
                 write!(f, "kube-apiserver on {node} is not ready (failed checks: {checks})")

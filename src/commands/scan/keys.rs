@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use indicatif::HumanCount;
 
-use crate::commands::control_plane::inventory::{Inventory, Kek};
+use crate::commands::control_plane::inventory::{Inventory, RequiredKek};
 use crate::config::settings::{KekSettings, Settings};
 
 /// The daemon's configuration, used to look up the KEKs that objects need.
@@ -66,7 +66,7 @@ pub(super) fn missing_key_warnings(
 ) -> Vec<String> {
     let categories = inventory.sorted().into_iter();
     let kek_names = categories.filter_map(|(category, _)| match &category.kek {
-        Kek::Named(name) => Some(name.as_str()),
+        RequiredKek::Named(name) => Some(name.as_str()),
         _ => None,
     });
     let missing: BTreeSet<&str> =

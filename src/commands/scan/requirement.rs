@@ -7,7 +7,7 @@ use std::str::FromStr;
 use indicatif::HumanCount;
 
 use super::keys::ConfiguredKeys;
-use crate::commands::control_plane::inventory::{Category, Inventory, Kek};
+use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
 
 /// An argument of `--require-none-on`: a KEK, some of its versions, or `identity` (the provider
 /// that stores objects unencrypted).
@@ -89,13 +89,13 @@ impl Target {
             }
         };
         let may_need = |category: &Category| match (&category.kek, &self.kind) {
-            (Kek::Unknown, _) => true,
-            (Kek::Unnamed, TargetKind::Kek { versions, .. }) => {
+            (RequiredKek::Unknown, _) => true,
+            (RequiredKek::Unnamed, TargetKind::Kek { versions, .. }) => {
                 may_use_versions(category, *versions)
             }
             // Objects that name another KEK may still need the target, because two KEKs can share a
             // Transit key. A KEK that is not configured could refer to any Transit key.
-            (Kek::Named(other), TargetKind::Kek { name, versions }) => {
+            (RequiredKek::Named(other), TargetKind::Kek { name, versions }) => {
                 let is_different_key = |configured: &ConfiguredKeys| {
                     configured.is_listed(other) && !configured.may_share_transit_key(name, other)
                 };

@@ -8,6 +8,7 @@ use tower::ServiceExt as _;
 use super::*;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::task::OwnedTask;
+use crate::telemetry::findings::{Finding, Level};
 
 /// An admin server on an ephemeral loopback port.
 struct Admin {
@@ -66,17 +67,19 @@ async fn livez_succeeds_even_when_readyz_fails() {
 }
 
 #[tokio::test]
-async fn readyz_lists_every_check_but_only_the_first_sets_the_http_status() {
-    let first_check = |level| Finding::new("status", level, "as expected");
+async fn readyz_lists_every_check_but_only_status_decides_readiness() {
+    let status = |level| Finding::new("status", level, "as expected");
     // The line break in this message must not start a new line in the response.
     let failing_check = Finding::new("kek kube", Level::Error, "no endpoint responded:\nforged");
-    let response = readiness_response(&[first_check(Level::Ok), failing_check.clone()]);
+    let response =
+        readiness_response(&DaemonHealth::new(status(Level::Ok), vec![failing_check.clone()]));
     assert_eq!(response.status(), StatusCode::OK);
     let lines = "[+] status: as expected\n[-] kek kube: no endpoint responded: forged\n";
     assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), lines);
     for level in [Level::Pending, Level::Error] {
         assert_eq!(
-            readiness_response(&[first_check(level), failing_check.clone()]).status(),
+            readiness_response(&DaemonHealth::new(status(level), vec![failing_check.clone()]))
+                .status(),
             StatusCode::SERVICE_UNAVAILABLE
         );
     }

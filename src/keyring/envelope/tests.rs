@@ -209,7 +209,7 @@ proptest! {
             let written = encode(format, &kek_name(&kek), &ciphertext);
             let annotations = [(KEK_ANNOTATION.to_owned(), kek.clone().into_bytes())].into();
             let key_id = format!("{kek}:v{version}:0123456789abcdef");
-            let v2_hints = DecryptHints { key_id, annotations, is_test: false };
+            let v2_hints = DecryptHints { key_id, annotations, ..DecryptHints::default() };
             for hints in [DecryptHints::default(), v2_hints] {
                 let keks = [kek_name(&kek)];
                 let parsed = match parse(&keks, &written, &hints).unwrap() {

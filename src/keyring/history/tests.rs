@@ -51,15 +51,14 @@ fn after_restart(record: KeyRecord) -> History {
 /// Observes `list` from Vault's active node. An empty list means that the key was not found.
 fn observe_active(history: &mut History, list: &[(u32, i64)]) -> Outcome {
     let listed = (!list.is_empty()).then(|| key(list));
-    history.observe(listed, Node::Active, Instant::now());
+    history.observe(listed, RequiredNode::Active, Instant::now());
     Outcome::from_history(history)
 }
 
 fn active_version(history: &mut History) -> Option<u32> {
-    history
-        .select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), false)
-        .ok()
-        .map(|version| version.number)
+    let version = history.select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), false).ok()?;
+    history.activate(version);
+    Some(version.number)
 }
 
 /// Observes `list` repeatedly until the loss that it shows is confirmed.
@@ -202,7 +201,7 @@ async fn delayed_response_does_not_confirm_a_loss() {
     let requested_at = Instant::now();
     observe_active(&mut history, &[(1, 10)]);
     tokio::time::advance(CONFIRMATION_DELAY * 2).await;
-    history.observe(Some(key(&[(1, 10)])), Node::Active, requested_at);
+    history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, requested_at);
     assert_eq!(Outcome::from_history(&history), Outcome::Suspected);
     assert_eq!(active_version(&mut history), Some(2));
 }
@@ -212,7 +211,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
     let mut history = history_with(&[&[(1, 10)]]);
     for list in [&[(1, 10), (2, 20)][..], &[(1, 30)], &[]] {
         let listed = (!list.is_empty()).then(|| key(list));
-        history.observe(listed, Node::Any, Instant::now());
+        history.observe(listed, RequiredNode::Any, Instant::now());
         assert_eq!(Outcome::from_history(&history), Outcome::Healthy);
         assert_eq!(active_version(&mut history), Some(1));
     }
@@ -222,7 +221,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
 async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
     let mut history = after_restart(history_with(&[&[(1, 10)]]).to_record());
     let observe_standby = |history: &mut History, list: &[(u32, i64)]| {
-        history.observe(Some(key(list)), Node::Any, Instant::now());
+        history.observe(Some(key(list)), RequiredNode::Any, Instant::now());
         Outcome::from_history(history)
     };
     observe_standby(&mut history, &[(1, 10)]);
@@ -252,14 +251,14 @@ async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
 async fn restart_without_an_active_node_uses_recorded_versions() {
     let record = history_with(&[&[(1, 10), (2, 20)]]).to_record();
     let mut history = after_restart(record.clone());
-    history.observe(Some(key(&[(1, 10), (2, 20), (3, 30)])), Node::Any, Instant::now());
+    history.observe(Some(key(&[(1, 10), (2, 20), (3, 30)])), RequiredNode::Any, Instant::now());
     assert_eq!(active_version(&mut history), Some(2));
     let mut other = after_restart(record);
-    other.observe(Some(key(&[(1, 30)])), Node::Any, Instant::now());
+    other.observe(Some(key(&[(1, 30)])), RequiredNode::Any, Instant::now());
     assert_eq!(active_version(&mut other), None);
     // A daemon that has no record of the key accepts the list from any Vault node.
     let mut first = History::default();
-    first.observe(Some(key(&[(1, 10)])), Node::Any, Instant::now());
+    first.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
     assert_eq!((active_version(&mut first), first.to_record().versions.len()), (Some(1), 0));
 }
 
@@ -267,7 +266,10 @@ async fn restart_without_an_active_node_uses_recorded_versions() {
 async fn stale_metadata_does_not_change_the_active_version() {
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
     let stale_version = |history: &mut History| {
-        history.select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), true).unwrap().number
+        let version =
+            history.select_active(None, Duration::ZERO, UnixSeconds(i64::MAX), true).unwrap();
+        history.activate(version);
+        version.number
     };
     assert_eq!(stale_version(&mut history), 2, "the newest version is used if none was active");
     observe_active(&mut history, &[(1, 10), (2, 20), (3, 30)]);
@@ -277,7 +279,7 @@ async fn stale_metadata_does_not_change_the_active_version() {
 #[tokio::test(start_paused = true)]
 async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
     let encrypt_with_v2 = |history: &mut History| {
-        history.observe(Some(key(&[(1, 10), (2, 20)])), Node::Any, Instant::now());
+        history.observe(Some(key(&[(1, 10), (2, 20)])), RequiredNode::Any, Instant::now());
         history.record_success(Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }));
     };
     let mut history = History::default();

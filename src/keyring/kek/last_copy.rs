@@ -21,7 +21,7 @@ use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, Verdict
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyringError};
 use crate::telemetry::findings::{Finding, Level};
-use crate::transit::{Node, Refusal, TransitError};
+use crate::transit::{RequiredNode, TransitError, VaultRefusal};
 
 /// A reload would discard local keys that Vault did not supply when the daemon asked for them.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +98,7 @@ impl Kek {
         // If there is another key at the current path, other nodes may have encrypted with it.
         let refusal = state.metadata_error.as_ref().and_then(TransitError::refusal);
         let is_path_empty =
-            matches!(refusal, Some(Refusal::KeyNotFound | Refusal::Misconfigured(_)));
+            matches!(refusal, Some(VaultRefusal::KeyNotFound | VaultRefusal::Misconfigured(_)));
         state.history.is_replaced() && (is_same_path || is_path_empty)
     }
 
@@ -113,8 +113,10 @@ impl Kek {
                 .map(|entry| entry.wrapped.clone())
         };
         let Some(wrapped) = wrapped else { return false };
-        let result = next.decrypt(&wrapped, Node::Any, Deadline::after(METADATA_TIMEOUT)).await;
-        result.is_err_and(|error| matches!(error.refusal(), None | Some(Refusal::PolicyDenied)))
+        let result =
+            next.decrypt(&wrapped, RequiredNode::Any, Deadline::after(METADATA_TIMEOUT)).await;
+        result
+            .is_err_and(|error| matches!(error.refusal(), None | Some(VaultRefusal::PolicyDenied)))
     }
 
     /// Returns `next`, the state of a KEK with a new epoch, with only those sealed records that

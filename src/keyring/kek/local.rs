@@ -13,9 +13,9 @@ use crate::clock::Deadline;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
 use crate::keyring::outage::{LocalKeyEntry, Verdict};
 use crate::keyring::rotation::KeyVersion;
-use crate::keyring::{EncryptCaller, Encrypted, Encrypter, KeyringError};
+use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
-use crate::transit::{Node, TransitError};
+use crate::transit::{RequiredNode, TransitError};
 
 // === impl Kek: Encrypt and Decrypt ===
 
@@ -42,7 +42,7 @@ impl Kek {
             Some((version, Encrypter::LocalKey)) => version,
             None => {
                 self.wait_for_local_keys(Deadline::after(deadline.remaining() / 2)).await;
-                let Ok(version) = self.status_version() else { return Ok(None) };
+                let Ok(version) = self.activate_status_version() else { return Ok(None) };
                 version
             }
         };
@@ -88,16 +88,15 @@ impl Kek {
     /// node.
     ///
     /// If that local key is not in memory, Vault first decrypts the wrapped (encrypted) copy of the
-    /// local key that is embedded in `ciphertext`. If `is_test` is set, Vault is asked even if the
-    /// local key is in memory, because the purpose of a test request is to check that Vault can
-    /// decrypt.
+    /// local key that is embedded in `ciphertext`. For [`DecryptPurpose::Verify`], Vault is asked
+    /// even if the local key is in memory.
     ///
     /// # Errors
     /// Fails if Vault does not decrypt the local key, or if the ciphertext is corrupted.
     pub(in crate::keyring) async fn decrypt_locally(
         &self,
         ciphertext: &LocalCiphertext,
-        is_test: bool,
+        purpose: DecryptPurpose,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let fingerprint = ciphertext.fingerprint();
@@ -106,7 +105,8 @@ impl Kek {
             KeyringError::InvalidCiphertext(message.to_owned())
         };
 
-        let use_cache = !is_test && self.state.lock().local_keys.protection.is_some();
+        let use_cache =
+            purpose == DecryptPurpose::Serve && self.state.lock().local_keys.protection.is_some();
         if use_cache {
             // After a restart, try to confirm the stored local keys with Vault before using them.
             self.wait_for_local_keys(Deadline::after(deadline.remaining() / 2)).await;
@@ -120,10 +120,10 @@ impl Kek {
         }
 
         let wrapped = &ciphertext.wrapped;
-        let key_bytes = if is_test {
+        let key_bytes = if purpose == DecryptPurpose::Verify {
             self.decrypt_on_active_node(wrapped, None, deadline.remaining(), deadline).await?
         } else {
-            self.decrypt(wrapped, Node::Any, deadline).await?
+            self.decrypt(wrapped, RequiredNode::Any, deadline).await?
         };
         let key = LocalKey::from_plaintext(&key_bytes, fingerprint).ok_or_else(corrupted_error)?;
         if use_cache {
@@ -150,7 +150,7 @@ impl Kek {
             self.decrypt_on_active_node(&entry.wrapped, version, hedge_delay, deadline).await;
 
         let passed = self.state.lock().local_keys.record_test(entry, &result);
-        if passed && version.is_some() && version == self.status_version().ok() {
+        if passed && version.is_some() && version == self.activate_status_version().ok() {
             // This also counts as a self-test of the active version.
             self.record_success(version);
         }
@@ -168,6 +168,8 @@ impl Kek {
             }
         }
 
+        // Local keys are saved together with the active version, if there is one.
+        let _ = self.activate_due_version();
         let mut derive_error = None;
         for version in self.versions_needing_local_key() {
             // If Vault rejects the request, for example because of a policy, fall back to
@@ -194,7 +196,7 @@ impl Kek {
         // been replaced. If Vault's active node is unavailable, `encrypt_and_verify` checks with
         // another Vault node.
         let read_deadline = Deadline::after(METADATA_TIMEOUT / 2);
-        let can_derive = match self.transit.read(Node::Active, read_deadline).await {
+        let can_derive = match self.transit.read(RequiredNode::Active, read_deadline).await {
             Ok(metadata) => metadata.versions.get(&version.number) == Some(&version.created),
             Err(error) if error.is_outage() => verdict.is_none(),
             Err(error) => return Err(self.transit_error(error)),

@@ -19,7 +19,9 @@ use crate::keyring::history::CONFIRMATION_DELAY;
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{KeyMetadata, Node, Refusal, TransitCause, TransitError, VaultCiphertext};
+use crate::transit::{
+    KeyMetadata, RequiredNode, TransitCause, TransitError, VaultCiphertext, VaultRefusal,
+};
 
 /// The minimum interval between metadata fetches, even if many RPCs trigger a refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -99,7 +101,7 @@ impl Kek {
     /// Returns whether the result is authoritative: Vault's active node either returned the
     /// metadata or reported the key missing.
     async fn update_metadata(&self) -> bool {
-        use Refusal::{KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied};
+        use VaultRefusal::{KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied};
 
         let requested_at = Instant::now();
         let (node, result) = self.fetch_metadata(Deadline::after(METADATA_TIMEOUT)).await;
@@ -113,7 +115,7 @@ impl Kek {
             if is_denied { self.can_encrypt_without_metadata().await } else { None };
 
         let outcome = if result.is_ok() { "ok" } else { "error" };
-        let [kek_label] = self.metric_labels();
+        let kek_label = KeyValue::new("kek", self.name().to_string());
         metrics::add(Metric::MetadataReads, 1, &[kek_label, KeyValue::new("result", outcome)]);
 
         let (metadata, error) = match result {
@@ -147,11 +149,10 @@ impl Kek {
         let is_lost = state.history.record.fault.is_some();
         drop(state);
 
-        metrics::set(Metric::KeyLost, f64::from(u8::from(is_lost)), &self.metric_labels());
         if is_lost != was_lost {
             self.wake_self_test.notify_one();
         }
-        node == Node::Active && is_conclusive && !is_clone_suspected
+        node == RequiredNode::Active && is_conclusive && !is_clone_suspected
     }
 
     /// Whether `listed` could change the active version, but may have come from a clone of the
@@ -172,6 +173,7 @@ impl Kek {
             let delay = self.rotation.activation_delay;
             let is_metadata_stale = false;
             let first = state.history.select_active(None, delay, now, is_metadata_stale).ok()?;
+            state.history.activate(first);
             Some(first.number)
         });
         if let Some(number) = held {
@@ -188,14 +190,14 @@ impl Kek {
     async fn fetch_metadata(
         &self,
         deadline: Deadline,
-    ) -> (Node, Result<Option<KeyMetadata>, TransitError>) {
+    ) -> (RequiredNode, Result<Option<KeyMetadata>, TransitError>) {
         let has_metadata = self.state.lock().history.metadata.is_some();
         let active_node_timeout = if has_metadata { METADATA_TIMEOUT / 2 } else { MIN_HEDGE_DELAY };
 
-        let mut node = Node::Active;
+        let mut node = RequiredNode::Active;
         let mut response = self.transit.read(node, Deadline::after(active_node_timeout)).await;
         if response.as_ref().is_err_and(TransitError::is_outage) {
-            node = Node::Any;
+            node = RequiredNode::Any;
             response = self.transit.read(node, deadline).await;
         }
 
@@ -290,20 +292,20 @@ impl Kek {
         is_same_cluster: bool,
         deadline: Deadline,
     ) -> Result<bool, TransitError> {
-        let error = match self.transit.decrypt(canary, Node::Any, deadline).await {
+        let error = match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
             Ok(plaintext) => return Ok(plaintext.expose() == TEST_VALUE),
             Err(error) => error,
         };
         match error.refusal() {
             // The canary's version is below `min_decryption_version`, so the failure proves
             // nothing.
-            Some(Refusal::TooOld) => Ok(true),
+            Some(VaultRefusal::TooOld) => Ok(true),
             // Vault was restored from a backup. `History` detects that from the list of versions,
             // so do not treat the key as a different one.
-            Some(Refusal::TooNew) if is_same_cluster => Ok(true),
-            Some(Refusal::WrongKey | Refusal::TooNew) => Ok(false),
+            Some(VaultRefusal::TooNew) if is_same_cluster => Ok(true),
+            Some(VaultRefusal::WrongKey | VaultRefusal::TooNew) => Ok(false),
             // An HSM's error does not indicate whether the key has changed, so probe further.
-            Some(Refusal::BadRequest(_)) => {
+            Some(VaultRefusal::BadRequest(_)) => {
                 // If the canary's version can encrypt and decrypt a new value, the canary must have
                 // come from a different key.
                 if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
@@ -326,14 +328,14 @@ impl Kek {
     /// because decrypting with the wrong key could return the wrong plaintext instead of an error.
     async fn check_authenticated_cipher(&self, deadline: Deadline) -> Result<(), TransitError> {
         let ciphertext = self.round_trip(None, deadline).await?;
-        match self.transit.decrypt(&ciphertext.tampered(), Node::Any, deadline).await {
+        match self.transit.decrypt(&ciphertext.tampered(), RequiredNode::Any, deadline).await {
             Err(error) if error.refusal().is_some() => Ok(()),
             Err(error) => Err(error),
             Ok(_) => {
                 let KekSettings { mount, transit_key, .. } = &*self.settings;
                 let reason = "the key decrypts a tampered ciphertext, so its cipher is not \
                               authenticated; use an AES-GCM key in the HSM";
-                let refusal = Refusal::BadRequest(reason.to_owned());
+                let refusal = VaultRefusal::BadRequest(reason.to_owned());
                 let cause =
                     TransitCause::Refused { refusal, address: self.settings.cluster.to_string() };
                 Err(TransitError { mount: mount.clone(), key: transit_key.clone(), cause })
@@ -349,7 +351,7 @@ impl Kek {
     ) -> Result<VaultCiphertext, TransitError> {
         let plaintext = Plaintext::new(TEST_VALUE.to_vec());
         let ciphertext = self.transit.encrypt(&plaintext, version, deadline).await?;
-        self.transit.decrypt(&ciphertext, Node::Any, deadline).await?;
+        self.transit.decrypt(&ciphertext, RequiredNode::Any, deadline).await?;
         Ok(ciphertext)
     }
 }

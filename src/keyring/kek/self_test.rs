@@ -46,7 +46,7 @@ impl Kek {
             } else {
                 // Check that some version can encrypt. A KMS v1 caller expects no particular
                 // key_id.
-                self.version_for(&EncryptCaller::V1).map(drop)
+                self.activate_version_for(&EncryptCaller::V1).map(drop)
             };
             let is_metadata_fetch_rejected =
                 self.state.lock().metadata_error.as_ref().and_then(TransitError::refusal).is_some();

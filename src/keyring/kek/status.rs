@@ -22,8 +22,7 @@ use crate::keyring::state_key::StateKey;
 use crate::keyring::{HEALTHZ_OK, KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
-use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{KeyMetadata, Refusal, TransitError};
+use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 
 /// Reported when the Vault policy denies fetching the key's metadata.
 const READ_DENIED: &str = "the token is not allowed to read the key. KMS v1 encrypts with the \
@@ -49,21 +48,16 @@ struct EncryptProblem {
 // === impl Kek: KMS v2 Status ===
 
 impl Kek {
-    /// Returns the KMS v2 Status.
+    /// Returns the KMS v2 Status for `version` (see [`Self::status_version`]).
     ///
     /// The status is `ok` if a local key can encrypt. It is also `ok` for `grace` after the KEK
     /// last encrypted and decrypted a value, unless the latest failure since then was something
     /// other than an outage.
-    ///
-    /// # Errors
-    /// Fails if no version is allowed to encrypt, the metadata has never been fetched, or the key
-    /// was replaced.
-    pub(in crate::keyring) fn status(&self, grace: Duration) -> Result<StatusReport, KeyringError> {
-        let version = self.status_version()?;
+    pub(in crate::keyring) fn status(&self, version: KeyVersion, grace: Duration) -> StatusReport {
         let state = self.state.lock();
         let key_id = self.current_key_id(&state, version);
         let healthz = self.healthz(&state, version, grace);
-        Ok(StatusReport { healthz, key_id })
+        StatusReport { healthz, key_id }
     }
 
     /// Returns `ok`, or the reason that `version` cannot encrypt.
@@ -215,7 +209,9 @@ impl Kek {
         let KekSettings { mount, transit_key, .. } = &*self.settings;
         let key_path = format!("{mount}/keys/{transit_key}");
         let mut descriptions = Vec::new();
-        for (numbers, refusal) in [(trimmed, Refusal::Trimmed), (archived, Refusal::TooOld)] {
+        for (numbers, refusal) in
+            [(trimmed, VaultRefusal::Trimmed), (archived, VaultRefusal::TooOld)]
+        {
             if !numbers.is_empty() {
                 let description = format!("{}: {refusal}", format_versions(&numbers));
                 descriptions.push(description.replace("<mount>/keys/<key>", &key_path));
@@ -243,22 +239,17 @@ impl Kek {
         Some(switch_time.map_or(Duration::ZERO, |time| now.since(time)))
     }
 
-    /// Updates the metrics for the age of the active version and for an overdue rotation.
-    pub fn update_rotation_metrics(&self) {
-        let labels = self.metric_labels();
-        let seconds = |time: Option<Duration>| time.map_or(f64::NAN, |time| time.as_secs_f64());
-        metrics::set(Metric::ActiveKeyVersionAge, seconds(self.active_version_age()), &labels);
-        metrics::set(Metric::RotationOverdue, seconds(self.rotation_overdue()), &labels);
-    }
-
     /// Returns the newest version and the time until it starts encrypting, if its activation delay
     /// (see [`crate::keyring::rotation`]) has not passed yet.
     pub fn next_version(&self) -> Option<(u32, Duration)> {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
+        let selected = self.active_version().ok().map(|version| version.number);
         let state = self.state.lock();
         let newest = usable_versions(state.history.metadata.as_ref()?).pop()?;
         let is_pending = self.settings.pinned_version.is_none()
-            && state.history.record.active.is_some_and(|active| active < newest.number);
+            && selected
+                .or(state.history.record.active)
+                .is_some_and(|active| active < newest.number);
 
         let activation_time = newest.created.plus(self.rotation.activation_delay);
         let seconds_left = u64::try_from(activation_time.0 - now.0).ok()?;
@@ -270,7 +261,7 @@ impl Kek {
 
 impl Kek {
     /// Returns the finding for outage protection, or `None` if it is disabled and has left no local
-    /// keys behind. Also updates the outage protection metrics.
+    /// keys behind.
     pub(in crate::keyring) fn outage_finding(&self) -> Option<Finding> {
         let active = self.status_version().ok();
         let state = self.state.lock();
@@ -280,7 +271,6 @@ impl Kek {
         let state_key = &protection.state_key;
         let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
 
-        self.update_outage_metrics(&state, state_key, lifetime);
         let (level, text) = self.describe_protection(&state, state_key, active, lifetime);
         if level == Level::Ok
             && state.local_keys.unused_records().any(|record| record.is_from_other_epoch)
@@ -289,29 +279,6 @@ impl Kek {
             return Some(warning);
         }
         Some(Finding::new(format!("outage protection {}", self.name()), level, text))
-    }
-
-    /// Updates the outage protection metrics. `lifetime` is how long the active version can keep
-    /// encrypting without Vault.
-    #[allow(clippy::cast_precision_loss)] // an f64 represents Unix timestamps exactly
-    fn update_outage_metrics(
-        &self,
-        state: &State,
-        state_key: &StateKey,
-        lifetime: Option<Duration>,
-    ) {
-        let metadata = state.history.metadata.as_ref();
-        let is_not_applicable =
-            metadata.is_some_and(|key| is_legacy_rsa_key(key) || key.is_external());
-        let protected_until = match lifetime {
-            Some(lifetime) => node_time().plus(lifetime).0 as f64,
-            None if is_not_applicable => f64::NAN,
-            None => 0.0,
-        };
-        metrics::set(Metric::ProtectedUntil, protected_until, &self.metric_labels());
-
-        let is_state_key_lost = matches!(state_key, StateKey::Lost(_));
-        metrics::set(Metric::StateKeyLost, f64::from(is_state_key_lost), &self.metric_labels());
     }
 
     /// Describes the state of the local keys. `lifetime` is how long the `active` version can keep

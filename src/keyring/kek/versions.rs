@@ -4,6 +4,10 @@
 //! The version that encrypts is called the active version. See [`crate::keyring::rotation`] for the
 //! rules that select it, and [`crate::keyring::outage`] for local keys, which encrypt without
 //! Vault.
+//!
+//! *Activating* a version records it, so that the KEK keeps that version if Vault becomes
+//! unavailable or the daemon restarts. Only the `activate_` methods here do that. Findings and
+//! metrics use the other methods, which select the same version but change nothing.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +17,7 @@ use crate::keyring::rotation::{
     KeyVersion, detects_wrong_key, is_legacy_rsa_key, unusable_reason, usable_versions,
 };
 use crate::keyring::{EncryptCaller, Encrypter, KeyId, KeyringError, key_id};
-use crate::telemetry::metrics::{self, Metric};
-use crate::transit::{KeyMetadata, Refusal, TransitError};
+use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 
 impl Kek {
     pub(super) fn key_id(&self, version: KeyVersion, encrypter: Encrypter) -> KeyId {
@@ -73,12 +76,13 @@ impl Kek {
         Some((version, encrypter))
     }
 
-    /// Returns the version to encrypt with for `caller`.
+    /// Returns the version to encrypt with for `caller`: the version that Status reported to
+    /// `caller`, or else the result of [`Self::activate_due_version`].
     ///
     /// `None` stands for the latest version in Vault, and is returned when the Vault token is not
     /// allowed to fetch the key's metadata. Only KMS v1 can encrypt in that case, because the KMS
     /// v2 key_id is computed from the metadata.
-    pub(super) fn version_for(
+    pub(super) fn activate_version_for(
         &self,
         caller: &EncryptCaller,
     ) -> Result<Option<KeyVersion>, KeyringError> {
@@ -92,7 +96,7 @@ impl Kek {
                 && state.is_encrypt_only
                 && state.history.metadata.is_none()
         };
-        match self.active_version() {
+        match self.activate_due_version() {
             Err(KeyringError::NotReady { .. }) if can_skip_metadata() => Ok(None),
             result => result.map(Some),
         }
@@ -104,8 +108,21 @@ impl Kek {
     /// This is normally the active version. After a restart, until the metadata has been fetched,
     /// it is the version that was active before the restart. This way, restarting the daemon during
     /// an outage does not stop kube-apiserver from writing.
-    pub(super) fn status_version(&self) -> Result<KeyVersion, KeyringError> {
-        let result = self.active_version();
+    pub(in crate::keyring) fn status_version(&self) -> Result<KeyVersion, KeyringError> {
+        self.or_version_before_restart(self.active_version())
+    }
+
+    /// Like [`Self::status_version`], but also activates a version that is due.
+    pub(in crate::keyring) fn activate_status_version(&self) -> Result<KeyVersion, KeyringError> {
+        self.or_version_before_restart(self.activate_due_version())
+    }
+
+    /// Falls back to the version that was active before a restart, if `result` is an error because
+    /// the metadata has not been fetched yet.
+    fn or_version_before_restart(
+        &self,
+        result: Result<KeyVersion, KeyringError>,
+    ) -> Result<KeyVersion, KeyringError> {
         if !matches!(result, Err(KeyringError::NotReady { .. })) {
             return result;
         }
@@ -123,36 +140,42 @@ impl Kek {
         }
     }
 
-    /// Returns the active version, which the daemon asks Vault to encrypt with. If the activation
-    /// delay of a newer version has passed, that version is activated first.
+    /// Returns the version that the daemon would ask Vault to encrypt with now, even if that version
+    /// has only just become due and has not been activated yet.
     pub(super) fn active_version(&self) -> Result<KeyVersion, KeyringError> {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
-        let mut state = self.state.lock();
+        self.select_version(&self.state.lock(), now)
+    }
+
+    /// Selects the version that encrypts at `now`, which is a time on Vault's clock.
+    fn select_version(&self, state: &State, now: UnixSeconds) -> Result<KeyVersion, KeyringError> {
         if state.history.is_replaced() {
-            return Err(self.replaced_error(&state));
+            return Err(self.replaced_error(state));
         }
 
-        // Do not activate a new version while the metadata cannot be fetched, because the other
+        // Do not select a new version while the metadata cannot be fetched, because the other
         // control plane nodes may not have seen that version yet.
         let is_metadata_stale = state.metadata_error.is_some();
         let pinned = self.settings.pinned_version;
         let delay = self.rotation.activation_delay;
-        let version = match state.history.select_active(pinned, delay, now, is_metadata_stale) {
-            Ok(version) => version,
-            Err(reason) => {
-                let reason = reason.unwrap_or_else(|| self.missing_metadata_reason(&state));
-                return Err(self.not_ready_error(reason));
-            }
-        };
+        state.history.select_active(pinned, delay, now, is_metadata_stale).map_err(|reason| {
+            self.not_ready_error(reason.unwrap_or_else(|| self.missing_metadata_reason(state)))
+        })
+    }
 
-        if state.logged_version != Some(version) {
-            let is_switch = state.logged_version.replace(version).is_some();
+    /// Like [`Self::active_version`], but also activates the version. A change of version is logged,
+    /// and triggers a self-test.
+    pub(in crate::keyring) fn activate_due_version(&self) -> Result<KeyVersion, KeyringError> {
+        let now = self.transit.vault_now().unwrap_or_else(node_time);
+        let mut state = self.state.lock();
+        let version = self.select_version(&state, now)?;
+        if self.settings.pinned_version.is_none() {
+            state.history.activate(version);
+        }
+
+        if state.last_activated != Some(version) {
+            let is_switch = state.last_activated.replace(version).is_some();
             drop(state);
-            metrics::set(
-                Metric::ActiveKeyVersion,
-                f64::from(version.number),
-                &self.metric_labels(),
-            );
             tracing::info!(
                 kek = %self.name(), version = version.number, "Activated a key version."
             );
@@ -189,7 +212,7 @@ impl Kek {
     pub(in crate::keyring) fn detects_wrong_key(&self) -> bool {
         let state = self.state.lock();
         let refusal = state.metadata_error.as_ref().and_then(TransitError::refusal);
-        !matches!(refusal, Some(Refusal::BadRequest(_)))
+        !matches!(refusal, Some(VaultRefusal::BadRequest(_)))
             && state.history.metadata.as_ref().is_none_or(detects_wrong_key)
     }
 

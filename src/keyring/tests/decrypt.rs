@@ -8,12 +8,12 @@ use base64::engine::general_purpose::STANDARD;
 use super::problem_text;
 use crate::config::settings::WriteFormat;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
-use crate::keyring::{DecryptHints, KeyringError};
+use crate::keyring::{DecryptHints, DecryptPurpose, KeyringError};
 
 /// Vault is restored from a backup, so version 2 is gone from the active node but not from the
-/// standbys. A test request is a Decrypt call from an operator command.
+/// standbys.
 #[tokio::test(start_paused = true)]
-async fn test_requests_use_the_active_node() {
+async fn verification_uses_the_active_node() {
     for format in [WriteFormat::Named, WriteFormat::Vault] {
         let harness = Harness::start(&["kube"], |settings| settings.write_format = format);
         harness.fake_vault(0).key = Some(key_with_version_count(2));
@@ -21,10 +21,10 @@ async fn test_requests_use_the_active_node() {
         let ciphertext = harness.encrypt_v2().await.unwrap().ciphertext;
         harness.fake_vault(0).key = Some(key_with_version_count(1));
         harness.fake_vault(0).standby = Some(key_with_version_count(2));
-        for is_test in [false, true] {
-            let hints = DecryptHints { is_test, ..DecryptHints::default() };
+        for (purpose, fails) in [(DecryptPurpose::Serve, false), (DecryptPurpose::Verify, true)] {
+            let hints = DecryptHints { purpose, ..DecryptHints::default() };
             let result = harness.keyring.decrypt(&ciphertext, &hints, call_deadline()).await;
-            assert_eq!(result.is_err(), is_test, "{format:?}: {result:?}");
+            assert_eq!(result.is_err(), fails, "{format:?}: {result:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::config::settings::WriteFormat;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed};
 use crate::keyring::{EncryptCaller, KEK_ANNOTATION, KeyringError};
 use crate::secret::Plaintext;
-use crate::transit::Refusal;
+use crate::transit::VaultRefusal;
 
 #[tokio::test(start_paused = true)]
 async fn round_trips_and_identifies_the_key() {
@@ -107,7 +107,7 @@ async fn v1_works_without_read_access_unless_it_could_create_the_key() {
         (vec!["deny"], false),
     ] {
         let harness = Harness::start(&["kube"], |_| ());
-        harness.fake_vault(0).metadata_error = Some(Refusal::PolicyDenied);
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
         harness.fake_vault(0).capabilities.clone_from(&capabilities);
         harness.wait_seconds(1).await;
         let encrypted = harness.encrypt(EncryptCaller::V1).await;
@@ -120,7 +120,7 @@ async fn v1_works_without_read_access_unless_it_could_create_the_key() {
 #[tokio::test(start_paused = true)]
 async fn v1_without_read_access_does_not_wait_for_metadata() {
     let harness = Harness::start(&["kube"], |_| ());
-    harness.fake_vault(0).metadata_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
     harness.wait_seconds(1).await;
     harness.fake_vault(0).is_down = true;
     harness.wait_seconds(10).await;

@@ -7,7 +7,7 @@ use crate::config::Sources;
 use crate::config::load::load_without_file_checks;
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed};
-use crate::transit::Refusal;
+use crate::transit::VaultRefusal;
 
 const DEFAULTS: &str = "";
 const LONG_DELAY: &str = "rotation: { activationDelay: 3h }";
@@ -76,7 +76,7 @@ async fn a_denial_is_reported_within_two_minutes() {
     for (is_protected, subject) in [(false, "status"), (true, "outage protection kube")] {
         let daemons = start_three(is_protected, DEFAULTS).await;
         assert_eq!(problem_text(&daemons[0], subject), None);
-        daemons[0].fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+        daemons[0].fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
         daemons[0].wait_seconds(REPORT_SECONDS).await;
         for daemon in &daemons {
             assert!(problem_text(daemon, subject).is_some(), "{subject}");

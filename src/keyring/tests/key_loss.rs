@@ -117,7 +117,7 @@ async fn backs_off_while_a_suspected_loss_cannot_be_confirmed() {
     let harness = Harness::start_and_wait(&["kube"]).await;
     recreate_key(&harness);
     harness.wait_seconds(21).await;
-    assert!(harness.keyring.findings()[1].text.contains("will check again"));
+    assert!(harness.keyring.findings()[0].text.contains("will check again"));
 
     harness.fake_vault(0).is_down = true;
     let count_before = harness.fakes[0].request_count();

@@ -8,7 +8,7 @@ use crate::clock::Deadline;
 use crate::config::settings::KeyringSettings;
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
 use crate::keyring::outage::OutageProtection;
-use crate::transit::Refusal;
+use crate::transit::VaultRefusal;
 
 type Change = fn(&mut KeyringSettings);
 
@@ -85,7 +85,7 @@ async fn an_outage_blocks_the_reload_but_an_election_does_not() {
 #[tokio::test(start_paused = true)]
 async fn a_denied_key_does_not_block_the_reload() {
     let harness = start_protected().await;
-    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
     harness.wait_seconds(70).await;
     assert!(accepts_reload(&harness, TURN_OFF, &[]).await);
 }

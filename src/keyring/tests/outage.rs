@@ -6,7 +6,7 @@ use crate::config::settings::KekName;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed};
 use crate::keyring::{EncryptCaller, Encrypted, KeyringError, local_key};
 use crate::secret::Plaintext;
-use crate::transit::{Refusal, TransitKey as _};
+use crate::transit::{TransitKey as _, VaultRefusal};
 
 /// Returns the number of encrypt and decrypt requests that Vault has received.
 fn vault_request_counts(harness: &Harness) -> (usize, usize) {
@@ -76,7 +76,7 @@ async fn local_key_works_without_vault() {
 async fn denied_local_key_is_erased_after_15_minutes() {
     let harness = start_protected().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
-    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
     harness.wait_seconds(70).await;
     harness.fake_vault(0).decrypt_error = None;
     harness.wait_seconds(15).await;
@@ -85,7 +85,7 @@ async fn denied_local_key_is_erased_after_15_minutes() {
         "a fixed policy is detected quickly"
     );
 
-    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
     harness.wait_seconds(14 * 60).await;
     assert!(
         outage_finding_text(&harness).contains("it will be erased in "),
@@ -108,7 +108,7 @@ async fn denied_local_key_is_erased_after_15_minutes() {
 async fn local_key_of_an_archived_version_only_decrypts() {
     let harness = start_protected().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
-    harness.fake_vault(0).decrypt_error = Some(Refusal::TooOld);
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::TooOld);
     harness.wait_seconds(61).await;
     harness.encrypt_v2().await.unwrap_err();
     assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
@@ -149,7 +149,7 @@ async fn status_is_unhealthy_while_a_local_key_is_missing() {
 #[tokio::test(start_paused = true)]
 async fn falls_back_to_vault_if_derivation_is_denied() {
     let harness = start_protected().await;
-    harness.fake_vault(0).hmac_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).hmac_error = Some(VaultRefusal::PolicyDenied);
     harness.fakes[0].rotate();
     harness.wait_seconds(120).await;
     assert_eq!(harness.status_version(), "v2");

@@ -266,7 +266,7 @@ async fn the_associated_data_of_sealed_records_is_frozen() {
         r#"("kube", None, "transit", "kube", None)"#
     );
     settings.namespace = Some("team/a".to_owned());
-    // Include characters that `Debug` escapes, or might escape in a future Rust release.
+    // Only double quotes and backslashes are escaped.
     settings.epoch = Some("it's \"2\" \\ \u{e9}".to_owned());
     let expected = r#"("kube", Some("team/a"), "transit", "kube", Some("it's \"2\" \\ é"))"#;
     assert_eq!(kek::record_associated_data(&settings), expected);

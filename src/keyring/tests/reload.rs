@@ -8,7 +8,7 @@ use crate::clock::Deadline;
 use crate::config::settings::{KekSettings, KeyringSettings};
 use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
 use crate::keyring::{EncryptCaller, Keyring, KeyringError};
-use crate::transit::Refusal;
+use crate::transit::VaultRefusal;
 
 #[tokio::test(start_paused = true)]
 async fn encrypt_uses_the_reported_key_across_a_reload() {
@@ -67,7 +67,7 @@ async fn restore_from_backup_is_reported_as_a_missing_version() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_a_policy_that_is_written_late() {
     let harness = Harness::start(&["kube"], |_| ());
-    harness.fake_vault(0).encrypt_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).encrypt_error = Some(VaultRefusal::PolicyDenied);
     let deadline = Deadline::after(Duration::from_secs(15));
     let write_policy = async {
         harness.wait_seconds(2).await;
@@ -85,7 +85,7 @@ async fn rejected_configuration_keeps_the_local_keys() {
     let mut settings = harness.settings.clone();
     settings.rotation.refresh = Duration::from_secs(30);
     let rejected = harness.reload(settings);
-    harness.fake_vault(0).decrypt_error = Some(Refusal::PolicyDenied);
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
     rejected.wait_seconds(50).await;
     drop(rejected);
     assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());

@@ -24,6 +24,27 @@ async fn new_version_encrypts_after_the_activation_delay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn observing_a_due_version_does_not_activate_it() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    let keyring = &harness.keyring;
+    let recorded_version = || keyring.primary().to_stored().record.active;
+    harness.fakes[0].rotate();
+    // An Encrypt call postpones the next self-test, which would also activate the version.
+    harness.wait_seconds(30).await;
+    harness.encrypt_v2().await.unwrap();
+    harness.wait_seconds(30).await;
+
+    let snapshot = keyring.primary().snapshot();
+    assert_eq!((snapshot.last_active_version, snapshot.next_version), (Some(2), None));
+    assert!(keyring.findings()[0].text.starts_with("kube:v2:"));
+    assert_eq!(keyring.status_finding().text, "ok");
+    assert_eq!(recorded_version(), Some(1));
+
+    assert_eq!(harness.status_version(), "v2");
+    assert_eq!(recorded_version(), Some(2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn raising_the_minimum_version_does_not_fail_calls() {
     let harness = Harness::start_and_wait(&["kube"]).await;
     harness.fakes[0].rotate();

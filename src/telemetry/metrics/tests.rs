@@ -5,20 +5,13 @@ use std::collections::HashSet;
 use super::*;
 use crate::generated_page;
 
-/// Returns the metric's name in the Prometheus text format.
-fn prometheus_name(metric: &Definition) -> String {
-    let unit = if metric.unit == "s" { "_seconds" } else { "" };
-    let total = if metric.kind == Kind::Counter { "_total" } else { "" };
-    format!("{}{unit}{total}", metric.name.replace('.', "_"))
-}
-
 /// Generates the contents of `docs/reference/metrics.md`.
 fn generate_documentation() -> String {
     let mut text = include_str!("introduction.md").to_owned();
     for metric in METRICS {
         let Definition { name, unit, description, kind, labels, .. } = metric;
         let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
-        let prometheus = prometheus_name(metric);
+        let prometheus = metric.prometheus_name();
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::UpDownCounter => "up-down counter",
@@ -37,7 +30,7 @@ fn names_units_and_descriptions_are_valid() {
     let mut names = HashSet::new();
     for metric in METRICS {
         let Definition { name, unit, description, labels, .. } = metric;
-        assert!(names.insert(prometheus_name(metric)), "{name} is used twice");
+        assert!(names.insert(metric.prometheus_name()), "{name} is used twice");
         let is_valid = |text: &str| {
             text.split('.').all(|part| {
                 part.starts_with(|c: char| c.is_ascii_lowercase())
@@ -54,6 +47,7 @@ fn names_units_and_descriptions_are_valid() {
 #[test]
 fn every_metric_appears_under_its_prometheus_name() {
     let instruments = Instruments::new();
+    let mut gauges = Gauges::default();
     for definition in METRICS {
         // The quotation mark checks that label values are escaped.
         let labels: Vec<_> =
@@ -65,12 +59,12 @@ fn every_metric_appears_under_its_prometheus_name() {
                 instruments.add(definition.metric, -1, &labels);
             }
             Kind::Histogram(_) => instruments.record(definition.metric, 0.3, &labels),
-            Kind::Gauge => instruments.record(definition.metric, 7.0, &labels),
+            Kind::Gauge => gauges.set(definition.metric, &vec!["x\"y"; labels.len()], 7.0),
         }
     }
-    let text = instruments.render(|_| true);
+    let text = instruments.render(&gauges, |_| true);
     for definition in METRICS {
-        let name = prometheus_name(definition);
+        let name = definition.prometheus_name();
         assert!(text.contains(&format!("# HELP {name} {}\n", definition.description)), "{text}");
         let value = match definition.kind {
             Kind::Counter => " 3",
@@ -94,7 +88,7 @@ fn durations_have_buckets_from_100_us_to_5_s() {
     let instruments = Instruments::new();
     instruments.record(Metric::CallDuration, 0.00009, &[]);
     instruments.record(Metric::CallDuration, 4.9, &[]);
-    let text = instruments.render(|_| true);
+    let text = instruments.render(&Gauges::default(), |_| true);
     let bucket = |le: &str, count: u32| {
         format!("vault_kms_proxy_call_duration_seconds_bucket{{le=\"{le}\"}} {count}\n")
     };
@@ -107,31 +101,27 @@ fn durations_have_buckets_from_100_us_to_5_s() {
 fn series_of_removed_components_are_omitted() {
     let instruments = Instruments::new();
     let labels = |endpoint| [KeyValue::new("endpoint", endpoint), KeyValue::new("cluster", "a")];
-    instruments.record(Metric::CircuitOpen, 1.0, &labels("https://old"));
-    instruments.record(Metric::CircuitOpen, 0.0, &labels("https://new"));
-    instruments.record(Metric::KeyLost, 0.0, &[KeyValue::new("kek", "old")]);
+    instruments.record(Metric::VaultRequestDuration, 1.0, &labels("https://old"));
+    instruments.record(Metric::VaultRequestDuration, 1.0, &labels("https://new"));
+    instruments.add(Metric::MetadataReads, 1, &[KeyValue::new("kek", "old")]);
+    instruments.add(Metric::Logins, 1, &[KeyValue::new("cluster", "old")]);
     instruments.add(Metric::Reloads, 1, &[KeyValue::new("result", "ok")]);
-    let text = instruments.render(|component| component == "cluster=a,endpoint=https://new");
-    let series: Vec<_> = text.lines().filter(|line| line.starts_with("vault_")).collect();
+    let remaining = Component::Endpoint { cluster: "a", endpoint: "https://new" };
+    let text = instruments.render(&Gauges::default(), |component| component == remaining);
+    let series: Vec<_> = text
+        .lines()
+        .filter(|line| line.starts_with("vault_") && !line.contains("_bucket"))
+        .collect();
     let expected = [
-        r#"vault_kms_proxy_endpoint_circuit_open{cluster="a",endpoint="https://new"} 0"#,
         r#"vault_kms_proxy_reloads_total{result="ok"} 1"#,
+        r#"vault_kms_proxy_vault_request_duration_seconds_sum{cluster="a",endpoint="https://new"} 1"#,
+        r#"vault_kms_proxy_vault_request_duration_seconds_count{cluster="a",endpoint="https://new"} 1"#,
     ];
     assert_eq!(series, expected, "{text}");
-    assert!(!text.contains("kek_lost"), "an empty metric family was rendered: {text}");
+    assert!(!text.contains("metadata_reads"), "an empty metric family was rendered: {text}");
 }
 
 #[test]
 fn docs_metrics_md_is_up_to_date() {
     generated_page::assert_up_to_date("docs/reference/metrics.md", &generate_documentation());
-}
-
-#[test]
-fn nan_removes_a_gauge_that_had_a_value() {
-    let instruments = Instruments::new();
-    let is_shown = || instruments.render(|_| true).contains("vault_kms_proxy_scan_stale_objects");
-    instruments.record(Metric::StaleObjects, 1.0, &[]);
-    assert!(is_shown());
-    instruments.record(Metric::StaleObjects, f64::NAN, &[]);
-    assert!(!is_shown());
 }

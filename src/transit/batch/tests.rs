@@ -13,7 +13,7 @@ use crate::clock::Deadline;
 use crate::config::settings::{ClusterName, KekName, KekSettings};
 use crate::secret::Plaintext;
 use crate::transit::{
-    HttpTransitKey, Node, Refusal, TransitError, TransitKey as _, VaultCiphertext,
+    HttpTransitKey, RequiredNode, TransitError, TransitKey as _, VaultCiphertext, VaultRefusal,
 };
 use crate::vault::Verb;
 use crate::vault::testing::{
@@ -152,7 +152,9 @@ async fn decrypt_all(
     ciphertexts: &[VaultCiphertext],
 ) -> Vec<Result<Plaintext, TransitError>> {
     join_all(
-        ciphertexts.iter().map(|ciphertext| key.decrypt(ciphertext, Node::Any, default_deadline())),
+        ciphertexts
+            .iter()
+            .map(|ciphertext| key.decrypt(ciphertext, RequiredNode::Any, default_deadline())),
     )
     .await
 }
@@ -180,7 +182,7 @@ async fn a_single_request_is_sent_immediately() {
         let ciphertext =
             key.encrypt(&test_plaintext(n), Some(2), default_deadline()).await.unwrap();
         assert_eq!(
-            key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap(),
+            key.decrypt(&ciphertext, RequiredNode::Any, default_deadline()).await.unwrap(),
             test_plaintext(n)
         );
     }
@@ -279,7 +281,7 @@ async fn one_bad_item_does_not_affect_the_others() {
     for (n, outcome) in decrypt_all(&key, &sent).await.into_iter().enumerate() {
         match outcome {
             Ok(plaintext) => assert_eq!(plaintext, test_plaintext(n)),
-            Err(error) => assert_eq!((n, error.refusal()), (100, Some(&Refusal::WrongKey))),
+            Err(error) => assert_eq!((n, error.refusal()), (100, Some(&VaultRefusal::WrongKey))),
         }
     }
     let mut sizes = batch_sizes(&scripted, Verb::Decrypt);
@@ -361,7 +363,7 @@ async fn each_caller_keeps_its_own_deadline() {
         let ciphertext = &sent[n as usize];
         async move {
             let deadline = Deadline::after(Duration::from_millis(200 * n + 100));
-            let error = key.decrypt(ciphertext, Node::Any, deadline).await.unwrap_err();
+            let error = key.decrypt(ciphertext, RequiredNode::Any, deadline).await.unwrap_err();
             assert!(error.is_outage(), "{error}");
             assert_eq!(
                 start.elapsed(),
@@ -380,8 +382,12 @@ async fn start_decrypt(key: &Arc<HttpTransitKey>, scripted: &ScriptedVault, numb
     let key = Arc::clone(key);
     let before = scripted.count(Verb::Decrypt);
     tokio::spawn(async move {
-        key.decrypt(&fake_ciphertext(&test_plaintext(number), 1), Node::Any, default_deadline())
-            .await
+        key.decrypt(
+            &fake_ciphertext(&test_plaintext(number), 1),
+            RequiredNode::Any,
+            default_deadline(),
+        )
+        .await
     });
     while scripted.count(Verb::Decrypt) == before {
         tokio::time::sleep(Duration::from_micros(100)).await;
@@ -412,8 +418,12 @@ async fn keep_calling(key: &Arc<HttpTransitKey>, millis: usize) {
     for n in 0..millis {
         let key = Arc::clone(key);
         tokio::spawn(async move {
-            key.decrypt(&fake_ciphertext(&test_plaintext(n), 1), Node::Any, default_deadline())
-                .await
+            key.decrypt(
+                &fake_ciphertext(&test_plaintext(n), 1),
+                RequiredNode::Any,
+                default_deadline(),
+            )
+            .await
         });
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -450,8 +460,12 @@ async fn canceled_items_are_not_sent() {
     let decrypt = |n: usize| {
         let key = Arc::clone(&key);
         tokio::spawn(async move {
-            key.decrypt(&fake_ciphertext(&test_plaintext(n), 1), Node::Any, default_deadline())
-                .await
+            key.decrypt(
+                &fake_ciphertext(&test_plaintext(n), 1),
+                RequiredNode::Any,
+                default_deadline(),
+            )
+            .await
         })
     };
     let tasks: Vec<_> = (0..64).map(decrypt).collect();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::settings::{ClusterName, KekName};
-use crate::transit::{Refusal, TransitCause};
+use crate::transit::{TransitCause, VaultRefusal};
 use crate::vault::testing::{
     self, POLICY_403, ROOT_TOKEN, ReceivedRequest, Reply, ScriptedVault, cluster_with_root_token,
     default_deadline, ok,
@@ -70,9 +70,9 @@ async fn each_verb_goes_to_its_path_with_token_and_namespace() {
     });
     let ciphertext = key.encrypt(&test_plaintext(), Some(3), default_deadline()).await.unwrap();
     assert_eq!(ciphertext.version(), 3);
-    let plaintext = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap();
+    let plaintext = key.decrypt(&ciphertext, RequiredNode::Any, default_deadline()).await.unwrap();
     assert_eq!(plaintext.expose(), b"ping");
-    assert_eq!(key.read(Node::Any, default_deadline()).await.unwrap().latest_version, 3);
+    assert_eq!(key.read(RequiredNode::Any, default_deadline()).await.unwrap().latest_version, 3);
     assert_eq!(key.encrypt_capabilities(default_deadline()).await.unwrap(), ["update"]);
 
     let request = scripted.requests();
@@ -107,7 +107,7 @@ async fn an_invalid_response_is_an_error_that_names_the_endpoint() {
          although version 4 was requested; the response was discarded"
     );
     let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();
-    let error = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap_err();
+    let error = key.decrypt(&ciphertext, RequiredNode::Any, default_deadline()).await.unwrap_err();
     assert!(error.to_string().contains("an empty plaintext"), "{error}");
     assert!(error.refusal().is_none());
 }
@@ -123,12 +123,13 @@ async fn errors_distinguish_rejections_from_outages() {
         _ => Reply::Unreachable,
     });
     let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();
-    let decrypt = key.decrypt(&ciphertext, Node::Any, default_deadline()).await.unwrap_err();
-    assert_eq!(decrypt.refusal(), Some(&Refusal::WrongKey));
+    let decrypt =
+        key.decrypt(&ciphertext, RequiredNode::Any, default_deadline()).await.unwrap_err();
+    assert_eq!(decrypt.refusal(), Some(&VaultRefusal::WrongKey));
     let encrypt = key.encrypt(&test_plaintext(), Some(3), default_deadline()).await.unwrap_err();
-    assert_eq!(encrypt.refusal(), Some(&Refusal::PolicyDenied));
-    let read = key.read(Node::Any, default_deadline()).await.unwrap_err();
-    assert_eq!(read.refusal(), Some(&Refusal::KeyNotFound));
+    assert_eq!(encrypt.refusal(), Some(&VaultRefusal::PolicyDenied));
+    let read = key.read(RequiredNode::Any, default_deadline()).await.unwrap_err();
+    assert_eq!(read.refusal(), Some(&VaultRefusal::KeyNotFound));
     let outage = key.encrypt_capabilities(default_deadline()).await.unwrap_err();
     assert!(matches!(outage.cause, TransitCause::Unavailable(_)), "{outage}");
     assert!(outage.refusal().is_none());
@@ -140,7 +141,7 @@ async fn vault_time_is_read_from_the_date_header() {
         Reply::HttpWithDate(200, r#"{"data":{}}"#.to_owned(), "Thu, 16 May 2024 00:00:02 GMT")
     });
     assert_eq!(key.vault_now(), None);
-    key.read(Node::Any, default_deadline()).await.unwrap_err();
+    key.read(RequiredNode::Any, default_deadline()).await.unwrap_err();
     tokio::time::advance(std::time::Duration::from_secs(3)).await;
     assert_eq!(key.vault_now(), Some(UnixSeconds(1_715_817_605)));
 }

@@ -1,16 +1,18 @@
 //! Tests authentication and the token manager against a scripted Vault, without failover or HTTP.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::*;
+use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::vault::testing::{
     self, BARE_403, POLICY_403, ROLE_ID, ReceivedRequest, Reply, SECRET_ID, app_role,
     cluster_with_app_role, decrypt, default_deadline, ok, static_token, wait_seconds,
 };
-use crate::vault::{Verb, wait_for_revocations};
+use crate::vault::{CallErrorKind, Verb, wait_for_revocations};
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_for_the_first_login_until_its_deadline() {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{AttemptRecord, CallState};
 use crate::clock::jitter;
 use crate::vault::endpoints::Endpoint;
-use crate::vault::{Fault, Node, Refusal, Verb};
+use crate::vault::{Fault, RequiredNode, VaultRefusal, Verb};
 
 /// The delay before a call retries the same endpoint. It is long enough for a standby to catch up
 /// with the active node. In our measurements, catching up took at most 126 ms.
@@ -34,7 +34,7 @@ impl CallState<'_> {
             Fault::Refused(_) | Fault::Unsendable(_) => false,
             // Do not retry a rejected login, because Vault locks out an auth role after five failed
             // logins.
-            Fault::Stale(Refusal::BadRequest(_)) => verb != Verb::Login,
+            Fault::Stale(VaultRefusal::BadRequest(_)) => verb != Verb::Login,
             Fault::TokenRejected => !self.is_token_rejection_confirmed(&attempt.endpoint),
             // Do not retry, because a proxy in front of Vault may be hiding that Vault rejected the
             // credentials. The failure opens this endpoint's circuit if there are other endpoints,
@@ -104,14 +104,16 @@ impl CallState<'_> {
     /// is the earliest time at which it may try one, if known.
     pub(super) fn is_worth_waiting(&self, next_eligible_at: Option<Instant>, now: Instant) -> bool {
         match self.call.node {
-            Node::Any => !self.is_retry_rejected,
-            Node::Active if self.attempts.is_empty() => {
+            RequiredNode::Any => !self.is_retry_rejected,
+            RequiredNode::Active if self.attempts.is_empty() => {
                 // A first health check that is still running may find the active node.
                 let is_unchecked = |endpoint: &Arc<Endpoint>| !endpoint.health.state().is_checked;
                 next_eligible_at.is_some() || self.endpoints.current().iter().any(is_unchecked)
             }
             // Once an attempt has failed, wait only for the quick retry after a redirect.
-            Node::Active => next_eligible_at.is_some_and(|at| at <= now + REDIRECT_RETRY_DELAY),
+            RequiredNode::Active => {
+                next_eligible_at.is_some_and(|at| at <= now + REDIRECT_RETRY_DELAY)
+            }
         }
     }
 }

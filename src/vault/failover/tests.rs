@@ -9,13 +9,13 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 use crate::config::settings::{ClusterName, ClusterSettings, TlsSettings};
-use crate::vault::clone_detection::ClonedCluster;
+use crate::vault::endpoints::ClonedCluster;
 use crate::vault::error::CallErrorKind;
 use crate::vault::forwarding::X_VAULT_INDEX;
 use crate::vault::request::Verb;
 use crate::vault::role::HealthReport;
 use crate::vault::testing::{error, static_token};
-use crate::vault::{EndpointName, Transport};
+use crate::vault::{ClusterService, EndpointName, Transport, stack};
 
 /// An OpenBao `X-Vault-Index` value (see [`forwarding`]): the Base64 encoding of
 /// `{"cluster":"c","value":"40"}`.
@@ -68,7 +68,8 @@ type Script = Arc<dyn Fn(u8, usize) -> Behavior + Send + Sync>;
 
 /// A cluster whose endpoints follow a script.
 struct ScriptedCluster {
-    failover: Failover,
+    failover: ClusterService,
+    endpoints: Arc<Endpoints>,
     requested: Arc<Mutex<Vec<u8>>>,
     roles: Arc<Mutex<Vec<Role>>>,
 }
@@ -92,7 +93,7 @@ fn body(status: u16) -> String {
     })
 }
 
-fn new_call(verb: Verb, node: Node) -> Call {
+fn new_call(verb: Verb, node: RequiredNode) -> Call {
     let deadline = Deadline::after(ms(3_000));
     Call { node, ..Call::new(verb, "/v1/transit/decrypt/kube", deadline) }
 }
@@ -145,11 +146,11 @@ impl ScriptedCluster {
         while !endpoints.current().iter().all(is_checked) {
             tokio::task::yield_now().await;
         }
-        Self { failover: Failover::new(endpoints), requested, roles }
+        Self { failover: stack::failover(Arc::clone(&endpoints)), endpoints, requested, roles }
     }
 
     async fn call(&self) -> Result<Response, CallError> {
-        self.send(new_call(Verb::Decrypt, Node::Any)).await
+        self.send(new_call(Verb::Decrypt, RequiredNode::Any)).await
     }
 
     async fn send(&self, call: Call) -> Result<Response, CallError> {
@@ -169,7 +170,7 @@ impl ScriptedCluster {
     }
 
     fn endpoint(&self, index: usize) -> Arc<Endpoint> {
-        Arc::clone(&self.failover.endpoints.current()[index])
+        Arc::clone(&self.endpoints.current()[index])
     }
 
     fn is_circuit_open(&self, index: usize) -> bool {
@@ -179,13 +180,13 @@ impl ScriptedCluster {
     /// Makes failover treat the cluster as OpenBao, whose standbys can forward requests.
     fn assume_openbao(&self) {
         let headers = HeaderMap::from_iter([(X_VAULT_INDEX, INDEX.parse().unwrap())]);
-        self.failover.endpoints.forwarding.observe(&headers);
+        self.endpoints.forwarding.observe(&headers);
     }
 
     /// Records health checks that identify OpenBao 2.7. Before the first login, only health checks
     /// show that standbys can forward requests.
     fn record_openbao_health_checks(&self) {
-        for endpoint in self.failover.endpoints.current().iter() {
+        for endpoint in self.endpoints.current().iter() {
             let report = HealthReport {
                 role: endpoint.health.state().role,
                 cluster_id: Some("c".to_owned()),
@@ -198,7 +199,7 @@ impl ScriptedCluster {
 
     /// Makes failover treat the cluster as Vault Community, whose standbys always forward.
     fn assume_vault_community(&self) {
-        for endpoint in self.failover.endpoints.current().iter() {
+        for endpoint in self.endpoints.current().iter() {
             let role = endpoint.health.state().role;
             let report = HealthReport { role, standbys_forward: true, ..HealthReport::default() };
             endpoint.health.record_check(Ok(report), ms(1));
@@ -516,7 +517,7 @@ async fn an_election_behind_a_load_balancer_causes_one_burst_of_retries() {
     let vault = ScriptedCluster::new(1, |_, _| Behavior::CannotForward).await;
     for _ in 0..100 {
         vault.assume_openbao();
-        vault.send(new_call(Verb::ReadKey, Node::Active)).await.unwrap_err();
+        vault.send(new_call(Verb::ReadKey, RequiredNode::Active)).await.unwrap_err();
         vault.call().await.unwrap();
     }
     // The loop made 200 calls. Any further requests are retries.
@@ -529,7 +530,7 @@ async fn a_health_check_does_not_turn_a_response_into_a_timeout() {
     let vault = ScriptedCluster::new(1, |_, _| Behavior::Responds(NO_LEADER)).await;
     vault.call().await.unwrap_err();
     vault.endpoint(0).health.record_check(Ok(Role::Standby.into()), ms(1));
-    let errors = vault.failover.endpoints.errors(&Fault::Deadline);
+    let errors = vault.endpoints.errors(&Fault::Deadline);
     assert!(errors[0].to_string().contains("has no active node"), "{errors:?}");
 }
 
@@ -605,7 +606,7 @@ async fn a_login_is_repeated_only_if_vault_cannot_have_processed_it() {
             _ => Behavior::Responds(SUCCESS),
         })
         .await;
-        let result = vault.send(new_call(Verb::Login, Node::Any)).await;
+        let result = vault.send(new_call(Verb::Login, RequiredNode::Any)).await;
         assert_eq!(
             (result.is_ok(), vault.take_requested()),
             (requested.len() > 1, requested.to_vec()),
@@ -620,9 +621,9 @@ async fn after_an_ambiguous_403_a_login_is_not_repeated_and_the_next_one_goes_el
     let script =
         |endpoint, _| if endpoint == 0 { Behavior::Forbids } else { Behavior::Responds(SUCCESS) };
     let vault = ScriptedCluster::with_roles(&roles, script).await;
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap_err();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap_err();
     assert_eq!(vault.take_requested(), [0]);
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap();
     assert_eq!(vault.take_requested(), [1]);
 }
 
@@ -637,7 +638,7 @@ async fn a_call_skips_the_endpoints_that_a_proxy_blocks() {
 async fn a_login_goes_to_the_active_node() {
     let roles = [Role::Standby, Role::Active];
     let vault = ScriptedCluster::with_roles(&roles, |_, _| Behavior::Responds(SUCCESS)).await;
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap();
     assert_eq!(vault.take_requested(), [1]);
 }
 
@@ -645,7 +646,7 @@ async fn a_login_goes_to_the_active_node() {
 async fn a_standby_forwards_even_the_first_login() {
     let vault = ScriptedCluster::with_roles(&[Role::Standby], |_, _| Behavior::Lags).await;
     vault.record_openbao_health_checks();
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap();
     assert_eq!(vault.take_requested(), [0]);
 }
 
@@ -656,7 +657,7 @@ async fn the_rejection_of_a_forwarded_login_is_final() {
     let vault =
         ScriptedCluster::with_roles(&[Role::Standby], |_, _| Behavior::Responds(STALE)).await;
     vault.record_openbao_health_checks();
-    let error = vault.send(new_call(Verb::Login, Node::Any)).await.unwrap_err();
+    let error = vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap_err();
     assert!(matches!(error.kind, CallErrorKind::Refused { .. }), "{error}");
     assert_eq!(vault.take_requested(), [0]);
 }
@@ -674,7 +675,7 @@ async fn a_rejected_login_is_not_final_unless_it_was_forwarded() {
             },
         )
         .await;
-    let error = vault.send(new_call(Verb::Login, Node::Any)).await.unwrap_err();
+    let error = vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap_err();
     assert_eq!(error.kind, CallErrorKind::Unconfirmed, "{error}");
 }
 
@@ -682,7 +683,7 @@ async fn a_rejected_login_is_not_final_unless_it_was_forwarded() {
 async fn a_login_that_times_out_counts_against_its_endpoint() {
     let vault = ScriptedCluster::with_roles(&[Role::Active], |_, _| Behavior::Hangs).await;
     vault.record_openbao_health_checks();
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap_err();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap_err();
     assert_eq!(vault.endpoint(0).health.state().last_error, Some(Fault::Deadline));
 }
 
@@ -690,7 +691,7 @@ async fn a_login_that_times_out_counts_against_its_endpoint() {
 async fn a_login_is_repeated_without_an_index_that_was_rejected() {
     let vault = ScriptedCluster::with_roles(&[Role::Active], |_, _| Behavior::RejectsIndex).await;
     vault.record_openbao_health_checks();
-    vault.send(new_call(Verb::Login, Node::Any)).await.unwrap();
+    vault.send(new_call(Verb::Login, RequiredNode::Any)).await.unwrap();
     assert_eq!(vault.take_requested(), [0, 0]);
 }
 
@@ -721,7 +722,7 @@ async fn a_token_rejection_must_be_confirmed_by_a_second_endpoint() {
 /// Whether the call failed with a final rejection.
 fn is_final(result: Result<Response, CallError>) -> bool {
     match result.unwrap_err().kind {
-        CallErrorKind::Refused { refusal, .. } => refusal == Refusal::TooNew,
+        CallErrorKind::Refused { refusal, .. } => refusal == VaultRefusal::TooNew,
         CallErrorKind::Unconfirmed => false,
         kind => panic!("{kind}"),
     }
@@ -791,7 +792,7 @@ async fn vault_community_responses_always_come_from_the_active_node() {
     for roles in [&[Standby][..], &[Standby, Standby], &[Active]] {
         let vault = ScriptedCluster::with_roles(roles, |_, _| Behavior::Responds(STALE)).await;
         vault.assume_vault_community();
-        let response = vault.send(new_call(Verb::Decrypt, Node::Active)).await;
+        let response = vault.send(new_call(Verb::Decrypt, RequiredNode::Active)).await;
         assert!(is_final(response), "{roles:?}");
     }
 }
@@ -864,8 +865,8 @@ async fn a_cloned_cluster_is_used_only_to_decrypt() {
     .await;
     let [first, second] = [0, 1].map(|n| vault.endpoint(n).name.clone());
     let cloned = ClonedCluster { first, second };
-    vault.failover.endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
-    let encrypted = vault.send(new_call(Verb::Encrypt, Node::Any)).await.unwrap();
+    vault.endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
+    let encrypted = vault.send(new_call(Verb::Encrypt, RequiredNode::Any)).await.unwrap();
     assert_eq!(
         (encrypted.endpoint.as_str(), vault.take_requested()),
         (&*endpoint_name(0), vec![0])
@@ -888,7 +889,7 @@ async fn only_the_active_node_serves_a_request_that_requires_it() {
             vault.assume_openbao();
         }
         let started = Instant::now();
-        let result = vault.send(new_call(Verb::ReadKey, Node::Active)).await;
+        let result = vault.send(new_call(Verb::ReadKey, RequiredNode::Active)).await;
         assert_eq!(
             result.is_ok_and(|response| response.is_from_active),
             requested.is_some(),

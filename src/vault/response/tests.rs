@@ -127,7 +127,7 @@ fn errors_are_classified_by_status_and_message() {
         ("too large", Encrypt, 413, "request body too large", Final),
         ("malformed batch", Encrypt, 500, "failed to parse batch input: 1 error", Final),
         ("malformed batch item", Decrypt, 500, "'[0].associated_data' expected string", Final),
-        ("deleted AppRole", Verb::Read, 500, "role \"kms\" does not exist", Final),
+        ("deleted AppRole", Verb::LookupSecretId, 500, "role \"kms\" does not exist", Final),
         ("another 5xx", Decrypt, 500, "internal error", Failure),
         ("wrong key, Vault 1.6", Decrypt, 500, "cipher: message authentication failed", Stale),
         ("another 5xx without a message", Decrypt, 599, "", Failure),

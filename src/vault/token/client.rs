@@ -12,7 +12,9 @@ use super::Lease;
 use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
 use crate::vault::auth_method::AuthError;
-use crate::vault::{Call, CallError, CallErrorKind, ClusterService, Node, Refusal, Response, Verb};
+use crate::vault::{
+    Call, CallError, CallErrorKind, ClusterService, RequiredNode, Response, VaultRefusal, Verb,
+};
 
 /// How long a login, lookup or renewal may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,7 +87,7 @@ impl Client {
             Ok(response) => Ok(Lease::parse(&response.body["data"])),
             Err(error) => match error.kind {
                 CallErrorKind::TokenRejected => Err(AuthError::invalid_token(&self.settings.auth)),
-                CallErrorKind::Refused { refusal: Refusal::PolicyDenied, .. } => Ok(None),
+                CallErrorKind::Refused { refusal: VaultRefusal::PolicyDenied, .. } => Ok(None),
                 _ => Err(AuthError::Unavailable(error)),
             },
         }
@@ -115,7 +117,8 @@ impl Client {
     /// Revokes a token. Errors are ignored, because the token will expire anyway.
     pub(in crate::vault) async fn revoke(self, token: TokenValue) {
         let path = "/v1/auth/token/revoke-self";
-        let _ = self.send(self.build_call(Verb::Read, path, Some("{}".into()), Some(&token))).await;
+        let call = self.build_call(Verb::RevokeSelf, path, Some("{}".into()), Some(&token));
+        let _ = self.send(call).await;
     }
 
     /// Looks up the secret ID in `body`, the body of a login request. The lookup goes to the active
@@ -126,8 +129,8 @@ impl Client {
         body: Bytes,
         token: &TokenValue,
     ) -> Result<Response, CallError> {
-        let call = self.build_call(Verb::Read, path, Some(body), Some(token));
-        self.send(Call { node: Node::Active, ..call }).await
+        let call = self.build_call(Verb::LookupSecretId, path, Some(body), Some(token));
+        self.send(Call { node: RequiredNode::Active, ..call }).await
     }
 
     /// Whether the policies of `token` allow `call`, or `None` if Vault gave no clear response.
@@ -150,7 +153,10 @@ impl Client {
         body: Option<Bytes>,
         token: Option<&TokenValue>,
     ) -> Call {
-        let deadline = Deadline::after(if verb == Verb::Read { SHORT_TIMEOUT } else { TIMEOUT });
+        let deadline = match verb {
+            Verb::RevokeSelf | Verb::LookupSecretId => Deadline::after(SHORT_TIMEOUT),
+            _ => Deadline::after(TIMEOUT),
+        };
         let namespace = self.settings.auth_namespace.clone();
         Call { namespace, body, token: token.cloned(), ..Call::new(verb, path, deadline) }
     }

@@ -8,67 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use opentelemetry::KeyValue;
-use secrecy::{ExposeSecret as _, SecretString};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until};
 use tracing::{debug, info};
 
-use super::{
-    Lease, LoginFailure, MIN_INTERVAL, NextLogin, SHORT_LIFETIME, Token, TokenManager, TokenState,
-};
+use super::login::{Login, is_same_token};
+use super::{Lease, MIN_INTERVAL, NextLogin, SHORT_LIFETIME, Token, TokenManager, TokenState};
 use crate::clock::{backoff, jitter, node_time, node_timestamp_after};
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::telemetry::logs::human_duration;
-use crate::telemetry::metrics::{self, Metric};
-use crate::vault::CallErrorKind;
-use crate::vault::auth_method::{self, AuthError, Credentials, Fingerprint};
-
-/// How often credential files are polled for changes.
-pub(super) const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The maximum backoff after a failed login, unless the secret ID or password was wrong.
-const MAX_LOGIN_BACKOFF: Duration = Duration::from_secs(5);
+use crate::vault::{CallErrorKind, auth_method};
 
 /// The maximum delay between failed renewals, and between logins whose tokens Vault rejects within
 /// [`SHORT_LIFETIME`] ("short-lived" tokens).
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-
-/// The delay after a login with a wrong secret (secret ID or password). It is long to avoid a
-/// lockout: after five such logins within 15 minutes, Vault locks the role for every control plane
-/// node that uses it.
-pub(super) const WRONG_SECRET_DELAY: Duration = Duration::from_secs(1_200);
-
-/// The delay after a wrong secret if the `addr` setting includes a clone of the Vault cluster, such
-/// as one restored from a snapshot. It is shorter, because the secret may be valid, and missing
-/// only from the clone.
-const WRONG_SECRET_DELAY_WITH_CLONE: Duration = Duration::from_secs(60);
-
-/// The delay after a wrong secret if the response may have come from a standby. It is short,
-/// because the secret may just be new, and a new secret replicates to the standbys within 2.5 s.
-const WRONG_SECRET_DELAY_ON_STANDBY: Duration = Duration::from_secs(3);
-
-/// A hash of the credentials, used to detect changes. `None` if they cannot be read.
-pub(super) type Digest = Option<Fingerprint>;
-
-/// A successful login. For a token from the configuration or a file, a successful lookup counts as
-/// the login.
-#[derive(Clone, Debug)]
-pub(super) struct Login {
-    pub(super) token: Token,
-    pub(super) started_at: Instant,
-    pub(super) digest: Digest,
-    /// The name of the role that Vault chose.
-    pub(super) role: Option<String>,
-}
-
-// === impl Login ===
-
-impl Login {
-    /// Whether the credentials with `digest` have the role ID that this login used.
-    pub(super) fn has_role_id_of(&self, digest: Digest) -> bool {
-        self.digest.zip(digest).is_some_and(|(used, other)| used.role_id == other.role_id)
-    }
-}
 
 // === impl TokenManager: logins ===
 
@@ -122,121 +74,6 @@ impl TokenManager {
         }
     }
 
-    /// Logs in. Retries a failed login after a delay, after a reload, or when the credentials change.
-    async fn log_in_until_accepted(&self) -> Login {
-        let mut failures = 0;
-        let mut last_wrong_secret = None;
-        loop {
-            let mut reloads = self.reloads.subscribe();
-            let started_at = Instant::now();
-            let (credentials, digest) = self.credentials().await;
-            let error = match self.log_in(credentials, digest).await {
-                Ok(login) => return login,
-                Err(error) => error,
-            };
-
-            failures += 1;
-            let delay = match error {
-                AuthError::WrongSecret { is_confirmed, .. } => {
-                    let is_repeated = last_wrong_secret == digest;
-                    last_wrong_secret = digest;
-                    jitter::around(self.wrong_secret_delay(is_confirmed || is_repeated))
-                }
-                _ => jitter::half_to_full(backoff(MIN_INTERVAL, failures, MAX_LOGIN_BACKOFF)),
-            };
-            // Count the delay from the start of the login, because the login may already have spent
-            // time waiting for an endpoint.
-            let retry_at =
-                (started_at + delay).max(Instant::now() + jitter::half_to_full(MIN_INTERVAL));
-            let was_rejected = !matches!(error, AuthError::Unavailable(_));
-            let failure = LoginFailure {
-                message: error.to_string(),
-                retry_at: was_rejected.then_some(retry_at),
-            };
-            self.state.send_modify(|state| state.login_failure = Some(failure));
-
-            let retry_is_due = async {
-                sleep_until(retry_at).await;
-                // A rejected login is not retried while renewals keep the old token alive.
-                if was_rejected && matches!(self.auth(), AuthSettings::Login(_)) {
-                    self.wait_for(TokenState::needs_login).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                _ = reloads.changed() => sleep_until(started_at + MIN_INTERVAL).await,
-                () = retry_is_due => {}
-                () = self.credentials_changed(digest) => {}
-            }
-        }
-    }
-
-    /// Returns the delay after a login with a wrong secret. `is_confirmed` is false if a lagging
-    /// standby could explain the rejection.
-    fn wrong_secret_delay(&self, is_confirmed: bool) -> Duration {
-        if !is_confirmed {
-            WRONG_SECRET_DELAY_ON_STANDBY
-        } else if self.endpoints.has_cloned_cluster() {
-            WRONG_SECRET_DELAY_WITH_CLONE
-        } else {
-            WRONG_SECRET_DELAY
-        }
-    }
-
-    /// Makes one login attempt, and counts it in the metrics.
-    pub(super) async fn log_in(
-        &self,
-        credentials: Result<Credentials, AuthError>,
-        digest: Digest,
-    ) -> Result<Login, AuthError> {
-        let started_at = Instant::now();
-        let result = match credentials {
-            Ok(Credentials::Token(token)) => {
-                self.verify_configured_token(token).await.map(|token| (token, None))
-            }
-            Ok(Credentials::Login { path, body }) => {
-                self.client.log_in(&path, body).await.map(|(value, lease, role)| {
-                    let issued_at = Some(Instant::now());
-                    (Token { value, lease: Some(lease), issued_at, is_accepted: true }, role)
-                })
-            }
-            Err(error) => Err(error),
-        };
-
-        let outcome = match &result {
-            Ok(_) => "ok",
-            Err(AuthError::Unavailable(_)) => "unavailable",
-            Err(_) => "refused",
-        };
-        let labels = [
-            self.cluster_label(),
-            KeyValue::new("method", self.auth().as_str()),
-            KeyValue::new("result", outcome),
-        ];
-        metrics::add(Metric::Logins, 1, &labels);
-
-        result.map(|(token, role)| Login { token, started_at, digest, role })
-    }
-
-    /// Checks that Vault accepts a token from the configuration or a file.
-    async fn verify_configured_token(&self, value: SecretString) -> Result<Token, AuthError> {
-        let token =
-            Token { value: Arc::new(value), lease: None, issued_at: None, is_accepted: false };
-        let lookup = self.client.look_up_token(&token.value).await;
-        let current = self.state.borrow().token.clone();
-        match (&lookup, current) {
-            (Err(AuthError::InvalidToken(_)), Some(current)) if is_same_token(&current, &token) => {
-                self.discard(&current);
-            }
-            // Vault could not verify the token, but calls may try it anyway.
-            (Err(AuthError::Unavailable(_)), None) => {
-                self.state.send_modify(|state| state.token = Some(token.clone()));
-            }
-            _ => {}
-        }
-        lookup.map(|lease| Token { lease, is_accepted: true, ..token })
-    }
-
     /// Makes the token of `login` available to calls.
     fn publish(&self, login: &Login, short_lived_tokens: u32) {
         let token = &login.token;
@@ -260,25 +97,6 @@ impl TokenManager {
             let ttl =
                 ttl.map_or_else(|| "unlimited".to_owned(), |ttl| human_duration(ttl).to_string());
             info!(%cluster, method, ttl, renewable, "Vault has accepted the token.");
-        }
-    }
-
-    /// Reads the current credentials, and returns them with their digest.
-    pub(super) async fn credentials(&self) -> (Result<Credentials, AuthError>, Digest) {
-        let credentials = auth_method::credentials(self.auth()).await;
-        let digest = credentials.as_ref().ok().map(Credentials::digest);
-        (credentials, digest)
-    }
-
-    /// Waits until the credentials no longer match `digest`.
-    async fn credentials_changed(&self, digest: Digest) {
-        let mut reloads = self.reloads.subscribe();
-        loop {
-            let _ = timeout(FILE_POLL_INTERVAL, reloads.changed()).await;
-            let (_, current_digest) = self.credentials().await;
-            if current_digest != digest {
-                return;
-            }
         }
     }
 }
@@ -350,7 +168,7 @@ impl TokenManager {
         }
     }
 
-    /// Records the lease of a new or renewed token in `state` and in the metrics.
+    /// Records the lease of a new or renewed token in `state`.
     fn record_lease(&self, state: &mut TokenState, lease: Option<Lease>) {
         state.needs_replacement = false;
         state.renewal_error = None;
@@ -358,12 +176,11 @@ impl TokenManager {
             token.lease = lease;
         }
 
-        let labels = [self.cluster_label()];
         let Some(Lease { ttl, renewable, original_ttl, .. }) = lease else {
             let message = "the daemon does not renew the token, because the token is not allowed \
                            to look itself up; allow read on auth/token/lookup-self";
             state.next_login = NextLogin::Fails(message.to_owned());
-            metrics::set(Metric::TokenTtl, 0.0, &labels);
+            state.reported_ttl = Some(Duration::ZERO);
             return;
         };
 
@@ -380,14 +197,9 @@ impl TokenManager {
                 // will replace this token in time, so report the shorter TTL to avoid the alert.
                 reported_ttl = ttl;
             }
-            #[allow(clippy::cast_precision_loss)] // exact for millions of years
-            metrics::set(Metric::TokenExpiry, node_time().plus(ttl).0 as f64, &labels);
         }
-        metrics::set(Metric::TokenTtl, reported_ttl.as_secs_f64(), &labels);
-    }
-
-    pub(super) fn auth(&self) -> &AuthSettings {
-        &self.client.settings.auth
+        state.expires_at = ttl.map(|ttl| node_time().plus(ttl));
+        state.reported_ttl = Some(reported_ttl);
     }
 
     /// Whether the token is written in the configuration itself, and therefore cannot be replaced
@@ -395,12 +207,4 @@ impl TokenManager {
     fn is_inline_token(&self) -> bool {
         matches!(self.auth(), AuthSettings::Token(SecretSource::Inline(_)))
     }
-
-    fn cluster_label(&self) -> KeyValue {
-        KeyValue::new("cluster", self.endpoints.cluster.as_str().to_owned())
-    }
-}
-
-fn is_same_token(left: &Token, right: &Token) -> bool {
-    left.value.expose_secret() == right.value.expose_secret()
 }

@@ -21,11 +21,12 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use super::lifecycle::{Digest, FILE_POLL_INTERVAL, Login, WRONG_SECRET_DELAY};
+use super::login::{Digest, FILE_POLL_INTERVAL, Login};
+use super::login_retry::WRONG_SECRET_DELAY;
 use super::{MIN_INTERVAL, NextLogin, Token, TokenManager, TokenState};
 use crate::clock::{backoff, jitter};
 use crate::vault::auth_method::{self, AuthError, Credentials};
-use crate::vault::{Call, CallError, CallErrorKind, Refusal};
+use crate::vault::{Call, CallError, CallErrorKind, VaultRefusal};
 
 /// How often the next login is tested. It is also tested after each login and reload, and when the
 /// credentials change.
@@ -330,7 +331,7 @@ impl NextLogin {
     fn from_failed_lookup(error: &CallError) -> Option<Self> {
         match &error.kind {
             // The role was deleted.
-            CallErrorKind::Refused { refusal: Refusal::BadRequest(message), .. } => {
+            CallErrorKind::Refused { refusal: VaultRefusal::BadRequest(message), .. } => {
                 Some(Self::Fails(message.clone()))
             }
             CallErrorKind::Refused { .. } => {

@@ -14,9 +14,9 @@ use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
 use crate::clock::{Deadline, backoff, jitter};
+use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
-use crate::vault::health::OpenCircuit;
 use crate::vault::request::Call;
 use crate::vault::role::Role;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
-use super::lifecycle::{Digest, Login};
+use super::login::Login;
 use super::{NextLogin, Token, TokenManager};
 use crate::clock::Deadline;
 use crate::vault::Call;
@@ -67,14 +67,6 @@ impl TokenManager {
                 }
             });
         }
-    }
-
-    /// Removes from the state whatever describes credentials other than those with `digest`.
-    pub(super) fn forget_other_credentials(&self, digest: Digest) {
-        self.state.send_modify(|state| {
-            state.credential_name.take_if(|(described, _)| *described != digest);
-            state.reload_failure.take_if(|(described, _)| *described != digest);
-        });
     }
 
     /// Replaces the token of `current` with one from the changed credentials. The previous token is

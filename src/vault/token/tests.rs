@@ -97,7 +97,7 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
     let lookup_status = Arc::new(AtomicI64::new(200));
     let status = Arc::clone(&lookup_status);
     let (cluster, scripted) = testing::cluster(app_role(), move |request| match request.verb {
-        Verb::Read => match status.load(Ordering::Relaxed) {
+        Verb::LookupSecretId => match status.load(Ordering::Relaxed) {
             200 => {
                 ok(r#"{"data":{"secret_id_num_uses":0,"expiration_time":"0001-01-01T00:00:00Z"}}"#)
             }
@@ -130,8 +130,11 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
         assert_eq!(state.next_login_warning(), next_login, "{status}");
     }
     assert_eq!(scripted.count(Verb::Login), 1);
-    let lookup =
-        scripted.requests().into_iter().find(|request| request.verb == Verb::Read).unwrap();
+    let lookup = scripted
+        .requests()
+        .into_iter()
+        .find(|request| request.verb == Verb::LookupSecretId)
+        .unwrap();
     assert_eq!(lookup.path, "/v1/auth/approle/role/kms/secret-id/lookup");
     assert!(lookup.body.contains(testing::SECRET_ID) && lookup.token.as_deref() == Some("t"));
 }
@@ -146,7 +149,7 @@ async fn a_single_use_secret_id_is_not_an_error() {
     let auth = testing::login_with("appRole", "approle", fields);
     let (cluster, _) = testing::cluster(auth, |request| match request.verb {
         // The secret ID lookup finds nothing.
-        Verb::Read => Reply::Http(204, String::new()),
+        Verb::LookupSecretId => Reply::Http(204, String::new()),
         _ => testing::login("t", 3_600, true),
     });
     cluster.ready(default_deadline()).await.unwrap();

@@ -49,7 +49,7 @@ async fn run(command: &mut Command) -> lab::Result<(i32, String)> {
 }
 
 /// Runs the command, which must leave no object with an old key version.
-async fn rewrite_all(bed: &Testbed) -> lab::Result {
+async fn reencrypt_all(bed: &Testbed) -> lab::Result {
     let (code, text) = run(&mut reencrypt(bed)).await?;
     assert_eq!((code, bed.outdated().await?), (0, Vec::new()), "{text}");
     assert!(text.contains("Done. "), "{text}");
@@ -109,17 +109,17 @@ async fn a_kubeconfig_with_a_token_is_rejected(bed: &Testbed) -> lab::Result {
 async fn a_killed_run_can_be_started_again(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let mut killed = reencrypt(bed).arg("--rate=20").stdout(Stdio::null()).spawn()?;
-    eventually("some objects are rewritten", WAIT_TIMEOUT, || async {
+    eventually("some objects are re-encrypted", WAIT_TIMEOUT, || async {
         Ok((bed.outdated().await?.len() <= 35).then_some(()))
     })
     .await?;
     killed.kill().await?;
     assert!(!bed.outdated().await?.is_empty(), "the command was killed too late");
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 async fn no_change_by_other_clients_is_lost(bed: &Testbed) -> lab::Result {
-    // Two Secrets are still in plain text.
+    // Two Secrets are still unencrypted.
     bed.configure(&all("PLAIN, V2, V1")).await?;
     for name in ["plain-1", "plain-2"] {
         let secret = json!({ "kind": "Secret", "metadata": { "name": name } });
@@ -128,7 +128,7 @@ async fn no_change_by_other_clients_is_lost(bed: &Testbed) -> lab::Result {
     bed.configure(&all("V2, V1, PLAIN")).await?;
     let work = Box::pin(async {
         rotate(bed).await?;
-        rewrite_all(bed).await
+        reencrypt_all(bed).await
     });
     let (result, changes) = bed.change_during(OBJECTS, work).await;
     result?;
@@ -195,7 +195,7 @@ async fn a_secret_without_a_namespace_is_reported(bed: &Testbed) -> lab::Result 
     assert!(code == 2 && text.contains("secrets/gone/orphan: "), "{text}");
     assert!(text.contains("namespaces \"gone\" not found"), "{text}");
     bed.kubernetes.call(0, "DELETE", &format!("{path}/orphan"), &Value::Null).await?;
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 /// A policy denies every change of a Secret and of the first ConfigMap.
@@ -215,7 +215,7 @@ async fn a_rejected_object_is_listed(bed: &Testbed) -> lab::Result {
     }
 
     // They have the current key, so this is no failure.
-    rewrite_all(bed).await?;
+    reencrypt_all(bed).await?;
     rotate(bed).await?;
     let (code, text) = run(&mut reencrypt(bed)).await?;
     let mut outdated = bed.outdated().await?;
@@ -247,5 +247,5 @@ async fn reencrypt_waits_for_a_new_key_version(bed: &Testbed) -> lab::Result {
     })
     .await?;
     let reload = bed.kubernetes.reload_after_rotation(&plugin, &key_id);
-    tokio::try_join!(rewrite_all(bed), reload).map(drop)
+    tokio::try_join!(reencrypt_all(bed), reload).map(drop)
 }

@@ -152,12 +152,12 @@ async fn three_nodes_migrate_from_kms_v1_despite_a_killed_rollout() -> lab::Resu
     .await
 }
 
-/// Runs the command on one node, where it must end with `code`, say `words`, and leave the file alone.
-async fn refuses(bed: &Testbed, arguments: &str, code: i32, words: &str) -> lab::Result<String> {
+/// Runs the command on one node, where it must end with `code`, print `phrase`, and leave the file alone.
+async fn refuses(bed: &Testbed, arguments: &str, code: i32, phrase: &str) -> lab::Result<String> {
     let read = || std::fs::read(bed.kubernetes.encryption_file(0));
     let before = read()?;
     let (ended, text) = run(bed, 0, &format!("{arguments} --wait 2s")).await?;
-    assert!(ended == code && text.contains(words) && read()? == before, "{text}");
+    assert!(ended == code && text.contains(phrase) && read()? == before, "{text}");
     Ok(text)
 }
 
@@ -318,7 +318,7 @@ async fn another_plugin_is_replaced_in_a_mounted_file() -> lab::Result {
         let stored = bed.stored().await?;
         let secrets = stored.iter().filter(|(key, _)| key.starts_with("/registry/secrets/"));
         let prefixes: Vec<_> =
-            secrets.map(|(_, it)| it.starts_with(b"k8s:enc:kms:v2:vault-v2:")).collect();
+            secrets.map(|(_, value)| value.starts_with(b"k8s:enc:kms:v2:vault-v2:")).collect();
         assert!(prefixes.len() >= 2 && prefixes.iter().all(|is_new| *is_new), "{prefixes:?}");
 
         roll_out(&bed, "disable --apply").await?;

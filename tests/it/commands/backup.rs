@@ -100,8 +100,8 @@ async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     let minimum = json!({ "min_decryption_version": 2, "min_encryption_version": 2 });
     admin.configure_key(KEY, minimum).await?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-    let cure = "vault write transit/keys/kube/config min_decryption_version=";
-    assert!(code == 2 && text.contains(cure), "{text}");
+    let remedy = "vault write transit/keys/kube/config min_decryption_version=";
+    assert!(code == 2 && text.contains(remedy), "{text}");
     admin.write("transit/keys/kube/trim", json!({ "min_available_version": 2 })).await?;
     lab::eventually("the daemon knows that the version was trimmed", WAIT_TIMEOUT, || async {
         let (code, text) = verify(&daemon, &snapshot, &[]).await?;
@@ -114,11 +114,15 @@ async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     let old = DevNode::start().await?;
     old.admin().mount_transit().await?;
     old.admin().restore(KEY, &backup).await?;
-    let beside = Daemon::start(DAEMON, old.config(&[KEY]).await?).await?;
-    beside.wait_ready(WAIT_TIMEOUT).await?;
-    assert_eq!(verify(&beside, &snapshot, &[]).await?.0, 0, "with Vault's backup");
+    let second_daemon = Daemon::start(DAEMON, old.config(&[KEY]).await?).await?;
+    second_daemon.wait_ready(WAIT_TIMEOUT).await?;
+    assert_eq!(verify(&second_daemon, &snapshot, &[]).await?.0, 0, "with Vault's backup");
     old.kill();
-    assert_eq!(verify(&beside, &snapshot, &[]).await?.0, 1, "without Vault, nothing is proven");
+    assert_eq!(
+        verify(&second_daemon, &snapshot, &[]).await?.0,
+        1,
+        "without Vault, nothing is proven"
+    );
 
     let bytes = std::fs::read(&snapshot)?;
     for cut_off in [32, 512] {

@@ -9,14 +9,14 @@ use serde_json::json;
 use crate::support::{Output, Run as _, cli};
 use crate::{DAEMON, write_private};
 
-/// Writes a configuration into `folder` and runs `check --online` on it.
-async fn check_online(folder: &Path, config: impl ToString) -> lab::Result<Output> {
-    let file = write(folder, config)?;
+/// Writes a configuration into `directory` and runs `check --online` on it.
+async fn check_online(directory: &Path, config: impl ToString) -> lab::Result<Output> {
+    let file = write(directory, config)?;
     cli(["check", "--config", &file, "--online"]).run().await
 }
 
-fn write(folder: &Path, config: impl ToString) -> lab::Result<String> {
-    let file: PathBuf = folder.join("vault-plugin.yaml");
+fn write(directory: &Path, config: impl ToString) -> lab::Result<String> {
+    let file: PathBuf = directory.join("vault-plugin.yaml");
     write_private(&file, &config.to_string())?;
     Ok(file.display().to_string())
 }
@@ -64,19 +64,19 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     bao.create_keys(&["kube", "old"]).await?;
     bao.admin().create_key_with("derived", json!({ "derived": true })).await?;
     let config = bao.config(&["kube", "old"]).await?;
-    let folder = bao.directory();
+    let directory = bao.directory();
     let with_policy = async |policy: &str, ttl: &str| -> lab::Result<Config> {
         let name = format!("p{}", policy.len());
         bao.admin().write_policy(&name, policy).await?;
         let token = bao.admin().create_token(json!({ "policies": [name], "ttl": ttl })).await?;
-        let file = folder.join("token");
+        let file = directory.join("token");
         write_private(&file, &token)?;
         let bare = config.clone().without("roleID").without("secretIDFile");
         Ok(bare.keys(&["kube"]).with("tokenFile", file.display().to_string()))
     };
     let policy = policy_for(&["kube"]);
 
-    let ran = check_online(folder, &config).await?;
+    let ran = check_online(directory, &config).await?;
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     assert_contains(
         &ran.stdout,
@@ -101,7 +101,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     );
 
     let creating = policy.replacen("\"update\"", "\"create\", \"update\"", 1);
-    let ran = check_online(folder, with_policy(&creating, "24h").await?).await?;
+    let ran = check_online(directory, with_policy(&creating, "24h").await?).await?;
     assert_eq!(ran.code, 0);
     assert_contains(
         &ran.stdout,
@@ -110,7 +110,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
     let without_decrypt: String =
         policy.lines().filter(|l| !l.contains("/decrypt/")).map(|l| format!("{l}\n")).collect();
-    let ran = check_online(folder, with_policy(&without_decrypt, "24h").await?).await?;
+    let ran = check_online(directory, with_policy(&without_decrypt, "24h").await?).await?;
     assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
@@ -119,12 +119,12 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
         ],
     );
 
-    let ran = check_online(folder, with_policy(&policy, "5m").await?).await?;
+    let ran = check_online(directory, with_policy(&policy, "5m").await?).await?;
     assert_eq!(ran.code, 0);
     assert_contains(&ran.stdout, &["  warn token file: the token's TTL is only ", "Raise the TTL"]);
 
     let root = config.clone().token(bao.root_token());
-    let ran = check_online(folder, &root).await?;
+    let ran = check_online(directory, &root).await?;
     assert_eq!(ran.code, 0);
     assert_contains(
         &ran.stdout,
@@ -139,7 +139,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     );
 
     // A missing key and an unsuitable one, with a token that could create keys.
-    let ran = check_online(folder, root.clone().keys(&["typo", "derived"])).await?;
+    let ran = check_online(directory, root.clone().keys(&["typo", "derived"])).await?;
     assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
@@ -148,22 +148,22 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let typo = bao.admin().request("GET", "transit/keys/typo", &json!(null)).await?;
     assert_eq!(typo.status, 404, "check created a key: {typo}");
 
-    let other = folder.join("other-ca.pem");
+    let other = directory.join("other-ca.pem");
     std::fs::write(&other, lab::Authority::new("other")?.pem())?;
     let ca = config.clone().with("vaultCACert", other.display().to_string());
-    let ran = check_online(folder, &ca).await?;
+    let ran = check_online(directory, &ca).await?;
     assert_eq!(ran.code, 2);
     let wrong = format!("  FAIL {}: TLS: its certificate is not signed by", bao.address());
     let no_token = format!("  FAIL no token: {}: TLS: ", bao.address());
     assert_contains(&ran.stdout, &[&wrong, &no_token]);
 
-    let ca = config.clone().with("vaultCACert", folder.join("none.pem").display().to_string());
-    let ran = check_online(folder, &ca).await?;
+    let ca = config.clone().with("vaultCACert", directory.join("none.pem").display().to_string());
+    let ran = check_online(directory, &ca).await?;
     assert_ne!(ran.code, 0);
     assert_contains(&(ran.stdout + &ran.stderr), &["none.pem"]);
 
     bao.seal().await?;
-    let ran = check_online(folder, &config).await?;
+    let ran = check_online(directory, &config).await?;
     assert_eq!(ran.code, 2);
     assert_contains(
         &ran.stdout,
@@ -245,7 +245,7 @@ async fn a_failed_login_fails_the_check() -> lab::Result {
     let config = bao.config(&["kube"]).await?;
     let secret_id = bao.directory().join("expired");
     let expired = config.clone().with("secretIDFile", secret_id.display().to_string());
-    for (text, why) in
+    for (text, reason) in
         [(None, "No such file or directory"), (Some("destroyed"), "AppRole login refused")]
     {
         if let Some(text) = text {
@@ -253,7 +253,7 @@ async fn a_failed_login_fails_the_check() -> lab::Result {
         }
         let ran = check_online(bao.directory(), &expired).await?;
         assert_eq!(ran.code, 2);
-        assert_contains(&ran.stdout, &["  FAIL no token: ", why]);
+        assert_contains(&ran.stdout, &["  FAIL no token: ", reason]);
     }
     bao.kill();
     assert_eq!(check_online(bao.directory(), &config).await?.code, 2, "Vault is down");

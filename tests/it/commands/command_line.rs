@@ -43,8 +43,8 @@ async fn a_missing_configuration_is_reported() -> lab::Result {
     for name in ["serve", "check"] {
         let output = cli([name]).run().await?;
         assert_eq!(output.code, 64, "{output}");
-        for words in ["keyNames", "addr"] {
-            assert!(output.to_string().contains(words), "{name}: {output}");
+        for phrase in ["keyNames", "addr"] {
+            assert!(output.to_string().contains(phrase), "{name}: {output}");
         }
     }
     Ok(())

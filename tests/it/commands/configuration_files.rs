@@ -13,19 +13,19 @@ use crate::{DAEMON, write_private};
 const FLAT: &str = "keyNames: [kube]\naddr: https://vault.example:8200\n";
 
 /// Runs a subcommand on a file with `content`. Returns the exit code, and the output without the
-/// folder of the file.
+/// directory of the file.
 async fn run(
     arguments: &[&str],
     content: &str,
     environment: &[(&str, &str)],
 ) -> lab::Result<(i32, String)> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("vkp.yaml");
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("vkp.yaml");
     write_private(&file, content)?;
     let mut command = cli(arguments);
     command.arg("--config").arg(&file).envs(environment.iter().copied());
     let (code, text) = command.run().await?.code_and_text();
-    Ok((code, text.replace(&format!("{}/", folder.path().display()), "")))
+    Ok((code, text.replace(&format!("{}/", directory.path().display()), "")))
 }
 
 /// Runs a shell script as root with an `/etc` of its own. `$1` is the daemon's binary.
@@ -53,9 +53,9 @@ async fn the_sample_role_id_causes_a_warning() -> lab::Result {
 
 #[tokio::test]
 async fn file_only_checks_nothing_outside_the_file() -> lab::Result {
-    let folder = tempfile::tempdir()?;
-    std::fs::set_permissions(folder.path(), Permissions::from_mode(0o777))?;
-    let file = folder.path().join("vkp.yaml");
+    let directory = tempfile::tempdir()?;
+    std::fs::set_permissions(directory.path(), Permissions::from_mode(0o777))?;
+    let file = directory.path().join("vkp.yaml");
     let check = async |content: &str, options: &[&str]| -> lab::Result<_> {
         std::fs::write(&file, content)?; // every user can read it
         let mut command = cli(["check"]);
@@ -127,7 +127,7 @@ async fn check_as_root_finds_what_the_daemon_cannot_read() -> lab::Result {
         FLAT.replace('\n', "\\n")
     );
     let text = run_with_own_etc(&script).await?;
-    let (file, folder) = text.split_once("---\n").expect("two outputs");
+    let (file, directory) = text.split_once("---\n").expect("two outputs");
     let expected = "\
 /etc/vault-kms-proxy/vault-plugin.yaml:3:12: error: tokenFile: the user vault-kms-proxy cannot read \
 /etc/vault-kms-proxy/token because of the permissions on /etc/vault-kms-proxy/token
@@ -136,22 +136,22 @@ chmod -R g+rX /etc/vault-kms-proxy
 1 error";
     assert!(file.starts_with(expected), "{file}");
     let cause = "/vault-plugin.yaml because of the permissions on /etc/vault-kms-proxy\n";
-    assert!(folder.contains(cause), "{folder}");
+    assert!(directory.contains(cause), "{directory}");
     Ok(())
 }
 
 #[tokio::test]
 async fn files_in_a_world_writable_directory_are_rejected() -> lab::Result {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("vkp.yaml");
-    write_private(&file, &format!("{FLAT}tokenFile: {}/token\n", folder.path().display()))?;
-    write_private(&folder.path().join("token"), "t")?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("vkp.yaml");
+    write_private(&file, &format!("{FLAT}tokenFile: {}/token\n", directory.path().display()))?;
+    write_private(&directory.path().join("token"), "t")?;
     for (mode, code) in [(0o755, 0), (0o1777, 0), (0o777, 64)] {
-        std::fs::set_permissions(folder.path(), Permissions::from_mode(mode))?;
+        std::fs::set_permissions(directory.path(), Permissions::from_mode(mode))?;
         let (exit_code, text) = cli(["check", "--config"]).arg(&file).run().await?.code_and_text();
         assert_eq!(exit_code, code, "{mode:o}\n{text}");
         assert_eq!(text.contains("vkp.yaml: error: any user can replace "), code != 0, "{text}");
-        // Vault Agent can write a token into such a folder.
+        // Vault Agent can write a token into such a directory.
         assert_eq!(text.contains("warning: tokenFile: any user can repl"), code != 0, "{text}");
     }
     Ok(())

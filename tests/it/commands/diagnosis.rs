@@ -90,17 +90,17 @@ async fn check_beside(daemon: &Daemon) -> lab::Result<Printed> {
     Printed::by(cli(["check", "--online", "--config"]).arg(daemon.config_file())).await
 }
 
-/// Waits until the daemon reports `words`, and returns the output of `status` that contains them.
-async fn status_with(daemon: &Daemon, words: &str) -> lab::Result<Printed> {
+/// Waits until the daemon reports `phrase`, and returns the output of `status` that contains it.
+async fn status_with(daemon: &Daemon, phrase: &str) -> lab::Result<Printed> {
     let url = daemon.admin_url().await?;
-    eventually(&format!("status contains {words:?}"), WAIT_TIMEOUT, || async {
+    eventually(&format!("status contains {phrase:?}"), WAIT_TIMEOUT, || async {
         // Asking /readyz first keeps the test's output short.
         let (_, report) = daemon.admin_get("/readyz").await?;
-        if !report.contains(words) {
+        if !report.contains(phrase) {
             fail!("{report}");
         }
         let status = Printed::by(&mut cli(["status", "--running", &url])).await?;
-        Ok(status.text.contains(words).then_some(status))
+        Ok(status.text.contains(phrase).then_some(status))
     })
     .await
 }

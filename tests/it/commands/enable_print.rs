@@ -10,8 +10,8 @@ use crate::support::{Run as _, cli};
 /// Where kube-apiserver does not show its file, a person applies one after the other.
 #[tokio::test]
 async fn the_configuration_of_each_step_can_be_printed() -> lab::Result {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("config.yaml");
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("config.yaml");
     std::fs::write(&path, lab::encryption_config("secrets: AES, PLAIN", Path::new("/old.sock")))?;
     let mut order = Vec::new();
     loop {
@@ -24,8 +24,10 @@ async fn the_configuration_of_each_step_can_be_printed() -> lab::Result {
         assert_eq!(output.code, 3, "{output}");
         let file: Value = serde_saphyr::from_str(&output.stdout)?;
         let providers = file["resources"][0]["providers"].as_array().context("none")?;
-        let kinds =
-            providers.iter().flat_map(|it| it.as_object()).flat_map(|it| it.keys().cloned());
+        let kinds = providers
+            .iter()
+            .flat_map(|provider| provider.as_object())
+            .flat_map(|provider| provider.keys().cloned());
         order.push(kinds.collect::<Vec<_>>().join(" "));
         std::fs::write(&path, &output.stdout)?;
     }

@@ -60,7 +60,7 @@ async fn etcd_is_read_in_pages_at_a_single_revision() -> lab::Result {
         other => panic!("{other:?}"),
     }
 
-    // 40 values of 1 MiB do not fit into one answer.
+    // 40 values of 1 MiB do not fit into one response.
     let large: Vec<_> = (0..40).map(|n| (format!("/large/{n:02}"), vec![b'x'; 1 << 20])).collect();
     for one in large.chunks(1) {
         server.client().put_all(one).await?;
@@ -197,8 +197,8 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     assert!(code == 1 && text.contains("Not tested: "), "there is no kube-apiserver: {text}");
     let on = |kek: &str, api: &str| -> u64 {
         let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let these = rows.filter(|row| row.get(3..5) == Some(&[api, kek]));
-        these.map(|row| row[1].replace(',', "").parse::<u64>().unwrap()).sum()
+        let matching = rows.filter(|row| row.get(3..5) == Some(&[api, kek]));
+        matching.map(|row| row[1].replace(',', "").parse::<u64>().unwrap()).sum()
     };
     assert_eq!(on("kube-2026", "v2"), 1_250);
     assert_eq!(on("kube-2025", "v2"), 1_250);
@@ -217,10 +217,10 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
 
     let gate = "--require-none-on=kube-2030";
     assert_eq!(scan(&server, &[gate]).await?.0, 0);
-    let spelt_wrong = "--require-none-on=kube-2052";
-    let (code, text, _) = scan(&server, &[spelt_wrong]).await?;
+    let misspelled = "--require-none-on=kube-2052";
+    let (code, text, _) = scan(&server, &[misspelled]).await?;
     assert!(code == 2 && text.contains("check the spelling"), "{code}: {text}");
-    let (code, text, _) = run(&server, "scan", &[spelt_wrong]).await?;
+    let (code, text, _) = run(&server, "scan", &[misspelled]).await?;
     assert!(code == 2 && text.contains("(--config FILE)"), "{code}: {text}");
     // Another name of the same Transit key.
     let (code, text, _) = scan(&server, &["--require-none-on=again"]).await?;
@@ -270,7 +270,7 @@ async fn scan_shows_names_with_colons() -> lab::Result {
     let values =
         local.into_iter().chain([b"k8s:enc:kms:v1:corp:vault:\0\x0ckube:v1:QQ==object".to_vec()]);
     let objects: Vec<_> =
-        values.enumerate().map(|(n, it)| (format!("/registry/secrets/a/{n}"), it)).collect();
+        values.enumerate().map(|(n, value)| (format!("/registry/secrets/a/{n}"), value)).collect();
     server.client().put_all(&objects).await?;
     let file = server.directory().join("encryption.yaml");
     let entry = "secrets: {aescbc: {keys: [{name: 'corp:key1'}]}}";

@@ -1,6 +1,7 @@
 //! Health endpoints, metrics, alerts, logs and traces.
 
 mod health_endpoints;
+mod hung_disk;
 mod incidents;
 mod logs;
 mod monitoring;

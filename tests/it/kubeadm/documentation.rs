@@ -59,7 +59,7 @@ async fn prepare_vault(site: &Site, node: &Machine) -> lab::Result {
 
 /// Runs the last step of the quickstart, and compares the output with the page.
 async fn verify(node: &Machine) -> lab::Result {
-    let step = |words| block(QUICKSTART, "## 5. Verify", words);
+    let step = |phrase| block(QUICKSTART, "## 5. Verify", phrase);
     let output = node.run(&step("kubectl create")?).await?;
     assert_eq!(output.lines().last(), Some(step("k8s:enc:")?.trim_end()));
     node.run(&step("vault-kms-proxy scan")?).await?;
@@ -192,8 +192,8 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
 
         let back = block(UNINSTALL, "## Disable encryption", "vault-kms-proxy disable --apply")?;
         let outputs = tokio::try_join!(one.run(&back), two.run(&back))?;
-        let words = "This kube-apiserver no longer needs the daemon";
-        assert!(outputs.0.contains(words) && outputs.1.contains(words), "{outputs:?}");
+        let phrase = "This kube-apiserver no longer needs the daemon";
+        assert!(outputs.0.contains(phrase) && outputs.1.contains(phrase), "{outputs:?}");
         assert!(!stored(&one).await?.contains("k8s:enc:"));
         assert_eq!(one.run(KUBEADM).await?, kubeadm);
         for node in [&one, &two] {

@@ -137,10 +137,10 @@ async fn by_default_local_keys_survive_a_restart_but_not_a_power_cut() -> lab::R
     .await
 }
 
-/// Runs `persist-state-key`, which must fail with `words`.
-async fn persist_fails(node: &Machine, words: &str) -> lab::Result {
+/// Runs `persist-state-key`, which must fail with `phrase`.
+async fn persist_fails(node: &Machine, phrase: &str) -> lab::Result {
     let (code, output) = node.exit_code(&persist()?).await?;
-    assert!(code == 1 && output.contains(words), "{output}");
+    assert!(code == 1 && output.contains(phrase), "{output}");
     Ok(())
 }
 

@@ -8,8 +8,8 @@ use crate::DAEMON;
 /// Ends when no kube-apiserver is ready. A slow etcd does not count, because `enable` does not restart it.
 const UNTIL_BOTH_ARE_DOWN: &str = r#"
 ready() { kubectl --server=https://$1:6443 get --raw '/readyz?exclude=etcd&exclude=etcd-readiness' 2>&1; }
-while said=$(ready cp1 || ready cp2); do sleep 3; done
-echo "$said""#;
+while output=$(ready cp1 || ready cp2); do sleep 3; done
+echo "$output""#;
 
 const QUICK_ROTATION: &str = "rotation: { refresh: 2s, activationDelay: 3s }";
 
@@ -42,7 +42,7 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         );
         let outputs = tokio::select! {
             outputs = async { tokio::try_join!(one.run(&command), two.run(&killed)) } => outputs?,
-            said = one.run(UNTIL_BOTH_ARE_DOWN) => panic!("both kube-apiservers were down: {said:?}"),
+            output = one.run(UNTIL_BOTH_ARE_DOWN) => panic!("both kube-apiservers were down: {output:?}"),
         };
         assert!(!outputs.0.contains("Action required") && !outputs.1.contains("Action required"));
 

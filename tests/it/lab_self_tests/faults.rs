@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout};
 const SOON: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// Sends a line on a connection, and returns the length of the answer.
-async fn ask(stream: &mut TcpStream) -> std::io::Result<usize> {
+/// Sends a line on a connection, and returns the length of the response.
+async fn round_trip(stream: &mut TcpStream) -> std::io::Result<usize> {
     stream.write_all(b"hello\n").await?;
     stream.read_exact(&mut [0; 1000]).await
 }
@@ -37,23 +37,23 @@ async fn each_fault_has_its_effect_until_it_is_healed() -> Result {
     assert!(timeout(SILENCE, connect()).await.is_err());
     proxy.heal().await?;
     let mut open = connect().await?;
-    assert_eq!(timeout(SOON, ask(&mut open)).await??, 1000);
+    assert_eq!(timeout(SOON, round_trip(&mut open)).await??, 1000);
 
     proxy.blackhole();
-    assert!(timeout(SILENCE, ask(&mut open)).await.is_err());
-    assert!(timeout(SILENCE, ask(&mut connect().await?)).await.is_err());
+    assert!(timeout(SILENCE, round_trip(&mut open)).await.is_err());
+    assert!(timeout(SILENCE, round_trip(&mut connect().await?)).await.is_err());
     proxy.heal().await?;
 
     let mut open = connect().await?;
     proxy.delay(SILENCE);
     let began = Instant::now();
-    assert_eq!(ask(&mut open).await?, 1000);
+    assert_eq!(round_trip(&mut open).await?, 1000);
     assert!(began.elapsed() >= SILENCE);
 
     proxy.reset_after_response_bytes(300);
     open.write_all(b"hello\n").await?;
-    let mut got = Vec::new();
-    let end = timeout(SOON, open.read_to_end(&mut got)).await?;
-    assert_eq!((got.len(), end.unwrap_err().kind()), (300, ErrorKind::ConnectionReset));
+    let mut received = Vec::new();
+    let end = timeout(SOON, open.read_to_end(&mut received)).await?;
+    assert_eq!((received.len(), end.unwrap_err().kind()), (300, ErrorKind::ConnectionReset));
     Ok(())
 }

@@ -81,8 +81,8 @@ class Kms:
         return self.channel.unary_unary(name)
 
     def call(self, name, request, timeout=DEFAULT_DEADLINE, wait=False):
-        answer = self.method(name)(request, timeout=timeout, wait_for_ready=wait)
-        return parse(answer)
+        response = self.method(name)(request, timeout=timeout, wait_for_ready=wait)
+        return parse(response)
 
     def v1(self, name, *fields, **kwargs):
         request = message((1, b"v1beta1"), *fields)
@@ -131,10 +131,10 @@ def all_six(kms, what, **options):
     expect(status[2] == [b"ok"], what, f"v2 Status says healthz {status.get(2)}")
     key_id = status[3][0]
     seed = os.urandom(32)
-    answer = kms.v2("Encrypt", (1, seed), (2, b"independent"), **options)
-    expect(answer[2] == [key_id], what, "v2 Encrypt has another key_id than Status")
-    annotations = answer.get(3, [])
-    stored = [(1, answer[1][0]), (2, b"independent"), (3, key_id)]
+    response = kms.v2("Encrypt", (1, seed), (2, b"independent"), **options)
+    expect(response[2] == [key_id], what, "v2 Encrypt has another key_id than Status")
+    annotations = response.get(3, [])
+    stored = [(1, response[1][0]), (2, b"independent"), (3, key_id)]
     stored += [(4, entry) for entry in annotations]
     decrypted = kms.v2("Decrypt", *stored, **options)
     expect(decrypted[1] == [seed], what, "v2 Decrypt gives something else")
@@ -230,8 +230,8 @@ def four_at_once(target):
 
 def long_uid(target):
     kms = Kms(target)
-    answer = kms.v2("Encrypt", (1, os.urandom(32)), (2, b"u" * 65536))
-    expect(len(answer[1][0]) > 0, "64 KiB uid", "no ciphertext")
+    response = kms.v2("Encrypt", (1, os.urandom(32)), (2, b"u" * 65536))
+    expect(len(response[1][0]) > 0, "64 KiB uid", "no ciphertext")
     ok("64 KiB uid", "Encrypt answered")
     kms.close()
 

@@ -14,11 +14,11 @@ const SERVER_ERROR: &str = "2";
 /// With this exit code, the CLI claims to have done what it has not.
 const SUCCESS: &str = "0";
 
-/// Runs the script with a CLI that skips the commands that begin with `words`, and exits with `code`.
-async fn run_with_fault(mut script: Command, words: &str, code: &str) -> lab::Result<Output> {
+/// Runs the script with a CLI that skips the commands that begin with `prefix`, and exits with `code`.
+async fn run_with_fault(mut script: Command, prefix: &str, code: &str) -> lab::Result<Output> {
     let cli = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/vault_setup/failing_cli.sh");
     script.env("VAULT", cli).env("CLI", lab::install::bao()?);
-    script.env("FAIL_ON", words).env("FAIL_WITH", code).run().await
+    script.env("FAIL_ON", prefix).env("FAIL_WITH", code).run().await
 }
 
 #[tokio::test]

@@ -49,11 +49,11 @@ mount -t tmpfs -o mode=755 root "$root"
 mkdir "$root"/{usr,etc,var,opt,dev,proc,sys,run,tmp,old}
 is_new=$([ -d "$disk/upper" ] || echo yes)
 for link in bin sbin lib lib64; do ln -s "usr/$link" "$root/$link"; done
-for folder in usr etc var; do
-    lower=/$folder
-    [ ! -d "$programs/$folder" ] || lower=$programs/$folder:$lower
-    mkdir -p "$disk"/{upper,work}/"$folder"
-    mount -t overlay -o "lowerdir=$lower,upperdir=$disk/upper/$folder,workdir=$disk/work/$folder" "$folder" "$root/$folder"
+for directory in usr etc var; do
+    lower=/$directory
+    [ ! -d "$programs/$directory" ] || lower=$programs/$directory:$lower
+    mkdir -p "$disk"/{upper,work}/"$directory"
+    mount -t overlay -o "lowerdir=$lower,upperdir=$disk/upper/$directory,workdir=$disk/work/$directory" "$directory" "$root/$directory"
 done
 if [ "$is_new" ]; then
     rm -rf "$root"/etc/systemd/system/* "$root"/etc/{fstab,resolv.conf} # what this machine starts, mounts and asks

@@ -45,16 +45,8 @@ pub struct ApiResponse {
 
 impl Admin {
     pub(crate) fn new(addresses: &[String], authority: &Authority, token: &str) -> Result<Self> {
-        Self::with_tls(addresses, authority.client_config()?, token)
-    }
-
-    pub(crate) fn with_tls(
-        addresses: &[String],
-        tls: rustls::ClientConfig,
-        token: &str,
-    ) -> Result<Self> {
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
+            .tls_backend_preconfigured(authority.client_config()?)
             .redirect(reqwest::redirect::Policy::none())
             // Do not pool connections: a pooled connection dies with the runtime of the test that
             // opened it, and tests share clusters.
@@ -95,11 +87,6 @@ impl Admin {
         Self { mount: mount.to_owned(), ..self.clone() }
     }
 
-    /// The token that this client sends.
-    pub fn token(&self) -> &str {
-        &self.token
-    }
-
     /// The mount path of the Transit engine that this client uses.
     pub fn mount(&self) -> &str {
         &self.mount
@@ -110,7 +97,7 @@ impl Admin {
         for address in self.addresses.iter() {
             let health = self.http.get(format!("{address}/v1/sys/health"));
             match health.timeout(Duration::from_secs(1)).send().await {
-                Ok(reply) if reply.status() == 200 => return Some(address),
+                Ok(response) if response.status() == 200 => return Some(address),
                 _ => {}
             }
         }
@@ -129,14 +116,14 @@ impl Admin {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let address = self.active().await.unwrap_or(&self.addresses[0]);
-            let why = match self.send(address, method, path, body).await {
-                Ok(reply) if !reply.is_election() => return Ok(reply),
-                Ok(reply) => reply.to_string(),
+            let reason = match self.send(address, method, path, body).await {
+                Ok(response) if !response.is_election() => return Ok(response),
+                Ok(response) => response.to_string(),
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= deadline {
                 fail!(
-                    "{method} {path}: no active node within {WAIT_TIMEOUT:?}; the last response: {why}"
+                    "{method} {path}: no active node within {WAIT_TIMEOUT:?}; the last response: {reason}"
                 );
             }
             sleep(Duration::from_millis(100)).await;
@@ -145,11 +132,11 @@ impl Admin {
 
     /// Like [`Admin::request`], but returns an error unless the status is 2xx.
     pub async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value> {
-        let reply = self.request(method, path, &body).await?;
-        if !(200..300).contains(&reply.status) {
-            fail!("{method} {path}: {reply}");
+        let response = self.request(method, path, &body).await?;
+        if !(200..300).contains(&response.status) {
+            fail!("{method} {path}: {response}");
         }
-        Ok(reply.body)
+        Ok(response.body)
     }
 
     /// Reads a path.
@@ -166,8 +153,8 @@ impl Admin {
     pub async fn snapshot(&self) -> Result<bytes::Bytes> {
         let active = self.active().await.context("no active node")?;
         let url = format!("{active}/v1/sys/storage/raft/snapshot");
-        let reply = self.http.get(&url).header("X-Vault-Token", &self.token).send().await?;
-        Ok(reply.error_for_status().context(&url)?.bytes().await?)
+        let response = self.http.get(&url).header("X-Vault-Token", &self.token).send().await?;
+        Ok(response.error_for_status().context(&url)?.bytes().await?)
     }
 
     /// Restores a snapshot of the same cluster, as `snapshot restore -force` does.

@@ -63,14 +63,14 @@ fn open(key: &[u8], stored: &[u8], etcd_key: &str) -> Result<Vec<u8>> {
             Aad::from(etcd_key.as_bytes()),
             &mut sealed,
         )
-        .map_err(|_| Error::new(format!("{etcd_key} cannot be decrypted with its data key")))?;
+        .map_err(|_| Error::new(format!("{etcd_key} cannot be decrypted with its DEK")))?;
     Ok(opened.to_vec())
 }
 
 fn gcm(key: &[u8]) -> Result<LessSafeKey> {
     let unbound = UnboundKey::new(&AES_256_GCM, key);
-    let words = || format!("a data key of {} bytes instead of {KEY}", key.len());
-    unbound.map(LessSafeKey::new).map_err(|_| Error::new(words()))
+    let message = || format!("a DEK of {} bytes instead of {KEY}", key.len());
+    unbound.map(LessSafeKey::new).map_err(|_| Error::new(message()))
 }
 
 /// HKDF-Expand without Extract: the seed is the pseudorandom key.
@@ -96,6 +96,6 @@ fn stored<'a>(store: &'a Store, etcd_key: &str) -> Result<&'a [u8]> {
 }
 
 fn without_prefix<'a>(stored: &'a [u8], etcd_key: &str, prefix: &str) -> Result<&'a [u8]> {
-    let words = || format!("{etcd_key} is not stored under {prefix}");
-    stored.strip_prefix(prefix.as_bytes()).context(words())
+    let message = || format!("{etcd_key} is not stored under {prefix}");
+    stored.strip_prefix(prefix.as_bytes()).context(message())
 }

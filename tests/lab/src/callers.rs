@@ -206,12 +206,12 @@ impl Caller {
             return Err(invalid_response("v2 Status", format!("healthz is {:?}", status.healthz)));
         }
         self.check_version_order(&status.key_id)?;
-        let made = self.call("v2 Encrypt", v2.encrypt(seed, "traffic")).await?;
-        self.count_version(&made.ciphertext);
-        check_key_id(&status, &made)?;
+        let encrypted = self.call("v2 Encrypt", v2.encrypt(seed, "traffic")).await?;
+        self.count_version(&encrypted.ciphertext);
+        check_key_id(&status, &encrypted)?;
         check_plaintext(
             "v2 Decrypt",
-            &self.call("v2 Decrypt", v2.decrypt(&made, "traffic")).await?,
+            &self.call("v2 Decrypt", v2.decrypt(&encrypted, "traffic")).await?,
             seed,
         )
     }
@@ -260,26 +260,29 @@ impl Caller {
 
     fn count_version(&self, cipher: &[u8]) {
         let text = String::from_utf8_lossy(cipher);
-        let by = text.rsplit_once(':').map_or("", |(by, _)| by).to_owned();
-        *lock(&self.stats).ciphertexts_by_version.entry(by).or_default() += 1;
+        let version = text.rsplit_once(':').map_or("", |(version, _)| version).to_owned();
+        *lock(&self.stats).ciphertexts_by_version.entry(version).or_default() += 1;
     }
 }
 
 /// kube-apiserver discards a response whose key_id differs from the last Status.
-fn check_key_id(status: &v2::StatusResponse, made: &v2::EncryptResponse) -> Result<(), Failure> {
-    if status.key_id != made.key_id {
+fn check_key_id(
+    status: &v2::StatusResponse,
+    encrypted: &v2::EncryptResponse,
+) -> Result<(), Failure> {
+    if status.key_id != encrypted.key_id {
         let status = &status.key_id;
-        let made = &made.key_id;
+        let encrypted = &encrypted.key_id;
         return Err(invalid_response(
             "v2 Encrypt",
-            format!("key_id is {made:?}, but Status reported {status:?}"),
+            format!("key_id is {encrypted:?}, but Status reported {status:?}"),
         ));
     }
     Ok(())
 }
 
-fn check_plaintext(method: &'static str, got: &[u8], expected: &[u8]) -> Result<(), Failure> {
-    if got != expected {
+fn check_plaintext(method: &'static str, actual: &[u8], expected: &[u8]) -> Result<(), Failure> {
+    if actual != expected {
         return Err(invalid_response(method, "wrong plaintext".to_owned()));
     }
     Ok(())

@@ -207,12 +207,12 @@ pub async fn run_rows(
     let setup = Setup::start(binary).await?;
     println!("{}", Outcome::heading());
     let mut violations = Vec::new();
-    let mut due = 0;
-    let mut met = 0;
+    let mut targeted = 0;
+    let mut effective = 0;
     for row in rows {
         let has_victim = row.victim != Victim::Nobody;
         let mut tries = if has_victim { 3 } else { 1 };
-        due += usize::from(has_victim);
+        targeted += usize::from(has_victim);
         while tries > 0 {
             let outcome = Box::pin(run(row, &setup, phases)).await?;
             println!("{outcome}");
@@ -226,7 +226,7 @@ pub async fn run_rows(
             let wrong = outcome.violations().into_iter().chain(counts);
             violations.extend(wrong.map(|what| format!("{}: {what}", row.name)));
             if has_victim && outcome.had_effect() {
-                met += 1;
+                effective += 1;
                 break;
             }
             if has_victim {
@@ -236,8 +236,8 @@ pub async fn run_rows(
         }
     }
     // Tolerate one row in which the daemon never used the faulty node.
-    if due > 0 && met + 1 < due.max(2) {
-        violations.push(format!("only {met} of {due} faults affected a request"));
+    if targeted > 0 && effective + 1 < targeted.max(2) {
+        violations.push(format!("only {effective} of {targeted} faults affected a request"));
     }
     if !violations.is_empty() {
         fail!("callers saw errors that are not allowed:\n{}", violations.join("\n"));

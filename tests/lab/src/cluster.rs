@@ -88,7 +88,8 @@ impl Cluster {
         // A node joins the cluster when it gets the unseal key; all nodes join at the same time.
         for node in &self.nodes[1..] {
             let what = format!("{} accepts the unseal key", node.name());
-            eventually(&what, WAIT_TIMEOUT, || async { node.give_key().await.map(Some) }).await?;
+            eventually(&what, WAIT_TIMEOUT, || async { node.submit_unseal_key().await.map(Some) })
+                .await?;
         }
         for node in &self.nodes[1..] {
             node.wait_unsealed().await?;
@@ -186,7 +187,7 @@ impl Cluster {
                 match node.status().await? {
                     200 => active += 1,
                     429 => {}
-                    503 => return node.give_key().await.map(|()| None), // sealed
+                    503 => return node.submit_unseal_key().await.map(|()| None), // sealed
                     _ => return Ok(None),
                 }
             }
@@ -198,11 +199,6 @@ impl Cluster {
     /// An API client with the root token, which sends its requests to the active node.
     pub fn admin(&self) -> &Admin {
         &self.admin
-    }
-
-    /// An API client without a token that presents this client certificate.
-    pub fn client_as(&self, identity: &crate::Identity) -> Result<Admin> {
-        Admin::with_tls(&self.addresses(), self.ca().client_config_as(identity)?, "")
     }
 
     /// Returns a command with the environment of an administrator of this cluster. `VAULT` names
@@ -268,7 +264,7 @@ impl Cluster {
         // Start all nodes before waiting for any: without a quorum no node becomes active.
         for node in &changed {
             node.start_sealed().await?;
-            node.give_key().await?;
+            node.submit_unseal_key().await?;
         }
         self.heal().await
     }

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use crate::apiserver::{Object, Store, v1, v2};
 use crate::kms::DEFAULT_TIMEOUT;
 use crate::{Config, Daemon, Result, WAIT_TIMEOUT, eventually, fail};
@@ -188,42 +186,40 @@ impl ControlPlane {
         for node in 0..self.nodes.len() {
             self.stop_apiserver(node);
             for key in self.store.keys() {
-                let why = match self.nodes[node].read(&self.store, key).await {
+                let reason = match self.nodes[node].read(&self.store, key).await {
                     Ok(object) if object.value == key.as_bytes() => continue,
                     Ok(_) => "it has another value".to_owned(),
                     Err(error) => error.to_string(),
                 };
-                unreadable.insert(key.clone(), why);
+                unreadable.insert(key.clone(), reason);
             }
         }
         unreadable
     }
 
-    /// Waits until `/readyz` of every daemon contains `words`, and returns how long that took.
-    pub async fn wait_readyz(&self, words: &str) -> Result<Duration> {
-        let start = Instant::now();
+    /// Waits until `/readyz` of every daemon contains `phrase`.
+    pub async fn wait_readyz(&self, phrase: &str) -> Result {
         for node in &self.nodes {
-            node.daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
+            node.daemon.wait_readyz(phrase, WAIT_TIMEOUT).await?;
         }
-        Ok(start.elapsed())
+        Ok(())
     }
 
-    /// Waits until Status of every daemon reports this key version, and returns how long that took.
-    pub async fn wait_version(&self, version: &str) -> Result<Duration> {
-        let start = Instant::now();
+    /// Waits until Status of every daemon reports this key version.
+    pub async fn wait_version(&self, version: &str) -> Result {
         for node in &self.nodes {
             let v2 = node.daemon.kms().v2();
             eventually(&format!("Status reports {version}"), WAIT_TIMEOUT, || async {
                 let status = v2.status().await?;
-                let predicate = status.key_id.split(':').nth(1) == Some(version);
+                let is_current = status.key_id.split(':').nth(1) == Some(version);
                 if status.healthz != "ok" {
                     fail!("healthz is {:?}", status.healthz);
                 }
-                Ok(predicate.then_some(()))
+                Ok(is_current.then_some(()))
             })
             .await?;
         }
-        Ok(start.elapsed())
+        Ok(())
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::time::Instant;
 
 use crate::kms::Kms;
 use crate::process::{Process, tail, temporary_directory};
@@ -276,9 +275,9 @@ impl Daemon {
         self.process.output()
     }
 
-    /// Waits for a log line that contains `words`, and returns it.
-    pub async fn wait_for_log(&self, words: &str, within: Duration) -> Result<String> {
-        self.wait_for_log_after(0, words, within).await
+    /// Waits for a log line that contains `phrase`, and returns it.
+    pub async fn wait_for_log(&self, phrase: &str, within: Duration) -> Result<String> {
+        self.wait_for_log_after(0, phrase, within).await
     }
 
     /// Like [`Daemon::wait_for_log`], but skips the first `mark` bytes of the log; see
@@ -286,14 +285,14 @@ impl Daemon {
     pub async fn wait_for_log_after(
         &self,
         mark: usize,
-        words: &str,
+        phrase: &str,
         within: Duration,
     ) -> Result<String> {
-        let what = format!("the log contains {words:?}");
+        let what = format!("the log contains {phrase:?}");
         let line = eventually(&what, within, || async {
             let log = self.log();
             let new = log.get(mark..).unwrap_or_default();
-            Ok(new.lines().find(|line| line.contains(words)).map(str::to_owned))
+            Ok(new.lines().find(|line| line.contains(phrase)).map(str::to_owned))
         });
         match line.await {
             Ok(line) => Ok(line),
@@ -328,9 +327,9 @@ impl Daemon {
         self.process.signal(Signal::INT)
     }
 
-    /// Suspends the process (SIGSTOP) or resumes it (SIGCONT).
-    pub fn freeze(&self, frozen: bool) -> Result {
-        self.process.signal(if frozen { Signal::STOP } else { Signal::CONT })
+    /// Suspends the process (SIGSTOP).
+    pub fn freeze(&self) -> Result {
+        self.process.signal(Signal::STOP)
     }
 
     /// Kills the process (SIGKILL).
@@ -382,14 +381,13 @@ impl Daemon {
         Ok(ResourceUsage { resident_kib, peak_kib, threads: number("Threads")?, files })
     }
 
-    /// Waits until `/readyz` contains `words`, and returns how long that took.
-    pub async fn wait_readyz(&self, words: &str, within: Duration) -> Result<Duration> {
-        let start = Instant::now();
+    /// Waits until `/readyz` contains `phrase`.
+    pub async fn wait_readyz(&self, phrase: &str, within: Duration) -> Result {
         let last = std::sync::Mutex::new(String::new());
-        let what = format!("/readyz contains {words:?}");
+        let what = format!("/readyz contains {phrase:?}");
         let found = eventually(&what, within, || async {
             let (_, text) = self.admin_get("/readyz").await?;
-            let is_found = text.contains(words);
+            let is_found = text.contains(phrase);
             *last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = text;
             Ok(is_found.then_some(()))
         });
@@ -400,7 +398,7 @@ impl Daemon {
                 tail(&self.log())
             );
         }
-        Ok(start.elapsed())
+        Ok(())
     }
 
     // --- admin endpoint
@@ -424,8 +422,8 @@ impl Daemon {
             .no_proxy()
             .timeout(Duration::from_secs(5))
             .build()?;
-        let reply = http.get(&url).send().await.context(&url)?;
-        Ok((reply.status().as_u16(), reply.text().await?))
+        let response = http.get(&url).send().await.context(&url)?;
+        Ok((response.status().as_u16(), response.text().await?))
     }
 
     /// The metrics in the Prometheus text format.

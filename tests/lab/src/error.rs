@@ -16,14 +16,14 @@ pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
 /// Adds context to an error.
 pub trait Context<T> {
-    /// Prefixes the error with `doing`, the failed operation.
-    fn context(self, doing: impl fmt::Display) -> Result<T>;
+    /// Prefixes the error with the `operation` that failed.
+    fn context(self, operation: impl fmt::Display) -> Result<T>;
 }
 
 /// Returns early with a formatted [`Error`](crate::Error).
 #[macro_export]
 macro_rules! fail {
-    ($($words:tt)*) => { return Err($crate::Error::new(format!($($words)*))) };
+    ($($text:tt)*) => { return Err($crate::Error::new(format!($($text)*))) };
 }
 
 // === impl Error ===
@@ -52,11 +52,11 @@ impl<E: std::error::Error> From<E> for Error {
         let mut message = error.to_string();
         let mut cause = error.source();
         while let Some(next) = cause {
-            let words = next.to_string();
+            let text = next.to_string();
             // Many errors already quote their cause.
-            if !message.contains(&words) {
+            if !message.contains(&text) {
                 message.push_str(": ");
-                message.push_str(&words);
+                message.push_str(&text);
             }
             cause = next.source();
         }
@@ -67,13 +67,13 @@ impl<E: std::error::Error> From<E> for Error {
 // === impl Context ===
 
 impl<T, E: Into<Error>> Context<T> for std::result::Result<T, E> {
-    fn context(self, doing: impl fmt::Display) -> Result<T> {
-        self.map_err(|error| Error::new(format!("{doing}: {}", error.into())))
+    fn context(self, operation: impl fmt::Display) -> Result<T> {
+        self.map_err(|error| Error::new(format!("{operation}: {}", error.into())))
     }
 }
 
 impl<T> Context<T> for Option<T> {
-    fn context(self, doing: impl fmt::Display) -> Result<T> {
-        self.ok_or_else(|| Error::new(doing.to_string()))
+    fn context(self, operation: impl fmt::Display) -> Result<T> {
+        self.ok_or_else(|| Error::new(operation.to_string()))
     }
 }

@@ -81,7 +81,7 @@ impl Etcd {
         let find_program = if version_3_6 { install::etcd_3_6 } else { install::etcd };
         let program = tokio::task::spawn_blocking(find_program).await??;
         let directory = storage_directory("lab-etcd-")?;
-        let tls = if with_tls { Some(Tls::make(directory.path())?) } else { None };
+        let tls = if with_tls { Some(Tls::create(directory.path())?) } else { None };
         let client_port = free_port()?;
         let peer_port = free_port()?;
         let scheme = if with_tls { "https" } else { "http" };
@@ -184,7 +184,7 @@ impl Default for EtcdOptions {
 // === impl Tls ===
 
 impl Tls {
-    fn make(directory: &Path) -> Result<Self> {
+    fn create(directory: &Path) -> Result<Self> {
         let authority = Authority::new("etcd-ca")?;
         let ca = directory.join("ca.pem");
         std::fs::write(&ca, authority.pem())?;

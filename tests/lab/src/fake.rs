@@ -57,9 +57,9 @@ impl FakeVault {
 
     async fn serve(scheme: &'static str, tls: Option<rustls::ServerConfig>) -> Result<Self> {
         let state = Arc::new(Mutex::new(State::default()));
-        let seen = Arc::clone(&state);
+        let shared = Arc::clone(&state);
         let server =
-            HttpServer::start(tls, move |request| respond(Arc::clone(&seen), request)).await?;
+            HttpServer::start(tls, move |request| respond(Arc::clone(&shared), request)).await?;
         let fake = Self { server, scheme, state };
         let health = json!({ "initialized": true, "sealed": false, "standby": false });
         fake.on("sys/health", FakeResponse::json(200, health));

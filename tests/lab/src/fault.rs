@@ -40,7 +40,7 @@ pub enum Gate {
 
 /// How the data of one direction is handled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Flow {
+enum Flow {
     /// Data is forwarded.
     #[default]
     Pass,
@@ -82,10 +82,10 @@ impl FaultProxy {
         let target = target.split("://").last().unwrap_or(target).trim_end_matches('/').to_owned();
         let listener = bind(address).await?;
         let address = listener.local_addr()?;
-        let (plan, seen) = watch::channel(Plan::default());
+        let (plan, plan_receiver) = watch::channel(Plan::default());
         let counters = Arc::new(Counters::default());
         let mut task = JoinSet::new();
-        task.spawn(accept_loop(listener, address, target, seen, Arc::clone(&counters)));
+        task.spawn(accept_loop(listener, address, target, plan_receiver, Arc::clone(&counters)));
         Ok(Self { address, plan, counters, _task: task })
     }
 
@@ -120,12 +120,12 @@ impl FaultProxy {
     }
 
     /// Sets the fault for data that flows from the client to the node.
-    pub fn to_node(&self, flow: Flow) {
+    fn to_node(&self, flow: Flow) {
         self.change(|plan| plan.to_node = flow);
     }
 
     /// Sets the fault for data that flows from the node to the client.
-    pub fn to_client(&self, flow: Flow) {
+    fn to_client(&self, flow: Flow) {
         self.change(|plan| plan.to_client = flow);
     }
 
@@ -146,8 +146,8 @@ impl FaultProxy {
     }
 
     /// Delays responses.
-    pub fn delay(&self, by: Duration) {
-        self.to_client(Flow::Delay(by));
+    pub fn delay(&self, delay: Duration) {
+        self.to_client(Flow::Delay(delay));
     }
 
     /// Resets each connection after this many more response bytes.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::http_server::{Hangup, HttpServer};
@@ -33,8 +33,6 @@ pub enum Filter {
     None,
     /// `sys/health` is rejected with 403, as a firewall might do.
     NoHealth,
-    /// Transit batch requests are rejected, as with `allowed_parameters` in a policy.
-    NoBatches,
     /// The plaintext in encrypt requests is replaced with zeros.
     Corrupt,
 }
@@ -121,14 +119,9 @@ impl Route {
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let filter = *self.filter.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_batch = || body.windows(13).any(|part| part == b"\"batch_input\"");
         let body = match filter {
             Filter::NoHealth if path.starts_with("/v1/sys/health") => {
-                return reply(403, &HeaderMap::new(), "<html>Forbidden</html>");
-            }
-            Filter::NoBatches if is_batch() => {
-                let denied = json!({ "errors": ["1 error occurred:\n\t* permission denied\n\n"] });
-                return reply(403, &HeaderMap::new(), denied.to_string());
+                return build_response(403, &HeaderMap::new(), "<html>Forbidden</html>");
             }
             Filter::Corrupt if path.contains("/encrypt/") => corrupted(&body)?,
             _ => body,
@@ -138,7 +131,7 @@ impl Route {
             false => self.next.fetch_add(1, Ordering::Relaxed) % self.nodes.len(),
         };
         let Some(node) = self.nodes.get(next) else {
-            return reply(503, &HeaderMap::new(), "<html>No server is available</html>");
+            return build_response(503, &HeaderMap::new(), "<html>No server is available</html>");
         };
         let mut headers = head.headers;
         headers.remove(http::header::HOST);
@@ -147,7 +140,7 @@ impl Route {
         let upstream = request.headers(headers).body(body).send().await?;
         let status = upstream.status().as_u16();
         let headers = upstream.headers().clone();
-        reply(status, &headers, upstream.bytes().await?)
+        build_response(status, &headers, upstream.bytes().await?)
     }
 
     /// Stores the index of the active node in `next`, or an out-of-range index if there is none.
@@ -164,7 +157,7 @@ impl Route {
     }
 }
 
-fn reply(
+fn build_response(
     status: u16,
     headers: &HeaderMap,
     body: impl Into<Bytes>,

@@ -270,7 +270,8 @@ pub fn kube_apiserver() -> Result<Option<PathBuf>> {
     }
     let assets = std::env::var_os("KUBEBUILDER_ASSETS").map(PathBuf::from);
     let own = cache_directory()?.join(cached("kube-apiserver", KUBERNETES, KUBE_APISERVER));
-    let found = [assets, Some(own)].into_iter().flatten().map(|it| it.join("kube-apiserver"));
+    let found =
+        [assets, Some(own)].into_iter().flatten().map(|directory| directory.join("kube-apiserver"));
     Ok(found.chain(on_path("kube-apiserver")).find(|file| file.is_file()))
 }
 
@@ -391,8 +392,8 @@ fn go(directory: &Path, arguments: &[&str]) -> Result<String> {
     // Without C, so that the programs also run in an empty container.
     let output = command.args(arguments).current_dir(directory).env("CGO_ENABLED", "0").output()?;
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        fail!("go {} in {}: {why}", arguments.join(" "), directory.display());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        fail!("go {} in {}: {stderr}", arguments.join(" "), directory.display());
     }
     Ok(String::from_utf8(output.stdout)?)
 }

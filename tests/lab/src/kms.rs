@@ -23,7 +23,6 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub struct Kms {
     socket: PathBuf,
-    authority: String,
     timeout: Duration,
     channel: Channel,
 }
@@ -42,9 +41,8 @@ impl Kms {
     /// Creates a client for this socket path. Requires a tokio runtime.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         let socket = socket.into();
-        let authority = "localhost".to_owned();
-        let channel = channel(&socket, &authority);
-        Self { socket, authority, timeout: DEFAULT_TIMEOUT, channel }
+        let channel = channel(&socket);
+        Self { socket, timeout: DEFAULT_TIMEOUT, channel }
     }
 
     /// Sets the deadline of each call, which is sent as `grpc-timeout`.
@@ -62,17 +60,10 @@ impl Kms {
         self.timeout(APISERVER_TIMEOUT)
     }
 
-    /// Sets the `:authority`, which must be valid for `http::Uri`, and opens a new connection.
-    #[must_use]
-    pub fn authority(mut self, authority: &str) -> Self {
-        authority.clone_into(&mut self.authority);
-        self.with_new_connection()
-    }
-
     /// Returns the same client with a new connection.
     #[must_use]
     pub fn with_new_connection(&self) -> Self {
-        Self { channel: channel(&self.socket, &self.authority), ..self.clone() }
+        Self { channel: channel(&self.socket), ..self.clone() }
     }
 
     /// Returns a KMS v1 client.
@@ -97,11 +88,9 @@ impl Kms {
     }
 }
 
-fn channel(socket: &Path, authority: &str) -> Channel {
+fn channel(socket: &Path) -> Channel {
     let socket = socket.to_owned();
-    let uri = format!("http://{authority}");
-    let endpoint =
-        Endpoint::from_shared(uri).unwrap_or_else(|_| Endpoint::from_static("http://localhost"));
+    let endpoint = Endpoint::from_static("http://localhost");
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
         let socket = socket.clone();
         async move { UnixStream::connect(&socket).await.map(TokioIo::new) }
@@ -161,12 +150,16 @@ impl V2 {
     }
 
     /// Calls `Decrypt` with a response from [`V2::encrypt`].
-    pub async fn decrypt(&self, made: &v2::EncryptResponse, uid: &str) -> Result<Vec<u8>, Status> {
+    pub async fn decrypt(
+        &self,
+        encrypted: &v2::EncryptResponse,
+        uid: &str,
+    ) -> Result<Vec<u8>, Status> {
         self.decrypt_request(v2::DecryptRequest {
-            ciphertext: made.ciphertext.clone(),
+            ciphertext: encrypted.ciphertext.clone(),
             uid: uid.to_owned(),
-            key_id: made.key_id.clone(),
-            annotations: made.annotations.clone(),
+            key_id: encrypted.key_id.clone(),
+            annotations: encrypted.annotations.clone(),
         })
         .await
     }

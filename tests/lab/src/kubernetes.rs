@@ -85,14 +85,16 @@ pub fn encryption_config(entries: &str, socket: &Path) -> String {
         text += &format!("- {{resources: [{resources}], providers: [{providers}]}}\n");
     }
     let socket = format!("'unix://{}'", socket.display());
-    let words = [
+    let placeholders = [
         ("V1", "{kms: {name: vault-v1, endpoint: SOCKET}}"),
         ("V2", "{kms: {apiVersion: v2, name: vault-v2, endpoint: SOCKET}}"),
         ("PLAIN", "{identity: {}}"),
         ("AES", "{aescbc: {keys: [{name: key1, secret: aHVudGVyMmh1bnRlcjJodQ==}]}}"),
         ("SOCKET", &socket),
     ];
-    words.iter().fold(text, |text, (word, meaning)| text.replace(word, meaning))
+    placeholders
+        .iter()
+        .fold(text, |text, (placeholder, replacement)| text.replace(placeholder, replacement))
 }
 
 // === impl Kubernetes ===
@@ -369,9 +371,9 @@ impl Kubernetes {
             self.http.request(method.parse()?, format!("https://{}{path}", self.address(n)));
         let request = request.header("Content-Type", kind).header("Accept", "application/json");
         let request = if body.is_null() { request } else { request.body(body.to_string()) };
-        let reply = request.send().await?;
-        let code = reply.status().as_u16();
-        let body = reply.text().await?;
+        let response = request.send().await?;
+        let code = response.status().as_u16();
+        let body = response.text().await?;
         // Health checks return plain text.
         Ok((code, serde_json::from_str(&body).unwrap_or(Value::String(body))))
     }
@@ -381,10 +383,10 @@ impl Kubernetes {
         match self.send(n, method, path, body).await? {
             (200..300, response) => Ok(response),
             (code, response) => {
-                let why = response["message"]
+                let reason = response["message"]
                     .as_str()
                     .map_or_else(|| response.to_string(), str::to_owned);
-                fail!("{method} {path} at {}: {code}: {why}", self.address(n))
+                fail!("{method} {path} at {}: {code}: {reason}", self.address(n))
             }
         }
     }

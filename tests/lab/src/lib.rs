@@ -81,7 +81,7 @@ pub use self::dev::DevNode;
 pub use self::error::{Context, Error, Result};
 pub use self::etcd::{Etcd, EtcdClient, EtcdOptions};
 pub use self::fake::{FakeResponse, FakeVault};
-pub use self::fault::{FaultProxy, Flow, Gate};
+pub use self::fault::{FaultProxy, Gate};
 pub use self::gateway::{Filter, Gateway};
 pub use self::install::require_openbao;
 pub use self::kms::Kms;

@@ -121,10 +121,10 @@ impl Machine {
     /// Returns the command that opens a shell on the machine.
     pub fn shell(&self) -> Result<Vec<String>> {
         let pid = self.systemd()?.as_raw_nonzero().to_string();
-        let words = ["nsenter", "--all", "--target", &pid, "env", "--ignore-environment"];
+        let arguments = ["nsenter", "--all", "--target", &pid, "env", "--ignore-environment"];
         let environment = ["HOME=/root", "TERM=xterm", "PATH=/usr/sbin:/usr/bin"];
         let last = ["KUBECONFIG=/etc/kubernetes/admin.conf", "bash"];
-        Ok(words.into_iter().chain(environment).chain(last).map(str::to_owned).collect())
+        Ok(arguments.into_iter().chain(environment).chain(last).map(str::to_owned).collect())
     }
 
     /// Returns the host path of a file or socket on the machine.

@@ -12,9 +12,9 @@ use crate::{Callers, Config, Context, DevNode, Result, WAIT_TIMEOUT};
 
 /// Returns an error with this message unless the condition holds.
 macro_rules! ensure {
-    ($holds:expr, $($words:tt)*) => {
-        if !$holds {
-            $crate::fail!($($words)*);
+    ($condition:expr, $($message:tt)*) => {
+        if !$condition {
+            $crate::fail!($($message)*);
         }
     };
 }

@@ -39,8 +39,6 @@ pub(crate) struct Launch {
 pub struct AuditEntry {
     /// The path after `/v1/`.
     pub path: String,
-    /// The operation: `read`, `update`, `create`, `delete` or `list`.
-    pub operation: String,
     /// The entry as JSON.
     pub entry: Value,
 }
@@ -191,12 +189,6 @@ impl Node {
         self.signal(Signal::HUP)
     }
 
-    /// Kills the node and starts it again.
-    pub async fn restart(&self) -> Result {
-        self.kill();
-        self.start().await
-    }
-
     fn signal(&self, signal: Signal) -> Result {
         self.process().as_ref().context(format!("{} is not running", self.name))?.signal(signal)
     }
@@ -214,8 +206,8 @@ impl Node {
 
     /// The response from `sys/health`.
     pub async fn health(&self) -> Result<ApiResponse> {
-        let ask = self.admin.request("GET", "sys/health", &Value::Null);
-        tokio::time::timeout(Duration::from_secs(1), ask).await.context("sys/health")?
+        let request = self.admin.request("GET", "sys/health", &Value::Null);
+        tokio::time::timeout(Duration::from_secs(1), request).await.context("sys/health")?
     }
 
     /// Whether this is the active node.
@@ -264,11 +256,11 @@ impl Node {
 
     /// Unseals the node and waits until it is active or a standby.
     pub async fn unseal(&self) -> Result {
-        self.give_key().await?;
+        self.submit_unseal_key().await?;
         self.wait_unsealed().await
     }
 
-    pub(crate) async fn give_key(&self) -> Result {
+    pub(crate) async fn submit_unseal_key(&self) -> Result {
         let key = self.unseal_key().clone();
         self.admin.write("sys/unseal", json!({ "key": key })).await.map(drop)
     }
@@ -327,7 +319,7 @@ impl AuditEntry {
         if entry["type"] != "request" {
             return None;
         }
-        let part = |name: &str| entry["request"][name].as_str().map(str::to_owned);
-        Some(Self { path: part("path")?, operation: part("operation")?, entry })
+        let path = entry["request"]["path"].as_str()?.to_owned();
+        Some(Self { path, entry })
     }
 }

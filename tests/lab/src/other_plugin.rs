@@ -8,15 +8,16 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
-use crate::proto::v1beta1::key_management_service_server as server_v1;
-use crate::proto::v2::key_management_service_server as server_v2;
-use crate::proto::{v1beta1 as v1, v2};
+use crate::proto::v2;
+use crate::proto::v2::key_management_service_server::{
+    KeyManagementService, KeyManagementServiceServer,
+};
 use crate::{Admin, Context, Result};
 
 /// The key_id of vault-kubernetes-kms is a timestamp. It contains neither a key name nor a version.
 const KEY_ID: &str = "1710744203";
 
-/// A fake vault-kubernetes-kms plugin. It serves KMS v1 and v2 on a socket, encrypts with a real
+/// A fake vault-kubernetes-kms plugin. It serves KMS v2 on a socket, encrypts with a real
 /// Transit key, and returns Transit's ciphertexts (`vault:vN:…`) unchanged.
 #[derive(Debug)]
 pub struct OtherPlugin {
@@ -38,8 +39,7 @@ impl OtherPlugin {
         let listener = UnixListener::bind(socket).context(socket.display())?;
         let service = Service { admin: admin.clone(), key: key.to_owned() };
         let server = tonic::transport::Server::builder()
-            .add_service(server_v1::KeyManagementServiceServer::new(service.clone()))
-            .add_service(server_v2::KeyManagementServiceServer::new(service));
+            .add_service(KeyManagementServiceServer::new(service));
         let (stop, stopped) = oneshot::channel();
         let served = tokio::spawn(async move {
             let stopped = async { drop(stopped.await) };
@@ -60,8 +60,8 @@ impl OtherPlugin {
 
 impl Service {
     async fn encrypt(&self, plain: &[u8]) -> std::result::Result<Vec<u8>, Status> {
-        let made = self.admin.encrypt(&self.key, plain).await;
-        made.map(String::into_bytes).map_err(|error| Status::unavailable(error.to_string()))
+        let ciphertext = self.admin.encrypt(&self.key, plain).await;
+        ciphertext.map(String::into_bytes).map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn decrypt(&self, cipher: &[u8]) -> std::result::Result<Vec<u8>, Status> {
@@ -74,33 +74,7 @@ impl Service {
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl server_v1::KeyManagementService for Service {
-    async fn version(&self, _: Request<v1::VersionRequest>) -> RpcResult<v1::VersionResponse> {
-        let name = "vault-kubernetes-kms".to_owned();
-        let version = "v1beta1".to_owned();
-        let runtime_version = "1.0.0".to_owned();
-        Ok(Response::new(v1::VersionResponse { version, runtime_name: name, runtime_version }))
-    }
-
-    async fn encrypt(
-        &self,
-        request: Request<v1::EncryptRequest>,
-    ) -> RpcResult<v1::EncryptResponse> {
-        let cipher = self.encrypt(&request.get_ref().plain).await?;
-        Ok(Response::new(v1::EncryptResponse { cipher }))
-    }
-
-    async fn decrypt(
-        &self,
-        request: Request<v1::DecryptRequest>,
-    ) -> RpcResult<v1::DecryptResponse> {
-        let plain = self.decrypt(&request.get_ref().cipher).await?;
-        Ok(Response::new(v1::DecryptResponse { plain }))
-    }
-}
-
-#[tonic::async_trait]
-impl server_v2::KeyManagementService for Service {
+impl KeyManagementService for Service {
     async fn status(&self, _: Request<v2::StatusRequest>) -> RpcResult<v2::StatusResponse> {
         let version = "v2".to_owned();
         let healthz = "ok".to_owned();

@@ -15,8 +15,8 @@ const FIRST: u16 = 16_000;
 const COUNT: u16 = 16_000;
 
 static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| {
-    let chance = RandomState::new().build_hasher().finish();
-    AtomicU16::new((chance % u64::from(COUNT)) as u16 & !1)
+    let random = RandomState::new().build_hasher().finish();
+    AtomicU16::new((random % u64::from(COUNT)) as u16 & !1)
 });
 
 /// Returns a free port of 127.0.0.1. Within one process, ports repeat only after all were used. Two

@@ -129,9 +129,11 @@ pub(crate) fn temporary_directory(prefix: &str) -> Result<tempfile::TempDir> {
 /// write, which can take seconds on a busy disk.
 pub(crate) fn storage_directory(prefix: &str) -> Result<tempfile::TempDir> {
     const MIN_FREE_BYTES: u64 = 4 << 30;
-    let room = rustix::fs::statvfs("/dev/shm").map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-    let in_memory =
-        (room >= MIN_FREE_BYTES).then(|| directory_in("/dev/shm", prefix)).and_then(Result::ok);
+    let free_bytes =
+        rustix::fs::statvfs("/dev/shm").map_or(0, |stat| stat.f_bavail * stat.f_frsize);
+    let in_memory = (free_bytes >= MIN_FREE_BYTES)
+        .then(|| directory_in("/dev/shm", prefix))
+        .and_then(Result::ok);
     in_memory.map_or_else(|| temporary_directory(prefix), Ok)
 }
 

@@ -55,12 +55,12 @@ pub struct Outcome {
 pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Duration) -> Result {
     let end = Instant::now() + time;
     let next = Arc::new(AtomicU64::new(seed));
-    let mut players = JoinSet::new();
+    let mut workers = JoinSet::new();
     for _ in 0..if time.is_zero() { 1 } else { CONCURRENT_SEQUENCES } {
         let daemon = daemon.to_owned();
         let cluster = cluster.clone();
         let next = Arc::clone(&next);
-        players.spawn(async move {
+        workers.spawn(async move {
             let site = Site::start(cluster).await?;
             let mut outcomes = Vec::new();
             let vaults = site.vaults();
@@ -78,8 +78,8 @@ pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Durat
         });
     }
     let mut outcomes = Vec::new();
-    while let Some(player) = players.join_next().await {
-        outcomes.extend(player??);
+    while let Some(worker) = workers.join_next().await {
+        outcomes.extend(worker??);
     }
     let sum = |count: fn(&Outcome) -> usize| outcomes.iter().map(count).sum::<usize>();
     let steps = sum(|outcome| outcome.steps.len());

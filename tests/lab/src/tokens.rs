@@ -60,7 +60,7 @@ pub struct FakeTokenReview {
 #[derive(Debug, Default)]
 struct State {
     /// The service account (`namespace:name`) of each valid token.
-    good: BTreeMap<String, String>,
+    accounts: BTreeMap<String, String>,
     reviews: usize,
 }
 
@@ -71,9 +71,9 @@ impl FakeTokenReview {
     /// [`FakeTokenReview::accept`] is called.
     pub async fn start() -> Result<Self> {
         let state = Arc::new(Mutex::new(State::default()));
-        let seen = Arc::clone(&state);
+        let shared = Arc::clone(&state);
         let server = HttpServer::start(None, move |request| {
-            std::future::ready(review(&mut lock(&seen), &request))
+            std::future::ready(review(&mut lock(&shared), &request))
         })
         .await?;
         Ok(Self { server, state })
@@ -86,12 +86,12 @@ impl FakeTokenReview {
 
     /// Accepts `token` for the service account `name` in `namespace`.
     pub fn accept(&self, token: &str, namespace: &str, name: &str) {
-        lock(&self.state).good.insert(token.to_owned(), format!("{namespace}:{name}"));
+        lock(&self.state).accounts.insert(token.to_owned(), format!("{namespace}:{name}"));
     }
 
     /// Rejects all tokens.
     pub fn reject_all(&self) {
-        lock(&self.state).good.clear();
+        lock(&self.state).accounts.clear();
     }
 
     /// The number of TokenReview requests received so far.
@@ -113,7 +113,7 @@ fn review(state: &mut State, request: &Request<Bytes>) -> Result<Response<Full<B
     }
     state.reviews += 1;
     let mut review: Value = serde_json::from_slice(request.body()).unwrap_or_default();
-    let account = review["spec"]["token"].as_str().and_then(|token| state.good.get(token));
+    let account = review["spec"]["token"].as_str().and_then(|token| state.accounts.get(token));
     review["status"] = match account {
         Some(account) => json!({
             "authenticated": true,

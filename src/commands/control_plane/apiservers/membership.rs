@@ -42,13 +42,13 @@ const KEY_ID_TTL: Duration = Duration::from_secs(180);
 pub(super) struct Membership {
     /// The addresses in the `kubernetes` EndpointSlice.
     endpoints: Vec<SocketAddr>,
-    nodes: Vec<Node>,
+    nodes: Vec<MemberNode>,
     leases: Vec<Lease>,
 }
 
 /// A control plane Node.
 #[derive(Debug, Default)]
-struct Node {
+struct MemberNode {
     name: String,
     /// The address of the node's kube-apiserver, as recorded by kubeadm.
     advertised: Option<SocketAddr>,
@@ -107,7 +107,7 @@ impl Membership {
     ) -> Self {
         Self {
             endpoints: slices.iter().flat_map(endpoint_addresses).collect(),
-            nodes: nodes.iter().map(|node| Node::parse(node, pods)).collect(),
+            nodes: nodes.iter().map(|node| MemberNode::parse(node, pods)).collect(),
             leases: Lease::parse_all(leases),
         }
     }
@@ -201,7 +201,7 @@ impl Membership {
     }
 
     /// The Node whose kube-apiserver advertises `address`, or else a Node with the same IP address.
-    fn node_at(&self, address: SocketAddr) -> Option<&Node> {
+    fn node_at(&self, address: SocketAddr) -> Option<&MemberNode> {
         let advertising = self.nodes.iter().find(|node| node.advertised == Some(address));
         advertising.or_else(|| self.nodes.iter().find(|node| node.ips.contains(&address.ip())))
     }
@@ -225,9 +225,9 @@ fn endpoint_addresses(slice: &EndpointSlice) -> impl Iterator<Item = SocketAddr>
     ips.map(move |ip| SocketAddr::new(*ip, port))
 }
 
-// === impl Node ===
+// === impl MemberNode ===
 
-impl Node {
+impl MemberNode {
     /// Parses a Node object. Its advertised address comes from its mirror pod in `pods`.
     fn parse(node: &objects::Node, pods: &[Pod]) -> Self {
         let name = node.metadata.name.clone();
@@ -283,7 +283,8 @@ mod tests {
     /// Each Lease is given as a server number and an age in seconds.
     fn cluster(nodes: &[u8], leases: &[(u8, u64)], endpoints: &[u8]) -> Membership {
         let ip = |n: u8| IpAddr::from([10, 0, 0, n]);
-        let node = |n: &u8| Node { name: format!("cp{n}"), advertised: None, ips: vec![ip(*n)] };
+        let node =
+            |n: &u8| MemberNode { name: format!("cp{n}"), advertised: None, ips: vec![ip(*n)] };
         let lease = |(n, age): &(u8, u64)| Lease {
             hash: format!("lease-{n}"),
             host: format!("CP{n}.example"),

@@ -14,19 +14,19 @@ use crate::commands::encryption_config::tests::SOCKET;
 const ENABLED: &str = "secrets: V2, PLAIN";
 
 /// A kubeadm node whose manifest passes `--encryption-provider-config` if `has_flags` is set.
-fn node(has_flags: bool) -> Node {
+fn node(has_flags: bool) -> LocalNode {
     let flag = if has_flags { ", --encryption-provider-config=/a" } else { "" };
     let pod = format!("spec: {{containers: [command: [kube-apiserver{flag}]]}}");
-    Node {
+    LocalNode {
         manifest: Some(Manifest::parse(pod).unwrap()),
-        ..Node::without_inspection(None, SOCKET.as_ref())
+        ..LocalNode::without_inspection(None, SOCKET.as_ref())
     }
 }
 
 /// A healthy cluster in which all nodes have `file`.
-fn cluster(file: &ConfigFile) -> ClusterFacts {
+fn cluster(file: &ConfigFile) -> ApiFacts {
     let servers = ["cp1", "cp2"].map(|name| server(name, str::from_utf8(&file.text).ok())).into();
-    ClusterFacts { servers, kubeadm_has_flags: Some(true), ..ClusterFacts::default() }
+    ApiFacts { servers, kubeadm_has_flags: Some(true), ..ApiFacts::default() }
 }
 
 /// An inventory with one Secret that is stored as `value`, and one unencrypted Pod. An unencrypted
@@ -39,12 +39,12 @@ fn one_secret(value: &[u8]) -> Inventory {
 }
 
 /// Detects drift from the state of the cluster, without scanning etcd.
-fn cluster_drift(file: &ConfigFile, cluster: &ClusterFacts) -> Vec<Drift> {
+fn cluster_drift(file: &ConfigFile, cluster: &ApiFacts) -> Vec<Drift> {
     detect(Facts { node: &node(true), file, cluster: Some(cluster), objects: None })
 }
 
 /// Detects drift without querying the kube-apiservers.
-fn node_drift(node: &Node, file: &ConfigFile, objects: Option<&Inventory>) -> Vec<Drift> {
+fn node_drift(node: &LocalNode, file: &ConfigFile, objects: Option<&Inventory>) -> Vec<Drift> {
     detect(Facts { node, file, cluster: None, objects })
 }
 
@@ -141,7 +141,7 @@ fn a_temporary_identity_is_an_unfinished_repair() {
 fn there_is_no_drift_after_disable() {
     let file = file("secrets: PLAIN");
     let servers = vec![server("cp1", None), server("cp2", Some("another file"))];
-    let facts = ClusterFacts { servers, kubeadm_has_flags: Some(false), ..cluster(&file) };
+    let facts = ApiFacts { servers, kubeadm_has_flags: Some(false), ..cluster(&file) };
     assert_eq!(cluster_drift(&file, &facts), []);
 }
 
@@ -179,7 +179,7 @@ fn a_misspelled_resource_is_drift_but_a_missing_custom_resource_is_not() {
     let file = file(ENABLED);
     let unknown = ["configmap", "widgets.example.com"]
         .map(|name| UnknownResource { name: name.to_owned(), suggestion: None });
-    let facts = ClusterFacts { unknown_resources: unknown.to_vec(), ..cluster(&file) };
+    let facts = ApiFacts { unknown_resources: unknown.to_vec(), ..cluster(&file) };
     assert_eq!(cluster_drift(&file, &facts), [Drift::UnknownResource(unknown[0].clone())]);
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::commands::control_plane::apiservers::tests::server;
-use crate::commands::rollout::files::tests::{compute_plan, file, plan_for};
+use crate::commands::rollout::plan::tests::{compute_plan, file, plan_for};
 use crate::commands::rollout::rules::tests::view;
 
 const KEY_ID: &str = "kube:v1:aa";
@@ -134,10 +134,10 @@ fn warns_if_an_installer_may_undo_the_changes() {
 #[test]
 fn a_healthy_cluster_blocks_no_step() {
     for step in [
-        Step::Restart,
-        Step::Repair,
-        Step::AdvanceTo(READ_STAGE),
-        Step::AdvanceTo(WRITE_STAGE),
+        Step::Change(NodeChange::Restart),
+        Step::Change(NodeChange::Repair),
+        Step::Change(NodeChange::AdvanceTo(READ_STAGE)),
+        Step::Change(NodeChange::AdvanceTo(WRITE_STAGE)),
         Step::Done,
     ] {
         assert_eq!(blocker_for(step, healthy_server("cp2"), &healthy_conditions()), None);
@@ -151,13 +151,19 @@ fn a_restart_on_another_node_blocks_all_but_urgent_steps() {
     {
         let holder = LeaseHolder { address: String::new(), node: "cp2".into(), has_failed };
         let conditions = Conditions { other_lease_holder: Some(holder), ..healthy_conditions() };
-        for step in [Step::Restart, Step::Repair, Step::AdvanceTo(WRITE_STAGE)] {
+        for step in [
+            Step::Change(NodeChange::Restart),
+            Step::Change(NodeChange::Repair),
+            Step::Change(NodeChange::AdvanceTo(WRITE_STAGE)),
+        ] {
             assert_eq!(
                 blocker_for(step, healthy_server("cp2"), &conditions),
                 Some(blocker.clone())
             );
         }
-        for step in [Step::CatchUp, Step::AddTemporaryIdentity] {
+        for step in
+            [Step::Change(NodeChange::CatchUp), Step::Change(NodeChange::AddTemporaryIdentity)]
+        {
             assert_eq!(blocker_for(step, healthy_server("cp2"), &conditions), None);
         }
     }
@@ -169,7 +175,8 @@ fn an_unhealthy_cluster_blocks_a_restart_but_not_a_repair() {
         || ApiServer { failed_checks: Some("informer-sync".into()), ..healthy_server("cp2") };
     let unhealthy_etcd =
         Conditions { etcd_error: Some("no leader".into()), ..healthy_conditions() };
-    for step in [Step::Restart, Step::AdvanceTo(READ_STAGE)] {
+    for step in [Step::Change(NodeChange::Restart), Step::Change(NodeChange::AdvanceTo(READ_STAGE))]
+    {
         assert!(matches!(
             blocker_for(step.clone(), unready(), &healthy_conditions()),
             Some(Blocker::NotReady { .. })
@@ -179,7 +186,7 @@ fn an_unhealthy_cluster_blocks_a_restart_but_not_a_repair() {
             Some(Blocker::Unavailable("no leader".into()))
         );
     }
-    assert_eq!(blocker_for(Step::Repair, unready(), &unhealthy_etcd), None);
+    assert_eq!(blocker_for(Step::Change(NodeChange::Repair), unready(), &unhealthy_etcd), None);
 }
 
 #[test]
@@ -193,7 +200,10 @@ fn does_not_write_a_file_that_a_server_would_not_load() {
         (unhealthy_plugin, &healthy_conditions(), Blocker::PluginUnhealthy("cp2".into())),
         (healthy_server("cp2"), &unmounted_socket, Blocker::SocketNotMounted),
     ] {
-        assert_eq!(blocker_for(Step::AdvanceTo(WRITE_STAGE), other, conditions), Some(blocker));
+        assert_eq!(
+            blocker_for(Step::Change(NodeChange::AdvanceTo(WRITE_STAGE)), other, conditions),
+            Some(blocker)
+        );
     }
 }
 
@@ -212,13 +222,21 @@ fn no_node_encrypts_while_another_has_a_different_key() {
     let conditions = Conditions { key_id: Some("kube:v1:bb".into()), ..healthy_conditions() };
     let blocker = Blocker::DifferentKey { node: "cp2".into(), key_id: "kube:v1:bb".into() };
     assert_eq!(
-        blocker_for(Step::AdvanceTo(WRITE_STAGE), healthy_server("cp2"), &conditions),
+        blocker_for(
+            Step::Change(NodeChange::AdvanceTo(WRITE_STAGE)),
+            healthy_server("cp2"),
+            &conditions
+        ),
         Some(blocker)
     );
     // The step is also blocked if the local daemon reports no key ID.
     assert!(
-        blocker_for(Step::AdvanceTo(WRITE_STAGE), healthy_server("cp2"), &Conditions::default())
-            .is_some()
+        blocker_for(
+            Step::Change(NodeChange::AdvanceTo(WRITE_STAGE)),
+            healthy_server("cp2"),
+            &Conditions::default()
+        )
+        .is_some()
     );
 }
 
@@ -234,7 +252,7 @@ fn does_not_restart_a_process_that_differs_from_the_manifest() {
     assert!(differs_from_manifest(&manifest, &command_line("/bin/kube-apiserver --v=4")));
     let conditions = Conditions { differs_from_manifest: true, ..healthy_conditions() };
     assert_eq!(
-        blocker_for(Step::Restart, healthy_server("cp2"), &conditions),
+        blocker_for(Step::Change(NodeChange::Restart), healthy_server("cp2"), &conditions),
         Some(Blocker::NotFromManifest)
     );
 }

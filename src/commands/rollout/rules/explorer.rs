@@ -16,11 +16,11 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use super::{ObjectSummary, Step, View};
+use super::{NodeChange, ObjectSummary, Step, View};
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::encryption_config::hash;
-use crate::commands::rollout::files::tests::{ALL_REMOVALS, compute_plan, file, letters};
-use crate::commands::rollout::files::{Direction, Removals, RolloutPlan, WRITE_STAGE};
+use crate::commands::rollout::plan::tests::{ALL_REMOVALS, compute_plan, file, letters};
+use crate::commands::rollout::plan::{Direction, Removals, RolloutPlan, WRITE_STAGE};
 
 /// An index into [`Model::files`].
 type FileIndex = u8;
@@ -81,7 +81,7 @@ enum Activity {
 
 /// The state of one control plane node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Node {
+struct ModelNode {
     status: NodeStatus,
     /// Whether the node's manifest has the encryption flags.
     has_flags: bool,
@@ -100,7 +100,7 @@ struct Node {
 /// The state of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct State {
-    nodes: [Node; 2],
+    nodes: [ModelNode; 2],
     /// The providers with which the objects in etcd are stored.
     objects: Providers,
     /// The number of external events that may still occur.
@@ -208,7 +208,7 @@ impl Case {
     }
 }
 
-impl Node {
+impl ModelNode {
     /// Whether the node has a Node object or Lease, which makes it visible to the other node.
     fn is_member(&self) -> bool {
         matches!(self.status, NodeStatus::On | NodeStatus::Off)
@@ -216,7 +216,7 @@ impl Node {
 }
 
 impl State {
-    fn running(&self) -> impl Iterator<Item = &Node> {
+    fn running(&self) -> impl Iterator<Item = &ModelNode> {
         self.nodes.iter().filter(|node| node.status == NodeStatus::On)
     }
 
@@ -227,7 +227,7 @@ impl State {
 
 impl Moves<'_> {
     /// Adds a transition that can occur without an external event.
-    fn add_progress(&mut self, label: &str, change: impl FnOnce(&mut Node, &mut State)) {
+    fn add_progress(&mut self, label: &str, change: impl FnOnce(&mut ModelNode, &mut State)) {
         let mut next = *self.state;
         let mut node = next.nodes[self.node_index];
         change(&mut node, &mut next);
@@ -240,7 +240,7 @@ impl Moves<'_> {
     }
 
     /// Adds a transition that is caused by an external event.
-    fn add_event(&mut self, label: &str, change: impl FnOnce(&mut Node, &mut State)) {
+    fn add_event(&mut self, label: &str, change: impl FnOnce(&mut ModelNode, &mut State)) {
         self.add_progress(label, change);
         self.transitions.last_mut().unwrap().is_progress = false;
     }
@@ -294,7 +294,7 @@ impl Model {
 
     fn initial_state(&self) -> State {
         let case = self.case;
-        let node = |node_index: usize, status| Node {
+        let node = |node_index: usize, status| ModelNode {
             status,
             has_flags: !case.lack_flags[node_index],
             disk: self.start,
@@ -317,9 +317,9 @@ impl Model {
         state
     }
 
-    /// Models what the driver finds in etcd. Like the driver, this method only reports the facts
-    /// that the rules may need.
-    fn compare_objects(&self, node: &Node, objects: Providers) -> ObjectSummary {
+    /// Models what the observer finds in etcd. Like the observer, this method only reports the
+    /// facts that the rules may need.
+    fn compare_objects(&self, node: &ModelNode, objects: Providers) -> ObjectSummary {
         let unreadable = objects & !self.file(node.disk).reads;
         let has_no_flags = node.loaded == NO_FILE;
         ObjectSummary {
@@ -362,14 +362,14 @@ impl Model {
         };
 
         let activity = match step {
-            Step::AdvanceTo(stage) => write(plan.text_at(stage)),
-            Step::CatchUp => write(plan.text_at(WRITE_STAGE)),
-            Step::AddTemporaryIdentity => write(plan.with_temporary_identity()),
-            Step::RemoveTemporaryIdentity => {
+            Step::Change(NodeChange::AdvanceTo(stage)) => write(plan.text_at(stage)),
+            Step::Change(NodeChange::CatchUp) => write(plan.text_at(WRITE_STAGE)),
+            Step::Change(NodeChange::AddTemporaryIdentity) => write(plan.with_temporary_identity()),
+            Step::Change(NodeChange::RemoveTemporaryIdentity) => {
                 write(plan.without_temporary_identity().map(|bytes| bytes.try_into().unwrap()))
             }
             Step::Reencrypt => Activity::Reencrypting,
-            Step::Restart | Step::Repair => Activity::Restarting,
+            Step::Change(NodeChange::Restart | NodeChange::Repair) => Activity::Restarting,
             Step::Blocked(_) | Step::Done => Activity::Idle,
         };
         self.decisions.insert(inputs, (step.clone(), activity));
@@ -426,7 +426,12 @@ impl Model {
             }
             Activity::Writing { replaces, file } if replaces == own.disk => {
                 moves.add_progress(&format!("WRITES file {file}"), |node, _| {
-                    *node = Node { disk: file, activity: Activity::Idle, reencrypted: None, ..own };
+                    *node = ModelNode {
+                        disk: file,
+                        activity: Activity::Idle,
+                        reencrypted: None,
+                        ..own
+                    };
                 });
             }
             Activity::Writing { .. } => {}
@@ -438,7 +443,7 @@ impl Model {
                 return Err("a restart would be rolled back");
             }
             Activity::Restarting => moves.add_progress("RESTARTS", |node, _| {
-                *node = Node {
+                *node = ModelNode {
                     status: NodeStatus::Off,
                     has_flags: true,
                     activity: Activity::Idle,
@@ -448,7 +453,7 @@ impl Model {
         }
         if own.activity != Activity::Idle {
             moves.add_progress("crashes", |node, _| {
-                *node = Node { activity: Activity::Idle, reencrypted: None, ..own }
+                *node = ModelNode { activity: Activity::Idle, reencrypted: None, ..own }
             });
         }
         Ok(())
@@ -471,7 +476,7 @@ impl Model {
         let plan = self.plan(own.disk, own.direction);
         let equivalent = plan.equivalent_hashes();
         let target = target_provider(own.direction);
-        let is_settled = |node: &Node| {
+        let is_settled = |node: &ModelNode| {
             let loaded = self.file(node.loaded);
             let is_accepted = equivalent.iter().any(|hash| loaded.hash.starts_with(hash))
                 || (node.loaded == NO_FILE && plan.ends_unencrypted);
@@ -481,8 +486,11 @@ impl Model {
         };
         if state.objects == target && state.running().all(is_settled) {
             moves.add_progress("finds nothing stale", |node, _| {
-                *node =
-                    Node { activity: Activity::Idle, reencrypted: Some(state.servers()), ..own };
+                *node = ModelNode {
+                    activity: Activity::Idle,
+                    reencrypted: Some(state.servers()),
+                    ..own
+                };
             });
         }
     }
@@ -498,7 +506,7 @@ impl Model {
                 node.loaded = own.disk;
                 node.in_flight |= write_provider & !self.file(own.disk).writes;
                 next.tolerates_unreadable |= self.case.may_restore_file && own.disk == self.start;
-                // Invalidate the other node's scan result. In the real driver, the result expires
+                // Invalidate the other node's scan result. In the real observer, the result expires
                 // before a kube-apiserver can load a file and switch back.
                 next.nodes[1 - node_index].reencrypted = None;
             });
@@ -519,7 +527,7 @@ impl Model {
         let other_disk = moves.state.nodes[1 - moves.node_index].disk;
         if own.status == NodeStatus::New {
             return moves.add_progress("copies the file", |node, _| {
-                *node = Node { status: NodeStatus::Prepared, disk: other_disk, ..own }
+                *node = ModelNode { status: NodeStatus::Prepared, disk: other_disk, ..own }
             });
         }
         moves.add_progress("starts", |node, next| {
@@ -540,7 +548,7 @@ impl Model {
     fn external_events(&self, moves: &mut Moves<'_>) {
         let state = moves.state;
         let own = state.nodes[moves.node_index];
-        let interrupted = Node { activity: Activity::Idle, reencrypted: None, ..own };
+        let interrupted = ModelNode { activity: Activity::Idle, reencrypted: None, ..own };
         let other_direction =
             if own.direction == Direction::Enable { Direction::Disable } else { Direction::Enable };
         let is_other_on = state.nodes[1 - moves.node_index].status == NodeStatus::On;
@@ -548,17 +556,17 @@ impl Model {
             (
                 self.case.may_shut_down && is_other_on,
                 "SHUTS DOWN",
-                Node { status: NodeStatus::Off, in_flight: 0, ..interrupted },
+                ModelNode { status: NodeStatus::Off, in_flight: 0, ..interrupted },
             ),
             (
                 self.case.may_restore_file && own.disk != self.start,
                 "has its OLD FILE restored",
-                Node { disk: self.start, ..own },
+                ModelNode { disk: self.start, ..own },
             ),
             (
                 self.case.may_reverse,
                 "REVERSES direction",
-                Node { direction: other_direction, ..interrupted },
+                ModelNode { direction: other_direction, ..interrupted },
             ),
         ] {
             if is_possible && state.events > 0 {
@@ -587,7 +595,7 @@ impl Model {
     }
 
     /// Whether it would be wrong for the node `own` to report [`Step::Done`] in `state`.
-    fn is_done_too_early(&self, state: &State, own: &Node) -> bool {
+    fn is_done_too_early(&self, state: &State, own: &ModelNode) -> bool {
         // Skip the check if an external event may interfere. For example, the command does not
         // immediately notice that another program restored an old file after the scan.
         if state.events > 0 || state.tolerates_unreadable || self.case.may_restore_file {
@@ -776,12 +784,14 @@ fn broken_rules_are_caught() {
         }),
         // Restarts without adding the temporary `identity` provider first.
         ("rolled back", Case::lost_flags("v", [true; 2]), |view| match view.next_step() {
-            Step::AddTemporaryIdentity if view.can_add_flags => Step::Repair,
+            Step::Change(NodeChange::AddTemporaryIdentity) if view.can_add_flags => {
+                Step::Change(NodeChange::Repair)
+            }
             step => step,
         }),
         // Never removes the temporary `identity` provider.
         ("stuck", Case::lost_flags("v", [true; 2]), |view| match view.next_step() {
-            Step::RemoveTemporaryIdentity => Step::Done,
+            Step::Change(NodeChange::RemoveTemporaryIdentity) => Step::Done,
             step => step,
         }),
     ];

@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::commands::control_plane::apiservers::tests::server;
-use crate::commands::rollout::files::tests::{compute_plan, file};
+use crate::commands::rollout::plan::tests::{compute_plan, file};
 
 /// Builds a view of a healthy cluster.
 pub(in crate::commands::rollout) fn view<'a>(
@@ -51,11 +51,11 @@ fn restarts_only_with_a_file_that_is_safe_for_other_nodes() {
     let encrypted = ObjectSummary { are_encrypted: true, ..ObjectSummary::default() };
     let undecryptable = ObjectSummary { are_undecryptable: true, ..encrypted };
     for (providers, own, objects, step) in [
-        ("iv", &without_flags, ObjectSummary::default(), Step::Restart),
+        ("iv", &without_flags, ObjectSummary::default(), Step::Change(NodeChange::Restart)),
         ("vi", &without_flags, ObjectSummary::default(), Step::Blocked(Blocker::FileNotInUse)),
         ("iv", &other_file, ObjectSummary::default(), Step::Blocked(Blocker::FileNotInUse)),
-        ("vi", &without_flags, encrypted, Step::Repair),
-        ("v", &without_flags, encrypted, Step::AddTemporaryIdentity),
+        ("vi", &without_flags, encrypted, Step::Change(NodeChange::Repair)),
+        ("v", &without_flags, encrypted, Step::Change(NodeChange::AddTemporaryIdentity)),
         ("vi", &without_flags, undecryptable, Step::Blocked(Blocker::Undecryptable)),
     ] {
         let plan = compute_plan(&file(providers), Direction::Enable);
@@ -75,7 +75,7 @@ fn an_absent_node_delays_everything_except_a_repair() {
 
     let objects = ObjectSummary { are_encrypted: true, ..ObjectSummary::default() };
     let broken = View { own: &server("cp1", None), can_add_flags: true, objects, ..waiting };
-    assert_eq!(broken.next_step(), Step::Repair);
+    assert_eq!(broken.next_step(), Step::Change(NodeChange::Repair));
 }
 
 #[test]

@@ -62,11 +62,12 @@ fn caller() -> impl Strategy<Value = Caller> {
 }
 
 fn respond(behavior: Behavior, request: &ReceivedRequest) -> Reply {
-    let latest = if matches!(behavior, Behavior::HasStaleStandby) && request.node == Node::Any {
-        1
-    } else {
-        LATEST
-    };
+    let latest =
+        if matches!(behavior, Behavior::HasStaleStandby) && request.node == RequiredNode::Any {
+            1
+        } else {
+            LATEST
+        };
     if matches!(behavior, Behavior::IsUnreachable) {
         return Reply::Unreachable;
     }
@@ -131,7 +132,7 @@ proptest! {
                     true => foreign_ciphertext(caller.number),
                     false => fake_ciphertext(&plaintext, version),
                 };
-                let decrypted = key.decrypt(&ciphertext, Node::Any, deadline);
+                let decrypted = key.decrypt(&ciphertext, RequiredNode::Any, deadline);
                 let (encrypted, decrypted) = tokio::join!(encrypted, decrypted);
                 if let Ok(ciphertext) = encrypted {
                     assert_eq!(ciphertext.version(), version);
@@ -144,7 +145,7 @@ proptest! {
                     }
                     // Only a foreign ciphertext may be rejected with `WrongKey`.
                     Err(error) => {
-                        let is_wrong_key = error.refusal() == Some(&Refusal::WrongKey);
+                        let is_wrong_key = error.refusal() == Some(&VaultRefusal::WrongKey);
                         assert!(!is_wrong_key || caller.is_foreign, "{error}");
                     }
                 }

@@ -180,8 +180,8 @@ async fn the_next_login_is_still_tested_after_a_long_outage() {
     wait_seconds(80).await;
     vault.is_down.store(false, Ordering::Relaxed);
     wait_seconds(30).await;
-    // Each test of the next login is a secret ID lookup, which counts as `Verb::Read`.
-    let tests = scripted.count(Verb::Read);
+    // Each test of the next login is a secret ID lookup.
+    let tests = scripted.count(Verb::LookupSecretId);
     wait_seconds(600).await;
-    assert!(scripted.count(Verb::Read) > tests);
+    assert!(scripted.count(Verb::LookupSecretId) > tests);
 }

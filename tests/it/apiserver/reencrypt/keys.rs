@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::files::with_manifest;
-use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
+use super::{OBJECTS, SECRETS, all, reencrypt, reencrypt_all, rotate, run, start};
 use crate::DAEMON;
 
 #[tokio::test]
@@ -16,7 +16,7 @@ async fn objects_are_recovered_after_their_key_is_lost() -> lab::Result {
         let bed = start().await?;
         let before = bed.read(OBJECTS).await?;
         lose_the_key(&bed).await?;
-        rewrite_all(&bed).await?;
+        reencrypt_all(&bed).await?;
         assert_eq!(bed.read(OBJECTS).await?, before);
         a_restarted_kube_apiserver_does_not_delay_recovery(&bed).await?;
         assert_eq!(bed.read(OBJECTS).await?, before);
@@ -56,7 +56,7 @@ async fn an_undecryptable_object_is_removed(bed: &Testbed) -> lab::Result {
     bed.kubernetes.wait_listed(2).await
 }
 
-/// Makes all objects unreadable: their key version is lost, and their data keys are no longer in
+/// Makes all objects unreadable: their key version is lost, and their DEKs are no longer in
 /// memory. The objects still are.
 pub(super) async fn lose_the_key(bed: &Testbed) -> lab::Result {
     bed.rotate().await?;
@@ -68,8 +68,8 @@ pub(super) async fn lose_the_key(bed: &Testbed) -> lab::Result {
 
 async fn assert_unreadable(bed: &Testbed) -> lab::Result {
     let path = format!("{SECRETS}/object-00000");
-    let (code, answer) = bed.kubernetes.send(0, "GET", &path, &Value::Null).await?;
-    assert_eq!(code, 500, "the objects can still be decrypted: {answer}");
+    let (code, response) = bed.kubernetes.send(0, "GET", &path, &Value::Null).await?;
+    assert_eq!(code, 500, "the objects can still be decrypted: {response}");
     Ok(())
 }
 
@@ -82,7 +82,7 @@ async fn a_restarted_kube_apiserver_does_not_delay_recovery(bed: &Testbed) -> la
         Ok((code >= 400).then_some(()))
     })
     .await?;
-    rewrite_all(bed).await?;
+    reencrypt_all(bed).await?;
     bed.kubernetes.wait_listed(2).await
 }
 
@@ -93,14 +93,14 @@ async fn a_lost_version_number_is_used_again(bed: &Testbed) -> lab::Result {
     admin.configure_key("kube", backups).await?;
     let backup = admin.backup("kube").await?;
     rotate(bed).await?;
-    rewrite_all(bed).await?;
+    reencrypt_all(bed).await?;
 
     admin.restore("kube", &backup).await?;
     bed.daemon.wait_readyz("is lost", WAIT_TIMEOUT).await?;
     bed.rotate().await?;
     bed.configure(&all("V2, V1, PLAIN")).await?;
     assert_unreadable(bed).await?;
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 /// Returns `reencrypt` on a node whose kubeadm manifest has lost the encryption flags, or has them.
@@ -219,7 +219,7 @@ async fn reencrypt_notices_an_emergency_rotation_before_the_daemon_does() -> lab
 
         bed.daemon.wait_readyz("the local keys of v1, v2", WAIT_TIMEOUT).await?;
         bed.kubernetes.reload_encryption_config().await?;
-        rewrite_all(&bed).await
+        reencrypt_all(&bed).await
     })
     .await
 }

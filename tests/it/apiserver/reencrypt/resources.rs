@@ -3,7 +3,7 @@
 use lab::{Etcd, Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 
-use super::{OBJECTS, all, reencrypt, rewrite_all, rotate, run};
+use super::{OBJECTS, all, reencrypt, reencrypt_all, rotate, run};
 use crate::DAEMON;
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn unencrypted_resources_are_not_written(bed: &Testbed) -> lab::Result {
 
 async fn only_the_selected_resources_are_written(bed: &Testbed) -> lab::Result {
     bed.configure(&all("V2, PLAIN")).await?;
-    rewrite_all(bed).await?;
+    reencrypt_all(bed).await?;
     rotate(bed).await?;
     let resources = "--resource=configmaps,widgets.example.com";
     let (_, text) = run(reencrypt(bed).arg(resources)).await?;
@@ -87,7 +87,7 @@ async fn a_resource_in_a_second_etcd_is_reported(bed: &Testbed) -> lab::Result {
     for n in 0..2 {
         bed.kubernetes.restart(n, &[]).await?;
     }
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 async fn an_object_without_an_api_is_reported(bed: &Testbed) -> lab::Result {

@@ -6,7 +6,7 @@ use lab::{Testbed, WAIT_TIMEOUT, encryption_config, eventually};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{OBJECTS, SECRETS, all, reencrypt, rewrite_all, rotate, run, start};
+use super::{OBJECTS, SECRETS, all, reencrypt, reencrypt_all, rotate, run, start};
 use crate::DAEMON;
 
 /// Gives one kube-apiserver another EncryptionConfiguration than the others.
@@ -31,13 +31,13 @@ async fn nothing_is_written_until_all_kube_apiservers_agree() -> lab::Result {
 async fn a_different_configuration_is_detected(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let before = bed.stored().await?;
-    // It can read everything, and writes plain text.
+    // It can read everything, and writes unencrypted objects.
     configure(bed, 1, &all("PLAIN, V2")).await?;
     let (code, text) = run(reencrypt(bed).arg("--wait=1s")).await?;
     assert!(code == 2 && bed.stored().await? == before, "{text}");
     assert!(text.contains("on node-1 has not loaded the new EncryptionConfiguration"), "{text}");
     bed.configure(&all("V2, PLAIN")).await?;
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 /// kube-apiserver asks for the current key once a minute.
@@ -50,7 +50,7 @@ async fn an_old_key_is_detected(bed: &Testbed) -> lab::Result {
     })
     .await?;
     bed.kubernetes.reload_encryption_config().await?;
-    rewrite_all(bed).await
+    reencrypt_all(bed).await
 }
 
 /// An installer has overwritten the file.
@@ -93,13 +93,13 @@ async fn reencrypt_waits_for_a_frozen_kube_apiserver() -> lab::Result {
     .await
 }
 
-/// The kube-apiserver that rewrites the objects is killed.
+/// The kube-apiserver that re-encrypts the objects is killed.
 async fn another_kube_apiserver_takes_over(bed: &Testbed) -> lab::Result {
     rotate(bed).await?;
     let mut command = reencrypt(bed);
     command.args(["--wait=3s", "--rate=10"]);
     let kill = async {
-        eventually("some objects are rewritten", WAIT_TIMEOUT, || async {
+        eventually("some objects are re-encrypted", WAIT_TIMEOUT, || async {
             Ok((bed.outdated().await?.len() <= 35).then_some(()))
         })
         .await?;
@@ -126,7 +126,7 @@ async fn waits_for_a_frozen_server(bed: &Testbed) -> lab::Result {
         assert!(bed.outdated().await?.contains(&"/registry/secrets/default/late".to_owned()));
         bed.kubernetes.reload_encryption_config().await
     };
-    let (result, thawed) = tokio::join!(rewrite_all(bed), thaw);
+    let (result, thawed) = tokio::join!(reencrypt_all(bed), thaw);
     thawed?;
     result
 }

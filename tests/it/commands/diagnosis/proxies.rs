@@ -91,7 +91,7 @@ async fn a_valid_token_is_kept_while_a_proxy_denies_everything() -> lab::Result 
     std::fs::remove_file(&switch)?;
     round_trip(&daemon).await?;
     assert_eq!(vault.count_requests(APPROLE_LOGIN), 1);
-    daemon.wait_readyz("[+] cluster default: has a token", WAIT_TIMEOUT).await.map(drop)
+    daemon.wait_readyz("[+] cluster default: has a token", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]

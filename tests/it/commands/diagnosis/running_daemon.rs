@@ -9,7 +9,7 @@ use crate::DAEMON;
 async fn a_daemon_that_does_not_respond_fails_the_check() -> lab::Result {
     let (_vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;
-    daemon.freeze(true)?;
+    daemon.freeze()?;
     check_beside(&daemon).await?.expect(2, &["running daemon FAIL not tested", "/statusz"]);
     Ok(())
 }

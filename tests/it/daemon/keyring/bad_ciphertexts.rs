@@ -124,12 +124,12 @@ async fn a_bad_ciphertext_is_rejected_with_a_code_and_a_remedy() -> lab::Result 
             &["the key has no such version", "https://127.0.0.1:"],
         ),
     ];
-    for (what, sent, code, words) in rows {
+    for (what, sent, code, phrases) in rows {
         let refused = lab.kms.v1().decrypt(&sent).await.unwrap_err();
-        assert_error(what, &sent, &refused, code, words);
+        assert_error(what, &sent, &refused, code, phrases);
         if sent.len() <= 1024 {
             let v2 = lab.decrypt_v2(&sent).await.unwrap_err();
-            assert_error(what, &sent, &v2, code, words);
+            assert_error(what, &sent, &v2, code, phrases);
         }
         assert_eq!(lab.kms.v1().decrypt(good.as_bytes()).await?, DEK, "after {what}");
     }
@@ -188,21 +188,21 @@ async fn a_ciphertext_without_a_key_name_is_tried_with_all_keys() -> lab::Result
     let other = lab.bao.admin().encrypt("kube-2026", &DEK).await?;
     assert_eq!(lab.kms.v1().decrypt(other.as_bytes()).await?, DEK, "by the other KEK");
     let refused = lab.kms.v1().decrypt(foreign.as_bytes()).await.unwrap_err();
-    let words =
+    let phrases =
         &["no configured KEK can decrypt the ciphertext: KEK `kube-2025`", "; KEK `kube-2026`"];
-    assert_error("foreign", foreign.as_bytes(), &refused, Code::InvalidArgument, words);
+    assert_error("foreign", foreign.as_bytes(), &refused, Code::InvalidArgument, phrases);
     assert_eq!(lab.daemon.stop().await?, 0);
     Ok(())
 }
 
 /// Checks the code and the message. The message must not contain the input.
 #[track_caller]
-fn assert_error(what: &str, sent: &[u8], refused: &Status, code: Code, words: &[&str]) {
+fn assert_error(what: &str, sent: &[u8], refused: &Status, code: Code, phrases: &[&str]) {
     let message = refused.message();
     println!("{what}: {:?}: {message}", refused.code());
     assert_eq!(refused.code(), code, "{what}: {message}");
-    for words in words {
-        assert!(message.contains(words), "{what}: no {words:?} in: {message}");
+    for phrase in phrases {
+        assert!(message.contains(phrase), "{what}: no {phrase:?} in: {message}");
     }
     // The message may contain the name and the version, but not the payload after them.
     let payload = sent.rsplit(|byte| *byte == b':').next().unwrap_or_default();

@@ -40,10 +40,10 @@ async fn import(admin: &Admin, name: &str, backup: &str) -> lab::Result {
     admin.write(&format!("{MOUNT}/restore/{name}"), json!({ "backup": backup })).await.map(drop)
 }
 
-/// Waits until `/readyz` contains `words`, and adds its output to the transcript.
-async fn show(transcript: &mut Transcript, plane: &ControlPlane, words: &str) -> lab::Result {
+/// Waits until `/readyz` contains `phrase`, and adds its output to the transcript.
+async fn show(transcript: &mut Transcript, plane: &ControlPlane, phrase: &str) -> lab::Result {
     let daemon = plane.daemon(0);
-    daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
+    daemon.wait_readyz(phrase, WAIT_TIMEOUT).await?;
     let (_, report) = daemon.admin_get("/readyz").await?;
     transcript.command("curl -s http://127.0.0.1:9480/readyz", &report);
     Ok(())

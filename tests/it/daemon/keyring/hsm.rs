@@ -40,34 +40,34 @@ async fn a_key_in_an_hsm_encrypts_and_is_rotated_on_openbao() -> lab::Result {
     let config = config.with("stateDir", state);
     let mut daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let mut made = vec![daemon.kms().v2().encrypt(&DEK, "uid").await?];
+    let mut responses = vec![daemon.kms().v2().encrypt(&DEK, "uid").await?];
     // From an ordinary key to the one in the HSM.
     let in_hsm = config.clone().keys(&["in-hsm", "kube"]);
     daemon.reload(&in_hsm, RELOAD_SUCCEEDED).await?;
     daemon.wait_readyz("[+] kek in-hsm: in-hsm:v1:", WAIT_TIMEOUT).await?;
-    made.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
+    responses.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
 
     let next = json!({ "external_key_ref": "hsm:kube-2" });
     bao.admin().write("transit/keys/in-hsm/rotate", next).await?;
     daemon.wait_readyz("[+] kek in-hsm: in-hsm:v2:", WAIT_TIMEOUT).await?;
-    made.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
+    responses.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
     daemon.stop().await?;
     // Nothing needs the old version, so an operator has deleted it.
     bao.admin().call("DELETE", &format!("{HSM}/keys/kube-1"), json!(null)).await?;
     daemon = Daemon::start(DAEMON, &in_hsm).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    made.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
-    assert_eq!(made[3].key_id, made[2].key_id, "after a restart");
+    responses.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
+    assert_eq!(responses[3].key_id, responses[2].key_id, "after a restart");
     let new_node = Daemon::start(DAEMON, bao.config(&["in-hsm"]).await?).await?;
     new_node.wait_ready(WAIT_TIMEOUT).await?;
-    assert_eq!(new_node.kms().v2().encrypt(&DEK, "uid").await?.key_id, made[2].key_id);
+    assert_eq!(new_node.kms().v2().encrypt(&DEK, "uid").await?.key_id, responses[2].key_id);
     set(&bao, "kube-1", "one").await?;
     // And back.
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
-    made.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
-    assert_eq!(made[4].key_id, made[0].key_id);
-    for made in &made {
-        assert_eq!(daemon.kms().v2().decrypt(made, "uid").await?, DEK);
+    responses.push(daemon.kms().v2().encrypt(&DEK, "uid").await?);
+    assert_eq!(responses[4].key_id, responses[0].key_id);
+    for encrypted in &responses {
+        assert_eq!(daemon.kms().v2().decrypt(encrypted, "uid").await?, DEK);
     }
     Ok(())
 }
@@ -90,8 +90,8 @@ async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version_on_
     bao.admin().call("DELETE", &format!("{HSM}/keys/kube-1"), json!(null)).await?;
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_readyz("[+] kek in-hsm: in-hsm:v2:", WAIT_TIMEOUT).await?;
-    let made = daemon.kms().v2().encrypt(&DEK, "uid").await?;
-    assert_eq!(daemon.kms().v2().decrypt(&made, "uid").await?, DEK);
+    let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
+    assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
     Ok(())
 }
 
@@ -101,12 +101,12 @@ async fn a_different_hsm_key_with_the_same_name_is_detected_on_openbao() -> lab:
     let (bao, config) = start().await?;
     let daemon = Daemon::start(DAEMON, config.keys(&["in-hsm"])).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let made = daemon.kms().v2().encrypt(&DEK, "uid").await?;
+    let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
     set(&bao, "kube-1", "three").await?;
     daemon.wait_readyz("was deleted or replaced", WAIT_TIMEOUT).await?;
     assert!(daemon.kms().v2().encrypt(&DEK, "uid").await.is_err());
     set(&bao, "kube-1", "one").await?;
     daemon.wait_readyz("[+] kek in-hsm: in-hsm:v1:", WAIT_TIMEOUT).await?;
-    assert_eq!(daemon.kms().v2().decrypt(&made, "uid").await?, DEK);
+    assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
     Ok(())
 }

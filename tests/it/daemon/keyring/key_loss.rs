@@ -172,8 +172,8 @@ async fn notice_changes(cluster: &Cluster, route: Route) -> lab::Result {
     admin.rotate(&key).await?;
     encrypts(&format!("{key}:v2:")).await?;
     // The daemon reports a loss after two reads of the key, with five seconds between them.
-    let calm = Instant::now() + Duration::from_secs(7);
-    while Instant::now() < calm {
+    let observe_until = Instant::now() + Duration::from_secs(7);
+    while Instant::now() < observe_until {
         let (_, report) = daemon.admin_get("/readyz").await?;
         assert!(!report.contains("[-]"), "{route:?}: {report}");
         sleep(Duration::from_millis(500)).await;

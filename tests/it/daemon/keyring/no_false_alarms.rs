@@ -103,8 +103,8 @@ async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
     let next = cluster.nodes().iter().filter(|node| node.name() != leader.name());
     let next: Vec<_> = next.collect();
     lab::eventually("another node leads", WAIT_TIMEOUT, || async {
-        let leads = next[0].is_leader().await || next[1].is_leader().await;
-        Ok(leads.then_some(()))
+        let has_new_leader = next[0].is_leader().await || next[1].is_leader().await;
+        Ok(has_new_leader.then_some(()))
     })
     .await?;
     cluster.admin().rotate(KEY).await?;
@@ -120,8 +120,8 @@ async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
 async fn old_versions_are_trimmed_while_a_daemon_is_stopped() -> lab::Result {
     let cluster = cluster().await?;
     let config = cluster.config(&[KEY]).await?;
-    let folder = tempfile::tempdir()?;
-    let with_state = config.clone().with("stateDir", folder.path().display().to_string());
+    let directory = tempfile::tempdir()?;
+    let with_state = config.clone().with("stateDir", directory.path().display().to_string());
     let mut three = Three::start(&[config.clone(), config, with_state.clone()]).await?;
     three.callers.remove(2).expect_no_failure().await?;
     three.plane.daemon(2).stop().await?;
@@ -163,7 +163,7 @@ async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
     let config = cluster.config(&[KEY]).await?.addresses(&[gateway.address()]);
     let (config, _) = protect(cluster.admin(), config, "1h").await?;
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await.map(drop)
+    daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]

@@ -76,9 +76,9 @@ async fn an_oracle_configuration_works_across_rotations() -> lab::Result {
     }
 
     let log = daemon.log();
-    let warned = |words: &str| {
-        let line = log.lines().find(|line| line.contains(words) && line.contains("WARN"));
-        let line = line.unwrap_or_else(|| panic!("no warning contains {words:?}:\n{log}"));
+    let warned = |phrase: &str| {
+        let line = log.lines().find(|line| line.contains(phrase) && line.contains("WARN"));
+        let line = line.unwrap_or_else(|| panic!("no warning contains {phrase:?}:\n{log}"));
         println!("{line}");
     };
     warned("addr: `http://0.0.0.0");
@@ -127,9 +127,9 @@ async fn a_policy_without_read_allows_only_kms_v1() -> lab::Result {
     ] {
         println!("v2: {refused}");
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-        let why = refused.message();
+        let reason = refused.message();
         for part in [KEY, "metadata cannot be read", "policy does not allow it", bao.http()] {
-            assert!(why.contains(part), "{part}: {why}");
+            assert!(reason.contains(part), "{part}: {reason}");
         }
     }
 

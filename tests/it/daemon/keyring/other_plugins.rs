@@ -68,8 +68,8 @@ async fn ciphertexts_of_other_plugins_are_read_or_identified() -> lab::Result {
     for ciphertext in [&b"vault:-:AAEC\n"[..], b"rot13:abcdef"] {
         let refused = kms.v1().decrypt(ciphertext).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        let words = "not in the format of any supported Vault KMS plugin";
-        assert!(refused.message().contains(words), "{refused}");
+        let phrase = "not in the format of any supported Vault KMS plugin";
+        assert!(refused.message().contains(phrase), "{refused}");
     }
 
     assert_eq!(daemon.stop().await?, 0);

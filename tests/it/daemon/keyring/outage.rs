@@ -26,7 +26,7 @@ struct Protected {
     login: AppRole,
     config: Config,
     daemon: Daemon,
-    made: EncryptResponse,
+    encrypted: EncryptResponse,
 }
 
 /// First the nodes are frozen, and then dead.
@@ -49,7 +49,7 @@ async fn apiservers_restart_while_every_vault_node_is_down() -> lab::Result {
 
     cluster.heal().await?;
     for node in 0..3 {
-        // It has no state folder of an earlier process, so it must learn the local keys.
+        // It has no state directory of an earlier process, so it must learn the local keys.
         plane.replace_daemon(node, Daemon::start(DAEMON, &config).await?);
         plane.daemon(node).wait_ready(WAIT_TIMEOUT).await?;
     }
@@ -120,49 +120,57 @@ async fn outage_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
 
 #[tokio::test]
 async fn a_rejected_login_is_not_a_revocation() -> lab::Result {
-    let it = Protected::start("1h").await?;
-    it.bao.admin().destroy_secret_id(ROLE, &it.login.secret_id).await?;
-    it.bao.admin().revoke_prefix("auth/approle/login").await?;
-    it.daemon.wait_readyz("local keys encrypt and decrypt without Vault", WAIT_TIMEOUT).await?;
-    assert_eq!(it.decrypt().await?, SEED);
-    it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    let protected = Protected::start("1h").await?;
+    protected.bao.admin().destroy_secret_id(ROLE, &protected.login.secret_id).await?;
+    protected.bao.admin().revoke_prefix("auth/approle/login").await?;
+    protected
+        .daemon
+        .wait_readyz("local keys encrypt and decrypt without Vault", WAIT_TIMEOUT)
+        .await?;
+    assert_eq!(protected.decrypt().await?, SEED);
+    protected.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     Ok(())
 }
 
 /// The documented steps to revoke access: the daemon must see the denial before its login ends.
 #[tokio::test]
 async fn a_revocation_in_the_documented_order_persists() -> lab::Result {
-    let it = Protected::start("1h").await?;
-    let admin = it.bao.admin();
+    let protected = Protected::start("1h").await?;
+    let admin = protected.bao.admin();
     admin.delete_policy(ROLE).await?;
-    it.reported("Vault denies access to the local key").await?;
-    admin.destroy_secret_id(ROLE, &it.login.secret_id).await?;
+    protected.reported("Vault denies access to the local key").await?;
+    admin.destroy_secret_id(ROLE, &protected.login.secret_id).await?;
     admin.revoke_prefix("auth/approle/login").await?;
-    it.reported("no token").await?;
-    assert!(it.reported("so it will be erased in 14m").await?.contains("Vault denies"));
+    protected.reported("no token").await?;
+    assert!(protected.reported("so it will be erased in 14m").await?.contains("Vault denies"));
     Ok(())
 }
 
 /// The documented steps after a theft: first end the login, then rotate the key.
 #[tokio::test]
 async fn a_compromised_node_cannot_read_later_writes() -> lab::Result {
-    let it = Protected::start("1h").await?;
-    let admin = it.bao.admin();
+    let protected = Protected::start("1h").await?;
+    let admin = protected.bao.admin();
     let options = json!({ "token_policies": [ROLE], "token_ttl": "1h" });
-    let stolen = admin.create_approle("stolen", options).await?;
-    let config = it.config.clone().with("roleID", stolen.role_id.as_str());
-    let thief = Daemon::start(DAEMON, config.with("secretID", stolen.secret_id.as_str())).await?;
-    thief.wait_readyz(READY, WAIT_TIMEOUT).await?;
+    let compromised = admin.create_approle("stolen", options).await?;
+    let config = protected.config.clone().with("roleID", compromised.role_id.as_str());
+    let attacker =
+        Daemon::start(DAEMON, config.with("secretID", compromised.secret_id.as_str())).await?;
+    attacker.wait_readyz(READY, WAIT_TIMEOUT).await?;
 
     admin.call("DELETE", "auth/approle/role/stolen", json!({})).await?;
     admin.revoke_prefix("auth/approle/login").await?;
-    thief.wait_readyz("no token", WAIT_TIMEOUT).await?;
+    attacker.wait_readyz("no token", WAIT_TIMEOUT).await?;
     admin.rotate(KEY).await?;
 
-    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
-    let later = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
-    assert_eq!(thief.kms().v2().decrypt(&it.made, "uid").await?, SEED, "it had this local key");
-    assert!(thief.kms().v2().decrypt(&later, "uid").await.is_err());
+    protected.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    let later = protected.daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    assert_eq!(
+        attacker.kms().v2().decrypt(&protected.encrypted, "uid").await?,
+        SEED,
+        "it had this local key"
+    );
+    assert!(attacker.kms().v2().decrypt(&later, "uid").await.is_err());
     Ok(())
 }
 
@@ -176,11 +184,11 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
     let backup = cluster.admin().backup(KEY).await?;
     let config = cluster.config(&[KEY]).await?;
     let (config, _) = protect(cluster.admin(), config, "1h").await?;
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let configs = [0, 1, 2].map(|node| {
-        let folder = folder.path().join(node.to_string());
-        std::fs::create_dir(&folder).unwrap();
-        sealed(&config, &folder)
+        let directory = directory.path().join(node.to_string());
+        std::fs::create_dir(&directory).unwrap();
+        sealed(&config, &directory)
     });
     let mut plane =
         ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
@@ -189,7 +197,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
 
     for event in ["with the key", "without it", "with another one"] {
         for node in 0..3 {
-            wait_stored(&folder.path().join(format!("{node}/state"))).await?;
+            wait_stored(&directory.path().join(format!("{node}/state"))).await?;
         }
         cluster.node(0).kill();
         (0..3).for_each(|node| plane.daemon(node).kill());
@@ -224,29 +232,30 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
 /// An operator creates the state key again while Vault is down. Then the power fails.
 #[tokio::test]
 async fn a_new_state_key_is_used_without_vault() -> lab::Result {
-    let folder = tempfile::tempdir()?;
-    let mut it = Protected::start_with("12h", |config| sealed(&config, folder.path())).await?;
-    it.reported("survives a reboot").await?;
-    it.proxy.refuse().await?;
-    std::fs::remove_file(folder.path().join("key"))?;
-    it.reported("does not survive a reboot or a restart of the daemon: cannot read").await?;
-    write_private(&folder.path().join("key"), &"new!".repeat(8))?;
-    it.reported("; survives a reboot").await?;
-    it.daemon.kill();
-    it.daemon = Daemon::start(DAEMON, &it.config).await?;
-    assert_eq!(it.decrypt().await?, SEED);
-    it.reported("; survives a reboot").await?;
+    let directory = tempfile::tempdir()?;
+    let mut protected =
+        Protected::start_with("12h", |config| sealed(&config, directory.path())).await?;
+    protected.reported("survives a reboot").await?;
+    protected.proxy.refuse().await?;
+    std::fs::remove_file(directory.path().join("key"))?;
+    protected.reported("does not survive a reboot or a restart of the daemon: cannot read").await?;
+    write_private(&directory.path().join("key"), &"new!".repeat(8))?;
+    protected.reported("; survives a reboot").await?;
+    protected.daemon.kill();
+    protected.daemon = Daemon::start(DAEMON, &protected.config).await?;
+    assert_eq!(protected.decrypt().await?, SEED);
+    protected.reported("; survives a reboot").await?;
 
     // The same after the restart, with Vault.
-    assert_eq!(it.daemon.stop().await?, 0);
-    write_private(&folder.path().join("key"), &"next".repeat(8))?;
-    it.proxy.heal().await?;
-    it.daemon = Daemon::start(DAEMON, &it.config).await?;
-    it.reported("; survives a reboot").await?;
-    it.daemon.kill();
-    it.proxy.refuse().await?;
-    it.daemon = Daemon::start(DAEMON, &it.config).await?;
-    assert_eq!(it.decrypt().await?, SEED);
+    assert_eq!(protected.daemon.stop().await?, 0);
+    write_private(&directory.path().join("key"), &"next".repeat(8))?;
+    protected.proxy.heal().await?;
+    protected.daemon = Daemon::start(DAEMON, &protected.config).await?;
+    protected.reported("; survives a reboot").await?;
+    protected.daemon.kill();
+    protected.proxy.refuse().await?;
+    protected.daemon = Daemon::start(DAEMON, &protected.config).await?;
+    assert_eq!(protected.decrypt().await?, SEED);
     Ok(())
 }
 
@@ -254,28 +263,29 @@ async fn a_new_state_key_is_used_without_vault() -> lab::Result {
 async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Result {
     let in_memory = tempfile::tempdir_in("/dev/shm")?;
     for state in [Path::new("/proc/nowhere"), in_memory.path()] {
-        let folder = tempfile::tempdir()?;
-        let change = |config| sealed(&config, folder.path()).with("stateDir", json!(state));
-        let it = Protected::start_with("12h", change).await?;
-        it.reported("does not survive a reboot: `stateDir` cannot be written, or is in memory")
+        let directory = tempfile::tempdir()?;
+        let change = |config| sealed(&config, directory.path()).with("stateDir", json!(state));
+        let protected = Protected::start_with("12h", change).await?;
+        protected
+            .reported("does not survive a reboot: `stateDir` cannot be written, or is in memory")
             .await?;
     }
     Ok(())
 }
 
-/// Adds a state key and a state folder in `folder`.
-pub(crate) fn sealed(config: &Config, folder: &Path) -> Config {
-    let key = folder.join("key");
+/// Adds a state key and a state directory in `directory`.
+pub(crate) fn sealed(config: &Config, directory: &Path) -> Config {
+    let key = directory.join("key");
     write_private(&key, &"seal".repeat(8)).unwrap();
     let mut outage = config.get("outage").unwrap().clone();
     outage["stateKeyFile"] = json!(key);
-    config.clone().with("outage", outage).with("stateDir", json!(folder.join("state")))
+    config.clone().with("outage", outage).with("stateDir", json!(directory.join("state")))
 }
 
 /// Waits until the state file contains a local key.
-pub(crate) async fn wait_stored(folder: &Path) -> lab::Result {
+pub(crate) async fn wait_stored(directory: &Path) -> lab::Result {
     lab::eventually("the local key is stored", WAIT_TIMEOUT, || async {
-        let text = std::fs::read_to_string(folder.join("state.json")).unwrap_or_default();
+        let text = std::fs::read_to_string(directory.join("state.json")).unwrap_or_default();
         Ok(text.contains(r#""sealed": ""#).then_some(()))
     })
     .await
@@ -284,23 +294,23 @@ pub(crate) async fn wait_stored(folder: &Path) -> lab::Result {
 /// A version number is used twice, so the daemon must not find a local key by its version.
 #[tokio::test]
 async fn a_restored_vault_reuses_a_version_number() -> lab::Result {
-    let it = Protected::start("1h").await?;
-    let admin = it.bao.admin();
+    let protected = Protected::start("1h").await?;
+    let admin = protected.bao.admin();
     admin.configure_key(KEY, json!({ "exportable": true, "allow_plaintext_backup": true })).await?;
     let backup = admin.backup(KEY).await?;
     admin.rotate(KEY).await?;
-    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    protected.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
     // Until version 2 has a local key, Vault encrypts.
-    it.daemon.wait_readyz("with the local keys of v1, v2", WAIT_TIMEOUT).await?;
-    let lost = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    protected.daemon.wait_readyz("with the local keys of v1, v2", WAIT_TIMEOUT).await?;
+    let lost = protected.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     admin.restore(KEY, &backup).await?;
-    it.daemon.wait_readyz("version v2 is lost", WAIT_TIMEOUT).await?;
+    protected.daemon.wait_readyz("version v2 is lost", WAIT_TIMEOUT).await?;
     admin.rotate(KEY).await?;
-    it.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
-    let new = it.daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    protected.daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    let new = protected.daemon.kms().v2().encrypt(&SEED, "uid").await?;
     assert_ne!(lost.key_id, new.key_id);
-    for made in [&it.made, &lost, &new] {
-        assert_eq!(it.daemon.kms().v2().decrypt(made, "uid").await?, SEED);
+    for encrypted in [&protected.encrypted, &lost, &new] {
+        assert_eq!(protected.daemon.kms().v2().decrypt(encrypted, "uid").await?, SEED);
     }
     Ok(())
 }
@@ -308,31 +318,35 @@ async fn a_restored_vault_reuses_a_version_number() -> lab::Result {
 /// The reload comes before the daemon has confirmed the loss.
 #[tokio::test]
 async fn a_reload_discards_the_last_copy_of_a_key_only_if_it_is_retired() -> lab::Result {
-    let it = Protected::start("1h").await?;
-    it.bao.admin().delete_key(KEY).await?;
-    let off = it.config.clone().without("outage");
-    let line = it.daemon.reload(&off, "Reload").await?;
-    assert!(line.contains(RELOAD_FAILED) && line.contains(&it.made.key_id), "{line}");
-    assert_eq!(it.decrypt().await?, SEED);
+    let protected = Protected::start("1h").await?;
+    protected.bao.admin().delete_key(KEY).await?;
+    let off = protected.config.clone().without("outage");
+    let line = protected.daemon.reload(&off, "Reload").await?;
+    assert!(line.contains(RELOAD_FAILED) && line.contains(&protected.encrypted.key_id), "{line}");
+    assert_eq!(protected.decrypt().await?, SEED);
 
-    it.daemon.reload(off.with("retired", json!([it.made.key_id])), RELOAD_SUCCEEDED).await?;
-    assert!(it.decrypt().await.is_err());
+    protected
+        .daemon
+        .reload(off.with("retired", json!([protected.encrypted.key_id])), RELOAD_SUCCEEDED)
+        .await?;
+    assert!(protected.decrypt().await.is_err());
     Ok(())
 }
 
 #[tokio::test]
 async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Result {
     let directory = tempfile::tempdir()?;
-    let mut it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
-    assert_eq!(it.daemon.stop().await?, 0);
-    it.bao.admin().delete_key(KEY).await?;
+    let mut protected =
+        Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    assert_eq!(protected.daemon.stop().await?, 0);
+    protected.bao.admin().delete_key(KEY).await?;
 
-    it.daemon = Daemon::start(DAEMON, it.config.clone().without("outage")).await?;
-    let report = it.reported("was deleted or replaced").await?;
-    assert_eq!(it.daemon.stop().await?, 0);
+    protected.daemon = Daemon::start(DAEMON, protected.config.clone().without("outage")).await?;
+    let report = protected.reported("was deleted or replaced").await?;
+    assert_eq!(protected.daemon.stop().await?, 0);
 
-    it.daemon = Daemon::start(DAEMON, &it.config).await?;
-    assert_eq!(it.decrypt().await?, SEED);
+    protected.daemon = Daemon::start(DAEMON, &protected.config).await?;
+    assert_eq!(protected.decrypt().await?, SEED);
     assert!(report.contains("[-] outage protection kube: turned off, but"), "{report}");
     Ok(())
 }
@@ -340,7 +354,8 @@ async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Res
 #[tokio::test]
 async fn a_new_epoch_keeps_the_last_copy_of_a_key() -> lab::Result {
     let directory = tempfile::tempdir()?;
-    let mut it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    let mut protected =
+        Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
     // A version is identified by its number and the second in which it was created.
     let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let created = second();
@@ -348,23 +363,24 @@ async fn a_new_epoch_keeps_the_last_copy_of_a_key() -> lab::Result {
         Ok((second() > created).then_some(()))
     })
     .await?;
-    it.bao.admin().delete_key(KEY).await?;
-    it.bao.admin().create_key(KEY).await?;
+    protected.bao.admin().delete_key(KEY).await?;
+    protected.bao.admin().create_key(KEY).await?;
 
-    let new_epoch = it.config.clone().with("keyNames", json!([{ "name": KEY, "epoch": "2" }]));
-    let line = it.daemon.reload(&new_epoch, "Reload").await?;
-    assert!(line.contains(RELOAD_FAILED) && line.contains(&it.made.key_id), "{line}");
+    let new_epoch =
+        protected.config.clone().with("keyNames", json!([{ "name": KEY, "epoch": "2" }]));
+    let line = protected.daemon.reload(&new_epoch, "Reload").await?;
+    assert!(line.contains(RELOAD_FAILED) && line.contains(&protected.encrypted.key_id), "{line}");
 
-    let advice = format!("add {} to `retired`", it.made.key_id);
-    assert_eq!(it.daemon.stop().await?, 0);
-    it.daemon = Daemon::start(DAEMON, &new_epoch).await?;
-    it.reported(&advice).await?;
-    assert_eq!(it.daemon.stop().await?, 0);
+    let advice = format!("add {} to `retired`", protected.encrypted.key_id);
+    assert_eq!(protected.daemon.stop().await?, 0);
+    protected.daemon = Daemon::start(DAEMON, &new_epoch).await?;
+    protected.reported(&advice).await?;
+    assert_eq!(protected.daemon.stop().await?, 0);
 
-    it.daemon = Daemon::start(DAEMON, &new_epoch).await?;
-    it.reported(&advice).await?;
-    it.daemon.reload(&it.config, RELOAD_SUCCEEDED).await?;
-    assert_eq!(it.decrypt().await?, SEED);
+    protected.daemon = Daemon::start(DAEMON, &new_epoch).await?;
+    protected.reported(&advice).await?;
+    protected.daemon.reload(&protected.config, RELOAD_SUCCEEDED).await?;
+    assert_eq!(protected.decrypt().await?, SEED);
     Ok(())
 }
 
@@ -386,12 +402,12 @@ async fn a_new_epoch_can_select_another_key_while_vault_has_the_first() -> lab::
 #[tokio::test]
 async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result {
     let directory = tempfile::tempdir()?;
-    let it = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
-    assert_eq!(it.daemon.stop().await?, 0);
+    let protected = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    assert_eq!(protected.daemon.stop().await?, 0);
     // Vault decrypts this, but its response is larger than the daemon accepts.
-    let sample = it.bao.admin().encrypt(KEY, &vec![0; 500_000]).await?;
-    it.bao.admin().rotate(KEY).await?;
-    it.bao.admin().set_min_encryption_version(KEY, 2).await?;
+    let sample = protected.bao.admin().encrypt(KEY, &vec![0; 500_000]).await?;
+    protected.bao.admin().rotate(KEY).await?;
+    protected.bao.admin().set_min_encryption_version(KEY, 2).await?;
 
     let file = directory.path().join("state/state.json");
     let mut state: serde_json::Value = serde_json::from_slice(&std::fs::read(&file)?)?;
@@ -400,7 +416,7 @@ async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result
     record["canaries"] = json!({ "1": sample });
     std::fs::write(&file, state.to_string())?;
 
-    let daemon = Daemon::start(DAEMON, &it.config).await?;
+    let daemon = Daemon::start(DAEMON, &protected.config).await?;
     daemon.wait_readyz("its metadata cannot be read", WAIT_TIMEOUT).await?;
     let kms = daemon.kms().with_apiserver_deadline();
     let key_id = kms.v2().encrypt(&SEED, "uid").await.map(|encrypted| encrypted.key_id);
@@ -408,7 +424,7 @@ async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result
     assert!(kms.v1().encrypt(&SEED).await.is_err());
     let error = kms.v2().status().await.unwrap_err();
     assert!(error.message().contains("Vault no longer allows v1 to encrypt"), "{error}");
-    assert_eq!(kms.v2().decrypt(&it.made, "uid").await?, SEED);
+    assert_eq!(kms.v2().decrypt(&protected.encrypted, "uid").await?, SEED);
     Ok(())
 }
 
@@ -428,17 +444,17 @@ impl Protected {
         let config = change(config);
         let daemon = Daemon::start(DAEMON, &config).await?;
         daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
-        let made = daemon.kms().v2().encrypt(&SEED, "uid").await?;
-        Ok(Self { bao, proxy, login, config, daemon, made })
+        let encrypted = daemon.kms().v2().encrypt(&SEED, "uid").await?;
+        Ok(Self { bao, proxy, login, config, daemon, encrypted })
     }
 
     async fn decrypt(&self) -> lab::Result<Vec<u8>> {
-        Ok(self.daemon.kms().v2().decrypt(&self.made, "uid").await?)
+        Ok(self.daemon.kms().v2().decrypt(&self.encrypted, "uid").await?)
     }
 
-    /// Waits until `/readyz` contains `words`, and returns it.
-    async fn reported(&self, words: &str) -> lab::Result<String> {
-        self.daemon.wait_readyz(words, WAIT_TIMEOUT).await?;
+    /// Waits until `/readyz` contains `phrase`, and returns it.
+    async fn reported(&self, phrase: &str) -> lab::Result<String> {
+        self.daemon.wait_readyz(phrase, WAIT_TIMEOUT).await?;
         let (_, report) = self.daemon.admin_get("/readyz").await?;
         println!("{report}");
         Ok(report)

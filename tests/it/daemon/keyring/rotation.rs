@@ -43,7 +43,7 @@ async fn a_daemon_can_use_key_versions_before_the_next_refresh() -> lab::Result 
     let kms = daemon.kms();
     let before = kms.v2().status().await?;
     let reads = async || daemon.metric("vault_kms_proxy_kek_metadata_reads_total", "").await;
-    // The first read may be repeated to get the answer of the active node.
+    // The first read may be repeated to get the response of the active node.
     let before_reads = eventually("the daemon has read the key", WAIT_TIMEOUT, || async {
         let before = reads().await?;
         sleep(Duration::from_secs(1)).await;
@@ -64,12 +64,12 @@ async fn a_daemon_can_use_key_versions_before_the_next_refresh() -> lab::Result 
 
     // An operator raises min_encryption_version above the active version.
     admin.set_min_encryption_version("kube", 2).await?;
-    let made = kms.v1().encrypt(&DEK).await?;
-    assert!(made.starts_with(b"kube:v2:"));
-    let made = kms.v2().encrypt(&DEK, "uid").await?;
-    assert!(made.key_id.starts_with("kube:v2:"), "{}", made.key_id);
-    assert_eq!(kms.v2().status().await?.key_id, made.key_id);
-    assert_eq!(kms.v2().decrypt(&made, "uid").await?, DEK);
+    let encrypted = kms.v1().encrypt(&DEK).await?;
+    assert!(encrypted.starts_with(b"kube:v2:"));
+    let encrypted = kms.v2().encrypt(&DEK, "uid").await?;
+    assert!(encrypted.key_id.starts_with("kube:v2:"), "{}", encrypted.key_id);
+    assert_eq!(kms.v2().status().await?.key_id, encrypted.key_id);
+    assert_eq!(kms.v2().decrypt(&encrypted, "uid").await?, DEK);
     assert_eq!(kms.v2().decrypt(&old, "uid").await?, DEK);
     assert_eq!(reads().await?, before_reads + 1.0, "there was not exactly one more read");
     Ok(())
@@ -112,5 +112,17 @@ async fn a_reload_applies_active_version_and_epoch() -> lab::Result {
     assert!(refused.contains("Reload failed"), "{refused}");
     assert!(refused.contains("activeVersion is v9, which does not exist"), "{refused}");
     assert_eq!(kms.status().await?.key_id, third);
+    Ok(())
+}
+
+/// A key that only decrypts has no self-test, so nothing but the passage of time activates it.
+#[tokio::test]
+async fn a_new_version_is_activated_without_any_call() -> lab::Result {
+    let bao = DevNode::start().await?;
+    bao.create_keys(&["kube", "idle"]).await?;
+    let daemon = Daemon::start(DAEMON, bao.config(&["kube", "idle"]).await?).await?;
+    daemon.wait_for_log("Activated a key version. kek=idle version=1", WAIT_TIMEOUT).await?;
+    bao.admin().rotate("idle").await?;
+    daemon.wait_for_log("Activated a key version. kek=idle version=2", WAIT_TIMEOUT).await?;
     Ok(())
 }

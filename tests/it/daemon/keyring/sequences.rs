@@ -60,7 +60,7 @@ async fn a_recreated_key_does_not_produce_a_local_key() -> lab::Result {
         (Step::RestartApiserver(0), 0),
         (Step::Write(0), 0),
     ];
-    run_sequence(&steps.map(|(step, pause)| (step, Duration::from_millis(pause)))).await
+    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_millis(delay)))).await
 }
 
 #[tokio::test]

@@ -235,14 +235,14 @@ async fn daemons_switch_together_after_three_rotations_at_once() -> lab::Result 
     nodes.create_keys(&[key]).await?;
     let config = quick(nodes.config(&[key]).await?, 4);
     let three = Three::start([config.clone(), config.clone(), config]).await?;
-    let made_at_once = async {
+    let rotations = async {
         next_second().await?;
         for _ in 0..3 {
             nodes.admin().rotate(key).await?;
         }
         nodes.admin().key(key).await
     };
-    let created = made_at_once.await?.created;
+    let created = rotations.await?.created;
     three.wait(key, 4, WAIT_TIMEOUT).await?;
     // Versions that were created in the same second become active together. The rotations may
     // have taken longer than a second.
@@ -265,8 +265,8 @@ async fn daemons_switch_together_when_the_minimum_is_raised() -> lab::Result {
     nodes.admin().set_min_encryption_version(key, 2).await?;
     three.wait(key, 2, WAIT_TIMEOUT).await?;
     for daemon in &three.daemons {
-        let made = daemon.kms().v2().encrypt(&DEK, "uid").await?;
-        assert_eq!(version(&made.key_id), 2);
+        let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
+        assert_eq!(version(&encrypted.key_id), 2);
     }
     assert_together(
         "min_encryption_version",
@@ -284,8 +284,8 @@ struct WrongClock {
 }
 
 impl WrongClock {
-    fn new(folder: &std::path::Path, name: &str, time: &str) -> lab::Result<Self> {
-        let clock = Self { library: install::faketime()?, file: folder.join(name) };
+    fn new(directory: &std::path::Path, name: &str, time: &str) -> lab::Result<Self> {
+        let clock = Self { library: install::faketime()?, file: directory.join(name) };
         clock.set(time)?;
         Ok(clock)
     }
@@ -312,11 +312,11 @@ async fn daemons_switch_together_with_wrong_clocks() -> lab::Result {
     // Without TLS, because no certificate is valid in 1970.
     let config = quick(bao.config(&["clocks"]).await?, 4).addresses(&[bao.http()]);
     let config = config.without("vaultCACert");
-    let folder = tempfile::tempdir()?;
-    let slow = WrongClock::new(folder.path(), "slow", "-600")?;
-    let stepping = WrongClock::new(folder.path(), "stepping", "+600")?;
-    let ancient = WrongClock::new(folder.path(), "ancient", "@1970-01-02 00:00:00")?;
-    let state = folder.path().join("state").display().to_string();
+    let directory = tempfile::tempdir()?;
+    let slow = WrongClock::new(directory.path(), "slow", "-600")?;
+    let stepping = WrongClock::new(directory.path(), "stepping", "+600")?;
+    let ancient = WrongClock::new(directory.path(), "ancient", "@1970-01-02 00:00:00")?;
+    let state = directory.path().join("state").display().to_string();
     let with_state = config.clone().with("stateDir", state);
     let plain = |config: &Config| Daemon::builder(DAEMON).config(config);
     let builders =

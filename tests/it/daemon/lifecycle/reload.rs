@@ -47,9 +47,9 @@ async fn calls_succeed_while_keys_are_swapped_under_load() -> lab::Result {
         assert!(cipher.starts_with(format!("{}:v1:", order[0]).as_bytes()), "{round}");
         callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     }
-    let seen = callers.expect_no_failure().await?;
-    let makers: Vec<_> = seen.ciphertexts_by_version.keys().map(String::as_str).collect();
-    assert_eq!(makers, ["kube-2025:v1", "kube-2026:v1"]);
+    let stats = callers.expect_no_failure().await?;
+    let versions: Vec<_> = stats.ciphertexts_by_version.keys().map(String::as_str).collect();
+    assert_eq!(versions, ["kube-2025:v1", "kube-2026:v1"]);
     assert_eq!(daemon.metric("vault_kms_proxy_reloads_total", "result=\"ok\"").await?, 6.0);
     assert_eq!(daemon.metric("vault_kms_proxy_reloads_total", "result=\"failed\"").await?, 0.0);
     assert_eq!(daemon.stop().await?, 0);
@@ -59,23 +59,23 @@ async fn calls_succeed_while_keys_are_swapped_under_load() -> lab::Result {
 #[tokio::test]
 async fn a_reload_applies_addresses_tokens_cas_and_log_level() -> lab::Result {
     let (bao, config) = vault().await?;
-    let (here, there) = tokio::try_join!(
+    let (first_proxy, second_proxy) = tokio::try_join!(
         FaultProxy::start(bao.node(0).authority()),
         FaultProxy::start(bao.node(0).authority())
     )?;
     bao.admin().write_policy("kms", &lab::policy_for(&OLD_FIRST)).await?;
     let new_token = || bao.admin().create_token(json!({ "policies": ["kms"], "period": "1h" }));
     let (first, second) = (new_token().await?, new_token().await?);
-    let config = config.token(&first).addresses(&[here.https()]);
+    let config = config.token(&first).addresses(&[first_proxy.https()]);
     let daemon = start(&config).await?;
     let v1 = daemon.kms().v1();
     let cipher = v1.encrypt(&[7; 32]).await?;
 
-    let config = config.addresses(&[there.https()]);
+    let config = config.addresses(&[second_proxy.https()]);
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
-    here.refuse().await?;
+    first_proxy.refuse().await?;
     assert_eq!(v1.decrypt(&cipher).await?, [7; 32], "through the new address");
-    assert!(there.connections() > 0);
+    assert!(second_proxy.connections() > 0);
 
     let config = config.token(&second);
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
@@ -226,7 +226,7 @@ async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() ->
         daemon.metric("vault_kms_proxy_reloads_total", &format!("result=\"{result}\"")).await
     };
 
-    let (began, mut warm, mut led) = (Instant::now(), None, None);
+    let (began, mut warm, mut elected_at) = (Instant::now(), None, None);
     for sent in 1.. {
         let mut addresses = cluster.addresses();
         addresses.rotate_left(sent / 5 % 3);
@@ -237,10 +237,11 @@ async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() ->
         if warm.is_none() && began.elapsed() > Duration::from_secs(1) {
             warm = Some(daemon.resource_usage()?);
             cluster.leader().await?.kill();
-        } else if warm.is_some() && led.is_none() && cluster.leader_index().await.is_some() {
-            led = Some(Instant::now());
+        } else if warm.is_some() && elected_at.is_none() && cluster.leader_index().await.is_some() {
+            elected_at = Some(Instant::now());
         }
-        let is_over = led.is_some_and(|led| led.elapsed() > Duration::from_secs(3));
+        let is_over =
+            elected_at.is_some_and(|elected_at| elected_at.elapsed() > Duration::from_secs(3));
         if is_over && reloads("ok").await? >= 10.0 {
             break;
         }

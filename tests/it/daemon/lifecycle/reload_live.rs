@@ -74,17 +74,17 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
 
     // As in a mounted ConfigMap: the file is behind two symbolic links, and one of them is
     // replaced.
-    let folder = daemon.directory();
+    let directory = daemon.directory();
     let publish = |version: &str, text: &Config| -> lab::Result {
-        std::fs::create_dir(folder.join(version))?;
-        std::fs::write(folder.join(version).join("config.yaml"), text.to_string())?;
-        symlink(version, folder.join("..data_tmp"))?;
-        std::fs::rename(folder.join("..data_tmp"), folder.join("..data"))?;
+        std::fs::create_dir(directory.join(version))?;
+        std::fs::write(directory.join(version).join("config.yaml"), text.to_string())?;
+        symlink(version, directory.join("..data_tmp"))?;
+        std::fs::rename(directory.join("..data_tmp"), directory.join("..data"))?;
         Ok(())
     };
     publish("..1", &config)?;
-    symlink("..data/config.yaml", folder.join("link"))?;
-    std::fs::rename(folder.join("link"), daemon.config_file())?;
+    symlink("..data/config.yaml", directory.join("link"))?;
+    std::fs::rename(directory.join("link"), daemon.config_file())?;
     wait_for(4.0).await?;
     assert!(daemon.kms().v1().encrypt(&[7; 32]).await?.starts_with(b"kube-2025:v1:"));
     publish("..2", &config.clone().keys(&SWAPPED))?;

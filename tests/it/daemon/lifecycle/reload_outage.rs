@@ -33,16 +33,16 @@ async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
         ("a token that may not use the key", config.clone().token(&blind)),
     ] {
         let line = daemon.reload(candidate, RELOAD_FAILED).await?;
-        println!("{what}: {}", line.split_once(RELOAD_FAILED).map_or("", |(_, why)| why));
+        println!("{what}: {}", line.split_once(RELOAD_FAILED).map_or("", |(_, reason)| reason));
         assert!(line.contains(&daemon.config_file().display().to_string()), "{line}");
         let is_another = line.contains("a new key needs its own name");
         assert_eq!(is_another, what.starts_with("a Vault"), "{line}");
         // Checked at once, because a later self-test would repair the state.
         let after = daemon.kms().v2().status().await?;
         assert_eq!(after, before, "{what}");
-        let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-        assert_eq!(daemon.kms().v2().decrypt(&made, "uid").await?, [7; 32], "{what}");
-        assert_eq!(made.key_id, before.key_id, "{what}");
+        let encrypted = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+        assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, [7; 32], "{what}");
+        assert_eq!(encrypted.key_id, before.key_id, "{what}");
     }
     Ok(())
 }
@@ -108,28 +108,28 @@ async fn an_unreachable_decrypt_only_cluster_does_not_block_a_reload() -> lab::R
 async fn a_reload_in_an_outage_needs_an_address_that_works() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
-    let (here, there) =
+    let (old_proxy, new_proxy) =
         tokio::try_join!(FaultProxy::start(bao.authority()), FaultProxy::start(bao.authority()))?;
     let config: Config = bao.config(&["kube"]).await?.with("reloadTimeout", "1s");
-    let config = config.addresses(&[here.https()]);
+    let config = config.addresses(&[old_proxy.https()]);
     let daemon = Daemon::start(DAEMON, &config).await?;
     let before = daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
 
-    here.refuse().await?;
-    there.refuse().await?;
+    old_proxy.refuse().await?;
+    new_proxy.refuse().await?;
     // The log level can be changed in an outage.
     let config = config.with("log", json!({ "level": "debug" }));
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     // The new address does not answer yet either.
-    let config = config.addresses(&[there.https()]);
+    let config = config.addresses(&[new_proxy.https()]);
     daemon.reload(&config, RELOAD_FAILED).await?;
     // kube-apiserver continues with its seed as long as Status has a key_id.
     assert_eq!(daemon.kms().v2().status().await?.key_id, before.key_id);
 
-    there.heal().await?;
+    new_proxy.heal().await?;
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?;
-    let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-    assert_eq!(made.key_id, before.key_id);
+    let encrypted = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+    assert_eq!(encrypted.key_id, before.key_id);
     Ok(())
 }

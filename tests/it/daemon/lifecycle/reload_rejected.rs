@@ -34,8 +34,8 @@ fn invalid(
 }
 
 /// Invalid variants of the running configuration `config`.
-fn invalid_variants(config: &Config, folder: &Path, closed: &str) -> lab::Result<Vec<Invalid>> {
-    let path = |name: &str| folder.join(name).display().to_string();
+fn invalid_variants(config: &Config, directory: &Path, closed: &str) -> lab::Result<Vec<Invalid>> {
+    let path = |name: &str| directory.join(name).display().to_string();
     let with = |key: &str, value: Value| config.clone().with(key, value);
     std::fs::write(path("not.pem"), "no certificate\n")?;
     std::fs::write(path("other-ca.pem"), lab::Authority::new("another")?.pem())?;
@@ -129,8 +129,8 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&KEYS[..2]).await?;
     bao.admin().create_key_with(KEYS[3], json!({ "type": "ed25519" })).await?;
-    let folder = tempfile::tempdir()?;
-    let socket = folder.path().join("kms.sock");
+    let directory = tempfile::tempdir()?;
+    let socket = directory.path().join("kms.sock");
     let config = bao.config(&KEYS).await?.with("reloadTimeout", "2s");
     let config = config.with("socket", json!({ "path": socket.display().to_string() }));
     let daemon = Daemon::builder(DAEMON)
@@ -143,7 +143,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
     let file = daemon.config_file().display().to_string();
 
     let closed = format!("127.0.0.1:{}", lab::free_port()?);
-    let mut all = invalid_variants(&config, folder.path(), &closed)?;
+    let mut all = invalid_variants(&config, directory.path(), &closed)?;
     let text = config.clone().with("admin", json!({ "listen": closed }));
     let expected = ["admin.listen: cannot change from ".to_owned()].to_vec();
     let what = "another admin port";
@@ -160,7 +160,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
         }
         daemon.sighup()?;
         let error = daemon.wait_for_log_after(mark, RELOAD_FAILED, WAIT_TIMEOUT).await?;
-        let error = error.split_once(RELOAD_FAILED).map_or("", |(_, why)| why.trim());
+        let error = error.split_once(RELOAD_FAILED).map_or("", |(_, reason)| reason.trim());
         println!("{what}:\n  {}\n", error.replace(&file, "config.yaml"));
         let lines = text.iter().flat_map(|text| text.lines()).enumerate();
         let number = lines.filter(|(_, text)| text.starts_with(line)).last().map(|(n, _)| n + 1);
@@ -169,8 +169,8 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
             _ => format!("{file}: "),
         };
         assert!(error.contains(&place), "{what}: {place} is not in {error}");
-        for words in expected {
-            assert!(error.contains(words), "{what}: {words:?} is not in {error}");
+        for phrase in expected {
+            assert!(error.contains(phrase), "{what}: {phrase:?} is not in {error}");
         }
         assert!(!error.contains("s.unknown"), "{error}");
 

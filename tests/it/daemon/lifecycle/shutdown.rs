@@ -92,12 +92,12 @@ async fn a_hanging_call_is_canceled_after_the_grace_period() -> lab::Result {
     let signalled = Instant::now();
     daemon.terminate()?;
     let code = daemon.wait(WAIT_TIMEOUT).await?;
-    let took = signalled.elapsed();
-    println!("a call that does not end: exit code {code} after {took:.1?}");
+    let elapsed = signalled.elapsed();
+    println!("a call that does not end: exit code {code} after {elapsed:.1?}");
     assert_eq!(code, 0, "{}", daemon.log());
-    assert!(took >= Duration::from_secs(1), "it did not wait for the grace");
+    assert!(elapsed >= Duration::from_secs(1), "it did not wait for the grace");
     // The deadline of the call is one minute.
-    assert!(took < Duration::from_secs(20), "it waited for more than the grace");
+    assert!(elapsed < Duration::from_secs(20), "it waited for more than the grace");
     assert!(
         daemon.log().contains("Canceled the calls that were still in flight after shutdownGrace")
     );

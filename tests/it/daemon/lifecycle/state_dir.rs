@@ -9,8 +9,8 @@ use crate::DAEMON;
 async fn the_active_version_survives_a_restart() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
-    let folder = tempfile::tempdir()?;
-    let state = folder.path().join("state");
+    let directory = tempfile::tempdir()?;
+    let state = directory.path().join("state");
     let file = state.join("state.json");
     let config = bao.config(&["kube"]).await?.with("stateDir", state.display().to_string());
     let wait_for_saved = async |version: u64| {
@@ -43,7 +43,7 @@ async fn the_active_version_survives_a_restart() -> lab::Result {
     wait_for_saved(2).await?;
     assert_eq!(daemon.stop().await?, 0);
 
-    // A folder that cannot be written also causes only a warning.
+    // A directory that cannot be written also causes only a warning.
     std::fs::remove_dir_all(&state)?;
     std::os::unix::fs::symlink("/proc/nowhere", &state)?;
     let daemon = Daemon::start(DAEMON, &config).await?;
@@ -102,16 +102,16 @@ async fn a_restart_in_an_outage_keeps_the_key_id() -> lab::Result {
     assert_eq!(daemon.stop().await?, 0);
 
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let answers = || async { Ok(Some(daemon.kms().v2().status().await?.key_id)) };
-    assert_eq!(eventually("Status answers", WAIT_TIMEOUT, answers).await?, key_id);
+    let read_key_id = || async { Ok(Some(daemon.kms().v2().status().await?.key_id)) };
+    assert_eq!(eventually("Status answers", WAIT_TIMEOUT, read_key_id).await?, key_id);
     cluster.node(0).start().await?;
     assert_eq!(daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?.key_id, key_id);
-    let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-    assert_eq!(made.key_id, key_id);
+    let encrypted = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+    assert_eq!(encrypted.key_id, key_id);
     Ok(())
 }
 
-/// The answer of Status right after a start with this configuration.
+/// The response of Status right after a start with this configuration.
 async fn status_after_restart(config: &Config) -> lab::Result<lab::proto::v2::StatusResponse> {
     let daemon = Daemon::start(DAEMON, config).await?;
     let status = eventually("the first generation is built", WAIT_TIMEOUT, || async {

@@ -21,10 +21,11 @@ fn without_vault() -> DaemonBuilder {
 /// With `Type=notify-reload`, systemd 253 and later ignores a message that is older than its signal.
 #[tokio::test]
 async fn a_reload_notification_includes_a_timestamp() -> lab::Result {
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let notifications = UnixDatagram::bind(folder.path().join("notify"))?;
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let notifications = UnixDatagram::bind(directory.path().join("notify"))?;
     notifications.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    let daemon = without_vault().env("NOTIFY_SOCKET", folder.path().join("notify")).start().await?;
+    let daemon =
+        without_vault().env("NOTIFY_SOCKET", directory.path().join("notify")).start().await?;
     let before = monotonic_usec();
     daemon.sighup()?;
     let mut message = [0; 8_192];
@@ -48,17 +49,17 @@ fn monotonic_usec() -> u64 {
 
 #[tokio::test]
 async fn an_unsuitable_inherited_socket_is_rejected() -> lab::Result {
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let datagrams = UnixDatagram::bind(folder.path().join("datagrams"))?;
-    let listener = UnixListener::bind(folder.path().join("listener"))?;
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let datagrams = UnixDatagram::bind(directory.path().join("datagrams"))?;
+    let listener = UnixListener::bind(directory.path().join("listener"))?;
     let wrong = [
         (without_vault().inherit(datagrams), "is not a valid unix stream socket"),
         (without_vault().inherit(listener).env("LISTEN_FDS", "2"), "fd 4 is not a socket"),
     ];
-    for (daemon, words) in wrong {
+    for (daemon, phrase) in wrong {
         let daemon = daemon.spawn()?;
         assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 1, "{}", daemon.log());
-        assert!(daemon.log().contains(words), "{}", daemon.log());
+        assert!(daemon.log().contains(phrase), "{}", daemon.log());
         assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
     }
     Ok(())
@@ -66,13 +67,13 @@ async fn an_unsuitable_inherited_socket_is_rejected() -> lab::Result {
 
 #[tokio::test]
 async fn the_inherited_socket_is_used_unchanged() -> lab::Result {
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let inherited = folder.path().join("inherited.sock");
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let inherited = directory.path().join("inherited.sock");
     let listener = UnixListener::bind(&inherited)?;
     let set_mode =
         |mode| std::fs::set_permissions(&inherited, std::fs::Permissions::from_mode(mode));
     set_mode(0o666)?;
-    let configured = folder.path().join("configured.sock");
+    let configured = directory.path().join("configured.sock");
     let socket = |path: &str| json!({ "path": path });
     let config = |path: &std::path::Path| {
         Config::new()
@@ -102,7 +103,7 @@ async fn the_inherited_socket_is_used_unchanged() -> lab::Result {
     assert!(!configured.exists(), "the configured socket was bound too");
 
     let mark = daemon.log_mark();
-    daemon.write_config(config(&folder.path().join("another.sock")))?;
+    daemon.write_config(config(&directory.path().join("another.sock")))?;
     daemon.sighup()?;
     let refused = daemon.wait_for_log_after(mark, "Reload failed", WAIT_TIMEOUT).await?;
     assert!(refused.contains("socket"), "{refused}");

@@ -81,7 +81,7 @@ struct TestServer {
 impl TestServer {
     /// A server behind the daemon's listener.
     async fn start() -> Self {
-        let (dir, path) = folder();
+        let (dir, path) = directory();
         let settings =
             SocketSettings { path, mode: 0o600, owner: None, group: None, shared_directory: false };
         let stop = CancellationToken::new();
@@ -92,7 +92,7 @@ impl TestServer {
 
     /// A server behind a plain listener, which does not rewrite `:authority`.
     fn start_without_rewrite() -> Self {
-        let (dir, path) = folder();
+        let (dir, path) = directory();
         let listener = tokio::net::UnixListener::bind(path).unwrap();
         let incoming = tokio_stream::wrappers::UnixListenerStream::new(listener);
         Self::serve(dir, CancellationToken::new(), incoming)
@@ -130,7 +130,7 @@ impl Drop for TestServer {
     }
 }
 
-fn folder() -> (tempfile::TempDir, PathBuf) {
+fn directory() -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("kms.sock");
     (dir, path)
@@ -140,12 +140,12 @@ fn folder() -> (tempfile::TempDir, PathBuf) {
 struct Client {
     stream: UnixStream,
     decoder: loona_hpack::Decoder<'static>,
-    answers: BTreeMap<u32, Answer>,
+    responses: BTreeMap<u32, RawResponse>,
 }
 
 /// What the server sent on one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Answer {
+struct RawResponse {
     grpc_status: Option<String>,
     data: Vec<u8>,
     /// The error code of RST_STREAM.
@@ -192,19 +192,21 @@ impl Client {
     async fn connect(path: &Path) -> Self {
         let mut stream = UnixStream::connect(path).await.unwrap();
         stream.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
-        Self { stream, decoder: loona_hpack::Decoder::new(), answers: BTreeMap::new() }
+        Self { stream, decoder: loona_hpack::Decoder::new(), responses: BTreeMap::new() }
     }
 
     async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// Reads until `stream` has its answer.
-    async fn answer(&mut self, stream: u32) -> Answer {
+    /// Reads until `stream` has its response.
+    async fn response(&mut self, stream: u32) -> RawResponse {
         let wait = async {
             loop {
-                if let Some(answer) = self.answers.get(&stream).filter(|a| a.ended) {
-                    return answer.clone();
+                if let Some(response) =
+                    self.responses.get(&stream).filter(|response| response.ended)
+                {
+                    return response.clone();
                 }
                 self.read_frame().await.expect("the connection stays open until the answer");
             }
@@ -224,7 +226,7 @@ impl Client {
         let [a, b, c, kind, flags, s0, s1, s2, s3] = head;
         let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
         self.stream.read_exact(&mut payload).await?;
-        let answer = self.answers.entry(u32::from_be_bytes([s0, s1, s2, s3])).or_default();
+        let response = self.responses.entry(u32::from_be_bytes([s0, s1, s2, s3])).or_default();
         match kind {
             SETTINGS if flags & ACK == 0 => {
                 self.stream.write_all(&frame(SETTINGS, ACK, 0, &[])).await?;
@@ -233,18 +235,18 @@ impl Client {
                 assert_eq!(flags & (END_HEADERS | PADDED | PRIORITY), END_HEADERS);
                 for (name, value) in self.decoder.decode(&payload).unwrap() {
                     if name == b"grpc-status" {
-                        answer.grpc_status = Some(String::from_utf8(value).unwrap());
+                        response.grpc_status = Some(String::from_utf8(value).unwrap());
                     }
                 }
-                answer.ended |= flags & END_STREAM != 0;
+                response.ended |= flags & END_STREAM != 0;
             }
             DATA => {
-                answer.data.extend(payload);
-                answer.ended |= flags & END_STREAM != 0;
+                response.data.extend(payload);
+                response.ended |= flags & END_STREAM != 0;
             }
             RST_STREAM => {
-                answer.reset = Some(u32::from_be_bytes(payload.try_into().unwrap()));
-                answer.ended = true;
+                response.reset = Some(u32::from_be_bytes(payload.try_into().unwrap()));
+                response.ended = true;
             }
             GOAWAY => return Err(io::ErrorKind::ConnectionAborted.into()),
             _ => {}
@@ -254,10 +256,10 @@ impl Client {
 }
 
 #[track_caller]
-fn assert_ok(answer: &Answer, what: impl std::fmt::Debug) {
-    assert_eq!(answer.grpc_status.as_deref(), Some("0"), "{what:?}: {answer:?}");
-    let has = |text: &str| answer.data.windows(text.len()).any(|w| w == text.as_bytes());
-    assert!(has("v1beta1"), "{what:?}: {answer:?}");
+fn assert_ok(response: &RawResponse, what: impl std::fmt::Debug) {
+    assert_eq!(response.grpc_status.as_deref(), Some("0"), "{what:?}: {response:?}");
+    let has = |text: &str| response.data.windows(text.len()).any(|w| w == text.as_bytes());
+    assert!(has("v1beta1"), "{what:?}: {response:?}");
 }
 
 #[tokio::test]
@@ -266,7 +268,7 @@ async fn every_form_of_authority_is_accepted() {
     for authority in AUTHORITIES {
         let mut client = server.connect().await;
         client.send(&call(1, &indexed(authority))).await;
-        assert_ok(&client.answer(1).await, authority.escape_ascii().to_string());
+        assert_ok(&client.response(1).await, authority.escape_ascii().to_string());
     }
 }
 
@@ -276,10 +278,10 @@ async fn tonic_alone_rejects_a_path_as_authority() {
     for authority in AUTHORITIES {
         let mut client = server.connect().await;
         client.send(&call(1, &indexed(authority))).await;
-        let answer = client.answer(1).await;
+        let response = client.response(1).await;
         let is_rejected = ![&b"@kms"[..], b"localhost"].contains(&authority);
         let reset = is_rejected.then_some(1); // PROTOCOL_ERROR
-        assert_eq!(answer.reset, reset, "{}", authority.escape_ascii());
+        assert_eq!(response.reset, reset, "{}", authority.escape_ascii());
     }
 }
 
@@ -298,7 +300,7 @@ async fn streams_of_one_connection_share_the_hpack_table() {
         client.send(&body(stream)).await;
     }
     for stream in (1..=41).step_by(2) {
-        assert_ok(&client.answer(stream).await, stream);
+        assert_ok(&client.response(stream).await, stream);
     }
 }
 
@@ -317,13 +319,13 @@ async fn every_encoding_of_the_path_is_accepted() {
     for (number, encoding) in (0_u32..).zip(&encodings) {
         let stream = 1 + 2 * number;
         client.send(&call(stream, encoding)).await;
-        assert_ok(&client.answer(stream).await, encoding.escape_ascii().to_string());
+        assert_ok(&client.response(stream).await, encoding.escape_ascii().to_string());
     }
     // A block can start with a new table size. Size 0 empties the table.
     let resized = [&[0x20, 0x3f, 0xe1, 0x1f][..], &block(&indexed(b"/x"))].concat();
     client.send(&frame(HEADERS, END_HEADERS, 99, &resized)).await;
     client.send(&body(99)).await;
-    assert_ok(&client.answer(99).await, "resized");
+    assert_ok(&client.response(99).await, "resized");
 }
 
 #[tokio::test]
@@ -344,7 +346,7 @@ async fn a_hostile_connection_is_closed_and_others_continue() {
         client.wait_for_end().await;
     }
     good.send(&call(1, &indexed(b"/run/kms.sock"))).await;
-    assert_ok(&good.answer(1).await, "the other connection");
+    assert_ok(&good.response(1).await, "the other connection");
 }
 
 #[tokio::test]

@@ -39,8 +39,8 @@ struct Lab {
 #[tokio::test]
 async fn a_python_client_works_through_a_socket_file() -> lab::Result {
     let lab = Lab::start().await?;
-    let folder = tempfile::tempdir()?;
-    let socket = folder.path().join("kms.sock");
+    let directory = tempfile::tempdir()?;
+    let socket = directory.path().join("kms.sock");
     let printed = lab.run_client(&socket, lab.config.clone()).await?;
     let raw = format!(":authority={} all six methods", socket.display());
     assert!(printed.contains(&raw), "no {raw:?}");
@@ -69,7 +69,7 @@ impl Lab {
             .await?
             .spawn()
             .context("cannot run python3; install it for the independent client")?;
-        let mut answers = client.stdin.take().context("the client's stdin is a pipe")?;
+        let mut stdin = client.stdin.take().context("the client's stdin is a pipe")?;
         let stdout = client.stdout.take().context("the client's stdout is a pipe")?;
         let mut lines = BufReader::new(stdout).lines();
         let mut printed = String::new();
@@ -85,7 +85,7 @@ impl Lab {
                 _ => printed.extend([&line, "\n"]),
             }
             if line.ends_with(" now") {
-                answers.write_all(b"done\n").await?;
+                stdin.write_all(b"done\n").await?;
             }
         }
         let end = client.wait().await?;

@@ -40,8 +40,8 @@ async fn a_second_daemon_fails_and_the_first_continues() -> lab::Result {
     let (code, log) = start_failure(config(), first.socket()).await?;
     assert_eq!(code, 1, "{log}");
     assert!(log.contains("Waiting for another process"), "{log}");
-    let words = format!("another process is listening on {}; stop it", first.socket().display());
-    assert!(log.contains(&words), "{log}");
+    let phrase = format!("another process is listening on {}; stop it", first.socket().display());
+    assert!(log.contains(&phrase), "{log}");
     assert_eq!(kms.v1().version().await?.version, "v1beta1", "the old connection");
     assert_eq!(first.kms().v1().version().await?.version, "v1beta1", "a new connection");
     assert_eq!(first.stop().await?, 0);
@@ -51,8 +51,8 @@ async fn a_second_daemon_fails_and_the_first_continues() -> lab::Result {
 
 #[tokio::test]
 async fn a_stale_socket_is_replaced() -> lab::Result {
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let socket = folder.path().join("kms.sock");
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let socket = directory.path().join("kms.sock");
     let builder = Daemon::builder(DAEMON).config(config()).socket(&socket);
     let first = builder.clone().start().await?;
     first.kill();
@@ -68,15 +68,15 @@ async fn a_stale_socket_is_replaced() -> lab::Result {
 
 #[tokio::test]
 async fn an_unsuitable_socket_path_is_rejected_with_a_remedy() -> lab::Result {
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let at = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let at = |name: &str| directory.path().join(name);
     let shown = |name: &str| at(name).display().to_string();
 
     fs::write(at("file"), "not yours")?;
     let (code, log) = start_failure(config(), at("file")).await?;
     assert_eq!(code, 1, "{log}");
-    let words = "exists and is not a socket; remove it or change socket.path";
-    assert!(log.contains(&format!("{} {words}", shown("file"))), "{log}");
+    let phrase = "exists and is not a socket; remove it or change socket.path";
+    assert!(log.contains(&format!("{} {phrase}", shown("file"))), "{log}");
     assert_eq!(fs::read_to_string(at("file"))?, "not yours");
 
     fs::create_dir(at("open"))?;
@@ -107,8 +107,8 @@ async fn the_socket_has_the_configured_mode_and_owner() -> lab::Result {
     let closed = Daemon::start(DAEMON, config()).await?;
     assert_eq!(mode(closed.socket()), 0o600, "the default");
 
-    let folder = tempfile::tempdir_in("/tmp")?;
-    let socket = folder.path().join("kms.sock");
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let socket = directory.path().join("kms.sock");
     let owner = own_ids();
     let config = config().with("socket", json!({ "mode": "0660", "group": owner.1.to_string() }));
     let open = Daemon::builder(DAEMON)

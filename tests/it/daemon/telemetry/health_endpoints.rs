@@ -15,12 +15,12 @@ use crate::support::{Run as _, cli};
 const DEK: [u8; 32] = [7; 32];
 const DOCUMENTED: &str = include_str!("../../../../docs/reference/metrics.md");
 
-/// Waits until `/readyz` answers with this status and contains `words`. Returns the body.
-async fn wait_readyz(daemon: &Daemon, status: u16, words: &str) -> lab::Result<String> {
-    eventually(&format!("/readyz answers {status} {words:?}"), WAIT_TIMEOUT, || async {
-        let (got, body) = daemon.admin_get("/readyz").await?;
-        if got != status || !body.contains(words) {
-            lab::fail!("{got}: {body}");
+/// Waits until `/readyz` answers with this status and contains `phrase`. Returns the body.
+async fn wait_readyz(daemon: &Daemon, status: u16, phrase: &str) -> lab::Result<String> {
+    eventually(&format!("/readyz answers {status} {phrase:?}"), WAIT_TIMEOUT, || async {
+        let (actual, body) = daemon.admin_get("/readyz").await?;
+        if actual != status || !body.contains(phrase) {
+            lab::fail!("{actual}: {body}");
         }
         Ok(Some(body))
     })
@@ -42,8 +42,8 @@ async fn livez_ignores_vault_and_readyz_names_the_fault() -> lab::Result {
     let config = config.with("status", json!({ "grace": "4s" }));
 
     // The CA file is incomplete.
-    let folder = tempfile::tempdir()?;
-    let ca = folder.path().join("ca.pem");
+    let directory = tempfile::tempdir()?;
+    let ca = directory.path().join("ca.pem");
     std::fs::write(&ca, "-----BEGIN CERTIFICATE-----\n")?;
     let config = config.with("vaultCACert", ca.display().to_string());
     let daemon = Daemon::start(DAEMON, config).await?;
@@ -146,10 +146,10 @@ fn samples(text: &str) -> Vec<Sample<'_>> {
 
 /// The sum of all series of `name` with these labels, or an error if there is none.
 fn value(text: &str, name: &str, labels: &[(&str, &str)]) -> lab::Result<f64> {
-    let fits = |sample: &Sample<'_>| {
+    let is_match = |sample: &Sample<'_>| {
         sample.name == name && labels.iter().all(|(k, v)| sample.labels.get(k) == Some(v))
     };
-    let values: Vec<f64> = samples(text).iter().filter(|s| fits(s)).map(|s| s.value).collect();
+    let values: Vec<f64> = samples(text).iter().filter(|s| is_match(s)).map(|s| s.value).collect();
     if values.is_empty() {
         lab::fail!("no series of {name} with {labels:?} in:\n{text}");
     }
@@ -267,8 +267,8 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     let kms = daemon.kms();
     for _ in 0..25 {
         kms.v2().status().await?;
-        let made = kms.v2().encrypt(&DEK, "uid").await?;
-        kms.v2().decrypt(&made, "uid").await?;
+        let encrypted = kms.v2().encrypt(&DEK, "uid").await?;
+        kms.v2().decrypt(&encrypted, "uid").await?;
         kms.v1().encrypt(&DEK).await?;
     }
     // Healthy calls log nothing, so the next log line must be that of the failed reload.

@@ -126,16 +126,16 @@ async fn secret_id_destroyed(lab: &Lab) -> lab::Result {
     scene.logs("cluster default: recovered.").await
 }
 
-/// A link to `/sys` takes the place of the folder. Nobody can create files there, not even root.
+/// A link to `/sys` takes the place of the directory. Nobody can create files there, not even root.
 async fn state_dir_read_only(lab: &Lab) -> lab::Result {
     let scene = lab.scene(&lab.config).await?;
-    let folder = scene.daemon.directory().join("state");
-    let moved = folder.with_extension("moved");
-    std::fs::rename(&folder, &moved)?;
-    std::os::unix::fs::symlink("/sys", &folder)?;
+    let directory = scene.daemon.directory().join("state");
+    let moved = directory.with_extension("moved");
+    std::fs::rename(&directory, &moved)?;
+    std::os::unix::fs::symlink("/sys", &directory)?;
     scene.fires_early().await?;
-    std::fs::remove_file(&folder)?;
-    std::fs::rename(&moved, &folder)?;
+    std::fs::remove_file(&directory)?;
+    std::fs::rename(&moved, &directory)?;
     scene.logs("stateDir: recovered.").await
 }
 
@@ -236,8 +236,8 @@ impl Scene {
         Ok(())
     }
 
-    async fn logs(&self, words: &str) -> lab::Result {
-        println!("{}", self.daemon.wait_for_log(words, WAIT_TIMEOUT).await?);
+    async fn logs(&self, phrase: &str) -> lab::Result {
+        println!("{}", self.daemon.wait_for_log(phrase, WAIT_TIMEOUT).await?);
         Ok(())
     }
 }

@@ -34,10 +34,10 @@ fn alert_rules() -> lab::Result<Vec<Value>> {
     file["groups"][0]["rules"].as_array().cloned().context("alerts.yaml has no rules")
 }
 
-/// Returns the code block of docs/operate/monitoring.md that begins with `words`.
-fn code_block(words: &str) -> lab::Result<String> {
-    let found = code_blocks(MONITORING_PAGE).find(|text| text.starts_with(words));
-    found.context(format!("no block begins with {words}"))
+/// Returns the code block of docs/operate/monitoring.md that begins with `phrase`.
+fn code_block(phrase: &str) -> lab::Result<String> {
+    let found = code_blocks(MONITORING_PAGE).find(|text| text.starts_with(phrase));
+    found.context(format!("no block begins with {phrase}"))
 }
 
 #[test]
@@ -191,16 +191,32 @@ async fn metrics_show_that_the_daemon_is_not_ready() -> lab::Result {
 }
 
 #[tokio::test]
-async fn series_of_a_removed_endpoint_disappear() -> lab::Result {
+async fn series_of_a_removed_key_and_endpoint_disappear() -> lab::Result {
     let bao = DevNode::start().await?;
-    bao.create_keys(&["kube"]).await?;
+    bao.create_keys(&["kube", "previous"]).await?;
     let proxy = FaultProxy::start(bao.address()).await?;
-    let config = bao.config(&["kube"]).await?;
+    let config = bao.config(&["kube", "previous"]).await?;
     let daemon = Daemon::start(DAEMON, config.clone().addresses(&[proxy.https()])).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    assert!(daemon.metrics().await?.contains(&proxy.https()));
-    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
+    daemon.wait_readyz("[+] kek previous", WAIT_TIMEOUT).await?;
+    assert_has_series(&daemon.metrics().await?, "previous", &proxy.https());
+
+    let reduced = config.keys(&["kube"]).with("retired", json!(["previous"]));
+    daemon.reload(&reduced, RELOAD_SUCCEEDED).await?;
     let text = daemon.metrics().await?;
-    assert!(text.contains(bao.address()) && !text.contains(&proxy.https()), "{text}");
+    assert_has_series(&text, "kube", bao.address());
+    assert!(!text.contains("previous") && !text.contains(&proxy.https()), "{text}");
     Ok(())
+}
+
+/// Asserts that `metrics` has gauges, a counter and a histogram for `kek` and `endpoint`.
+fn assert_has_series(metrics: &str, kek: &str, endpoint: &str) {
+    for series in [
+        format!(r#"kek_active_version{{kek="{kek}""#),
+        format!(r#"kek_metadata_reads_total{{kek="{kek}""#),
+        format!(r#"endpoint_circuit_open{{cluster="default",endpoint="{endpoint}""#),
+        format!(r#"request_duration_seconds_count{{cluster="default",endpoint="{endpoint}""#),
+    ] {
+        assert!(metrics.contains(&series), "no {series} in:\n{metrics}");
+    }
 }

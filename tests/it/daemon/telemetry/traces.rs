@@ -174,13 +174,13 @@ async fn batched_calls_link_to_the_span_with_the_request() -> lab::Result {
     daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
     // Every call has its own ciphertext, because equal ones would share a batch item.
-    let mut asked = Vec::new();
+    let mut ciphertexts = Vec::new();
     for _ in 0..CALLS {
         let again = bao.admin().encrypt("kube", PLAINTEXT).await?;
-        asked.push(again.replacen("vault:", "kube:", 1));
+        ciphertexts.push(again.replacen("vault:", "kube:", 1));
     }
     proxy.delay(Duration::from_millis(100));
-    let calls = asked.iter().map(|ciphertext| {
+    let calls = ciphertexts.iter().map(|ciphertext| {
         let kms = &kms;
         async move { kms.v1().decrypt(ciphertext.as_bytes()).await.unwrap() }
     });

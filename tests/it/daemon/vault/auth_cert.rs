@@ -20,7 +20,7 @@ struct Bao {
     cluster: Cluster,
     this_year: Authority,
     next_year: Authority,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 // === impl Bao ===
@@ -42,12 +42,12 @@ impl Bao {
             admin.write(&role, options).await?;
         }
         fs::copy(cluster.ca_file(), cluster.directory().join("trusted.pem"))?;
-        Ok(Self { cluster, this_year, next_year, folder: tempfile::tempdir()? })
+        Ok(Self { cluster, this_year, next_year, directory: tempfile::tempdir()? })
     }
 
     /// The client certificate and its key, in one file.
     fn combined(&self) -> PathBuf {
-        self.folder.path().join("client.pem")
+        self.directory.path().join("client.pem")
     }
 
     fn trusted(&self) -> PathBuf {
@@ -75,7 +75,7 @@ impl Bao {
     }
 
     async fn check(&self, config: &Config, more: &str, code: i32) -> lab::Result<String> {
-        let file = self.folder.path().join("checked.yaml");
+        let file = self.directory.path().join("checked.yaml");
         replace(&file, &config.to_string())?;
         let arguments = format!("check --online --timeout 5s --config {} {more}", file.display());
         let output = cli(arguments.split_whitespace()).run().await?;

@@ -18,7 +18,7 @@ const ACCEPTED: &str = "Vault has accepted the token.";
 /// A node with the key `kube` and the policy `kms` for it.
 struct Bao {
     node: DevNode,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 // === impl Bao ===
@@ -28,11 +28,11 @@ impl Bao {
         let node = DevNode::start().await?;
         node.create_keys(&["kube"]).await?;
         node.admin().write_policy("kms", &policy_for(&["kube"])).await?;
-        Ok(Self { node, folder: tempfile::tempdir()? })
+        Ok(Self { node, directory: tempfile::tempdir()? })
     }
 
     fn at(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// A configuration with this `auth` section.
@@ -96,10 +96,10 @@ struct Volume(PathBuf);
 // === impl Volume ===
 
 impl Volume {
-    fn new(folder: PathBuf, text: &str) -> lab::Result<Self> {
-        fs::create_dir(&folder)?;
-        symlink("..data/token", folder.join("token"))?;
-        let volume = Self(folder);
+    fn new(directory: PathBuf, text: &str) -> lab::Result<Self> {
+        fs::create_dir(&directory)?;
+        symlink("..data/token", directory.join("token"))?;
+        let volume = Self(directory);
         volume.replace(text)?;
         Ok(volume)
     }

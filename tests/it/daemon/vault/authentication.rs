@@ -29,7 +29,7 @@ struct Bao {
     node: DevNode,
     role_id: String,
     secret_id: String,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Bao {
@@ -40,18 +40,18 @@ impl Bao {
         let options =
             json!({ "token_policies": ["kms"], "token_ttl": ttl, "token_max_ttl": max_ttl });
         let role = node.admin().create_approle("kms", options).await?;
-        let folder = tempfile::tempdir()?;
-        let bao = Self { node, role_id: role.role_id, secret_id: role.secret_id, folder };
+        let directory = tempfile::tempdir()?;
+        let bao = Self { node, role_id: role.role_id, secret_id: role.secret_id, directory };
         replace(&bao.secret_file(), &bao.secret_id)?;
         Ok(bao)
     }
 
     fn secret_file(&self) -> PathBuf {
-        self.folder.path().join("secret-id")
+        self.directory.path().join("secret-id")
     }
 
     fn token_file(&self) -> PathBuf {
-        self.folder.path().join("token")
+        self.directory.path().join("token")
     }
 
     /// A configuration without credentials.
@@ -102,9 +102,9 @@ async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
         Ok(renewed.then_some(()))
     })
     .await?;
-    let took = began.elapsed();
+    let elapsed = began.elapsed();
     let calls = callers.expect_no_failure().await?.successes;
-    println!("{calls} calls in {took:?}, {} logins", bao.logins());
+    println!("{calls} calls in {elapsed:?}, {} logins", bao.logins());
     assert_eq!(bao.logins(), 2, "one login per token");
     assert!(bao.node.count_requests("auth/token/renew-self") >= 3);
     // At most one lookup: a call may have been in flight when the first token ended.
@@ -178,8 +178,8 @@ async fn a_policy_error_is_explained_and_clears_automatically() -> lab::Result {
         let (kms, cipher) = (kms.v1(), cipher.clone());
         calls.spawn(async move { kms.decrypt(&cipher).await });
     }
-    for answer in calls.join_all().await {
-        let denied = answer.unwrap_err();
+    for response in calls.join_all().await {
+        let denied = response.unwrap_err();
         assert_eq!(denied.code(), Code::PermissionDenied, "{denied}");
         let hint = "the token's policy does not allow it; check that the role and the key";
         assert!(denied.message().contains(hint), "{denied}");
@@ -248,11 +248,11 @@ async fn a_disabled_entity_is_reported_as_a_possible_cause() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let (admin, login) =
         (bao.node.admin(), json!({ "role_id": bao.role_id, "secret_id": bao.secret_id }));
-    let answer = admin.write(LOGIN, login).await?;
-    let entity = answer["auth"]["entity_id"].as_str().unwrap_or_default();
+    let response = admin.write(LOGIN, login).await?;
+    let entity = response["auth"]["entity_id"].as_str().unwrap_or_default();
     admin.write(&format!("identity/entity/id/{entity}"), json!({ "disabled": true })).await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
-    daemon.wait_readyz("entity is disabled", WAIT_TIMEOUT).await.map(drop)
+    daemon.wait_readyz("entity is disabled", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]
@@ -270,7 +270,7 @@ async fn being_blocked_by_a_rate_limit_is_reported() -> lab::Result {
         let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
         assert!(error.message().contains("rate limit quota in Vault"), "{error}");
     }
-    daemon.wait_readyz("rate limit quota in Vault", WAIT_TIMEOUT).await.map(drop)
+    daemon.wait_readyz("rate limit quota in Vault", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]
@@ -320,7 +320,7 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
     daemon.wait_ready(WAIT_TIMEOUT).await?;
     bao.node.admin().revoke_token(&token).await?;
 
-    let looked = bao.node.count_requests(LOOKUP);
+    let lookups_before = bao.node.count_requests(LOOKUP);
     let began = Instant::now();
     let mut callers = JoinSet::new();
     for _ in 0..16 {
@@ -341,9 +341,9 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
         assert!(last.message().contains(remedy), "{last}");
         assert!(!last.message().contains(&token), "{last}");
     }
-    let looks = bao.node.count_requests(LOOKUP) - looked;
-    println!("{looks} lookups in {:?}", began.elapsed());
-    assert!((1..=5).contains(&looks), "{looks} lookups in 5 s");
+    let lookups = bao.node.count_requests(LOOKUP) - lookups_before;
+    println!("{lookups} lookups in {:?}", began.elapsed());
+    assert!((1..=5).contains(&lookups), "{lookups} lookups in 5 s");
     let refused = bao.node.count_requests("transit/encrypt");
     assert!(refused < 100, "{refused} calls with a revoked token reached Vault");
 

@@ -20,7 +20,7 @@ struct Case<'a> {
     config: Config,
     code: Code,
     /// Each message must contain all of these. `|` separates alternatives.
-    words: &'a [&'a str],
+    phrases: &'a [&'a str],
 }
 
 #[tokio::test]
@@ -38,19 +38,19 @@ async fn an_unreachable_vault_is_reported_with_the_cause() -> lab::Result {
             what: "no listener",
             config: config.clone().addresses(&[&closed]),
             code: Code::Unavailable,
-            words: &["not ready", &closed, "cannot connect: connection refused"],
+            phrases: &["not ready", &closed, "cannot connect: connection refused"],
         },
         Case {
             what: "slow from the start",
             config: config.clone().addresses(&[proxy.https()]),
             code: Code::Unavailable,
-            words: &["not ready", &proxy.https(), "no response within the deadline|timed out"],
+            phrases: &["not ready", &proxy.https(), "no response within the deadline|timed out"],
         },
         Case {
             what: "sealed",
             config,
             code: Code::Unavailable,
-            words: &["not ready", bao.address(), "is sealed; unseal it"],
+            phrases: &["not ready", bao.address(), "is sealed; unseal it"],
         },
     ])
     .await
@@ -64,13 +64,13 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
     let config = bao.config(&["kube"]).await?.addresses(&[proxy.https()]);
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let made = daemon.kms().v1().encrypt(&DEK).await?;
+    let ciphertext = daemon.kms().v1().encrypt(&DEK).await?;
 
     proxy.delay(Duration::from_secs(30));
     let slow = daemon.kms().timeout(Duration::from_millis(800));
     for refused in [
         slow.v1().encrypt(&DEK).await.unwrap_err(),
-        slow.v1().decrypt(&made).await.unwrap_err(),
+        slow.v1().decrypt(&ciphertext).await.unwrap_err(),
         slow.v2().encrypt(&DEK, "uid").await.unwrap_err(),
     ] {
         assert_error(
@@ -91,7 +91,7 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
     .map(|refused| assert_error("refused later", &refused, Code::Unavailable, &[&proxy.https()]))?;
 
     proxy.heal().await?;
-    assert_eq!(daemon.kms().v1().decrypt(&made).await?, DEK, "healed");
+    assert_eq!(daemon.kms().v1().decrypt(&ciphertext).await?, DEK, "healed");
     Ok(())
 }
 
@@ -110,19 +110,19 @@ async fn a_certificate_error_is_reported_with_a_remedy() -> lab::Result {
             what: "another CA",
             config: config.clone().with("vaultCACert", other.display().to_string()),
             code: Code::Unavailable,
-            words: &["not ready", bao.address(), "TLS", "is not signed by the CA in vaultCACert"],
+            phrases: &["not ready", bao.address(), "TLS", "is not signed by the CA in vaultCACert"],
         },
         Case {
             what: "expired",
             config: config.clone().addresses(&[expired.address()]),
             code: Code::Unavailable,
-            words: &["not ready", &expired.address(), "TLS", "expired"],
+            phrases: &["not ready", &expired.address(), "TLS", "expired"],
         },
         Case {
             what: "another host name",
             config: config.clone().with("tlsServerName", "vault.example"),
             code: Code::Unavailable,
-            words: &[
+            phrases: &[
                 "not ready",
                 bao.address(),
                 "TLS",
@@ -155,49 +155,49 @@ async fn a_configuration_error_is_reported_with_a_remedy() -> lab::Result {
             what: "wrong mount",
             config: token("wide", wide).await?.with("transitPath", "nowhere"),
             code: Code::Unavailable,
-            words: &["nowhere/kube", "no Transit engine", "check transitPath", bao.address()],
+            phrases: &["nowhere/kube", "no Transit engine", "check transitPath", bao.address()],
         },
         Case {
             what: "wrong mount, narrow policy",
             config: config.clone().with("transitPath", "nowhere"),
             code: Code::Unavailable,
-            words: &["nowhere/kube", "policy", bao.address()],
+            phrases: &["nowhere/kube", "policy", bao.address()],
         },
         Case {
             what: "wrong namespace",
             config: config.clone().with("namespace", "nowhere"),
             code: Code::Unavailable,
-            words: &["namespace not found", "check `namespace`", bao.address()],
+            phrases: &["namespace not found", "check `namespace`", bao.address()],
         },
         Case {
             what: "a wrong secret ID",
             config: config.clone().without("secretIDFile").with("secretID", "hunter2-hunter2"),
             code: Code::Unavailable,
-            words: &["invalid role or secret ID", bao.address()],
+            phrases: &["invalid role or secret ID", bao.address()],
         },
         Case {
             what: "a wrong token",
             config: config.clone().token("hvs.hunter2-hunter2"),
             code: Code::Unavailable,
-            words: &["does not accept the token", "set a new token in the configuration"],
+            phrases: &["does not accept the token", "set a new token in the configuration"],
         },
         Case {
             what: "a missing key",
             config: token("creating", &creating).await?.keys(&["typo"]),
             code: Code::Unavailable,
-            words: &["no such key", "vault write -f transit/keys/typo", bao.address()],
+            phrases: &["no such key", "vault write -f transit/keys/typo", bao.address()],
         },
         Case {
             what: "a derived key",
             config: config.clone().token(bao.root_token()).keys(&["derived"]),
             code: Code::Unavailable,
-            words: &["not ready", "derived=false"],
+            phrases: &["not ready", "derived=false"],
         },
         Case {
             what: "an RSA key",
             config: config.clone().token(bao.root_token()).keys(&["rsa"]),
             code: Code::Unavailable,
-            words: &["not ready", "rsa-2048", "aes256-gcm96"],
+            phrases: &["not ready", "rsa-2048", "aes256-gcm96"],
         },
     ];
     let has_namespaces = !lab::install::is_vault()?;
@@ -229,7 +229,7 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
     let kms = daemon.kms();
     let status = lab::eventually("Status reports the missing permission", WAIT_TIMEOUT, || async {
         let status = kms.v2().status().await?;
-        Ok(denied.iter().all(|words| status.healthz.contains(words)).then_some(status))
+        Ok(denied.iter().all(|phrase| status.healthz.contains(phrase)).then_some(status))
     });
     println!("no encrypt, Status: {}", status.await?.healthz);
     let refused = kms.v1().encrypt(&DEK).await.unwrap_err();
@@ -304,25 +304,25 @@ async fn a_huge_response_uses_little_memory() -> lab::Result {
         })
         .await?;
         let peak = daemon.resource_usage()?.peak_kib >> 10;
-        println!("an answer of {} KiB: {peak} MiB", size >> 10);
+        println!("a response of {} KiB: {peak} MiB", size >> 10);
         assert!(peak < 256, "{peak} MiB");
     }
     Ok(())
 }
 
 #[track_caller]
-fn assert_error(what: &str, refused: &Status, code: Code, words: &[&str]) {
+fn assert_error(what: &str, refused: &Status, code: Code, phrases: &[&str]) {
     let message = refused.message();
     println!("{what}: {:?}: {message}", refused.code());
     assert_eq!(refused.code(), code, "{what}: {message}");
-    for words in words {
-        assert!(message.contains(words), "{what}: no {words:?} in: {message}");
+    for phrase in phrases {
+        assert!(message.contains(phrase), "{what}: no {phrase:?} in: {message}");
     }
 }
 
-/// Whether `message` contains `words`, or one of the alternatives that `|` separates.
-fn has(message: &str, words: &str) -> bool {
-    words.split('|').any(|words| message.contains(words))
+/// Whether `message` contains `phrase`, or one of the alternatives that `|` separates.
+fn has(message: &str, phrase: &str) -> bool {
+    phrase.split('|').any(|alternative| message.contains(alternative))
 }
 
 /// Checks all cases in parallel, because each one waits for its own daemon.
@@ -336,12 +336,12 @@ async fn check_all<'a>(cases: impl IntoIterator<Item = Case<'a>>) -> lab::Result
 
 impl Case<'_> {
     async fn check(self) -> lab::Result {
-        let Self { what, config, code, words } = self;
+        let Self { what, config, code, phrases } = self;
         let daemon = Daemon::start(DAEMON, &config).await?;
         let kms = daemon.kms().with_apiserver_deadline();
         let (v1, v2) = (kms.v1(), kms.v2());
-        let fits = |refused: &Status| {
-            refused.code() == code && words.iter().all(|w| has(refused.message(), w))
+        let is_match = |refused: &Status| {
+            refused.code() == code && phrases.iter().all(|phrase| has(refused.message(), phrase))
         };
         let last = std::sync::Mutex::new(String::new());
         let reported = lab::eventually(what, WAIT_TIMEOUT, || async {
@@ -351,11 +351,11 @@ impl Case<'_> {
                 v2.encrypt(&DEK, "uid").await.map(drop).err().context("v2 Encrypt succeeded")?,
             ];
             *last.lock().unwrap() = format!("{refused:#?}");
-            Ok(refused.iter().all(fits).then_some(refused))
+            Ok(refused.iter().all(is_match).then_some(refused))
         })
         .await;
         let Ok([status, encrypt, _]) = reported else {
-            lab::fail!("{what}: not {code:?} with {words:?} but {}", last.lock().unwrap());
+            lab::fail!("{what}: not {code:?} with {phrases:?} but {}", last.lock().unwrap());
         };
         println!("{what}:\n  Status  {:?}: {}", status.code(), status.message());
         println!("  Encrypt {:?}: {}", encrypt.code(), encrypt.message());

@@ -12,7 +12,9 @@ use tonic::Code;
 use vault_kms_proxy::clock::Deadline;
 use vault_kms_proxy::config::settings::{AuthSettings, SecretSource};
 use vault_kms_proxy::secret::Plaintext;
-use vault_kms_proxy::transit::{HttpTransitKey, Node, Refusal, TransitKey as _, VaultCiphertext};
+use vault_kms_proxy::transit::{
+    HttpTransitKey, RequiredNode, TransitKey as _, VaultCiphertext, VaultRefusal,
+};
 
 use crate::DAEMON;
 use crate::support::vault_fixtures::{cluster_at, key_in};
@@ -45,11 +47,14 @@ async fn round_trips(key: &HttpTransitKey, count: usize, pin: impl Fn(usize) -> 
         let pin = Some(pin(n));
         async move { key.encrypt(&seed(n), pin, soon()).await.unwrap() }
     };
-    let made = join_all((0..count).map(encrypt)).await;
-    for (n, made) in made.iter().enumerate() {
-        assert_eq!(made.version(), pin(n), "{n}");
+    let ciphertexts = join_all((0..count).map(encrypt)).await;
+    for (n, ciphertext) in ciphertexts.iter().enumerate() {
+        assert_eq!(ciphertext.version(), pin(n), "{n}");
     }
-    let opened = join_all(made.iter().map(|made| key.decrypt(made, Node::Any, soon()))).await;
+    let opened = join_all(
+        ciphertexts.iter().map(|ciphertext| key.decrypt(ciphertext, RequiredNode::Any, soon())),
+    )
+    .await;
     for (n, opened) in opened.into_iter().enumerate() {
         assert_eq!(opened.unwrap(), seed(n), "{n}");
     }
@@ -70,22 +75,26 @@ async fn parallel_calls_share_batches_and_keep_their_versions() -> lab::Result {
 
     // Three bad ciphertexts among good ones: from another key, damaged, and with an unknown
     // version.
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     for n in 0..100 {
-        asked.push(key.encrypt(&seed(n), Some(2), soon()).await.unwrap());
+        requested.push(key.encrypt(&seed(n), Some(2), soon()).await.unwrap());
     }
     bao.admin().create_key("other").await?;
-    asked[30] = VaultCiphertext::parse(&bao.admin().encrypt("other", b"x").await?).unwrap();
-    asked[50] = VaultCiphertext::try_new(2, "AAEC").unwrap();
-    asked[70] = VaultCiphertext::try_new(9, asked[70].payload()).unwrap();
+    requested[30] = VaultCiphertext::parse(&bao.admin().encrypt("other", b"x").await?).unwrap();
+    requested[50] = VaultCiphertext::try_new(2, "AAEC").unwrap();
+    requested[70] = VaultCiphertext::try_new(9, requested[70].payload()).unwrap();
     let before = bao.count_requests("transit/decrypt/kube");
-    let opened =
-        join_all(asked.iter().map(|ciphertext| key.decrypt(ciphertext, Node::Any, soon()))).await;
+    let opened = join_all(
+        requested.iter().map(|ciphertext| key.decrypt(ciphertext, RequiredNode::Any, soon())),
+    )
+    .await;
     for (n, opened) in opened.into_iter().enumerate() {
         match (n, opened) {
-            (30, Err(error)) => assert_eq!(error.refusal(), Some(&Refusal::WrongKey), "{error}"),
+            (30, Err(error)) => {
+                assert_eq!(error.refusal(), Some(&VaultRefusal::WrongKey), "{error}")
+            }
             (50, Err(error)) => assert!(error.refusal().is_some(), "{error}"),
-            (70, Err(error)) => assert_eq!(error.refusal(), Some(&Refusal::TooNew), "{error}"),
+            (70, Err(error)) => assert_eq!(error.refusal(), Some(&VaultRefusal::TooNew), "{error}"),
             (n, opened) => assert_eq!(opened.unwrap(), seed(n), "{n}"),
         }
     }
@@ -103,7 +112,13 @@ async fn calls_succeed_when_vault_rejects_large_batches() -> lab::Result {
     let auth = AuthSettings::Token(SecretSource::Inline(SecretString::from(bao.root_token())));
     let cluster = cluster_at(&[bao.address()], bao.ca_file(), auth);
     round_trips(&key_in(&cluster, "transit", KEY), 150, |_| 1).await;
-    assert!(cluster.endpoints.current().iter().all(|it| !it.health.state().is_circuit_open()));
+    assert!(
+        cluster
+            .endpoints
+            .current()
+            .iter()
+            .all(|endpoint| !endpoint.health.state().is_circuit_open())
+    );
     Ok(())
 }
 
@@ -133,8 +148,8 @@ async fn calls_succeed_when_the_policy_denies_batches() -> lab::Result {
         .write_policy("single", "path \"transit/decrypt/kube\" { capabilities = [\"deny\"] }")
         .await?;
     let denied = VaultCiphertext::parse(&bao.admin().encrypt(KEY, b"x").await?).unwrap();
-    let error = key.decrypt(&denied, Node::Any, soon()).await.unwrap_err();
-    assert_eq!(error.refusal(), Some(&Refusal::PolicyDenied), "{error}");
+    let error = key.decrypt(&denied, RequiredNode::Any, soon()).await.unwrap_err();
+    assert_eq!(error.refusal(), Some(&VaultRefusal::PolicyDenied), "{error}");
     Ok(())
 }
 
@@ -144,18 +159,22 @@ async fn batches_with_new_key_versions_work_on_a_standby() -> lab::Result {
     nodes.create_keys(&[KEY]).await?;
     let standby = nodes.standby().await?.address().to_owned();
     let key = key_at(&standby, nodes.ca_file(), nodes.root_token());
-    key.read(Node::Any, soon()).await.unwrap();
+    key.read(RequiredNode::Any, soon()).await.unwrap();
     for round in 0..10_usize {
         let before = nodes.admin().key(KEY).await?.latest_version;
         nodes.admin().rotate(KEY).await?;
-        let mut made = Vec::new();
+        let mut ciphertexts = Vec::new();
         for n in 0..4 {
             let new = nodes.admin().encrypt(KEY, seed(n).expose()).await?;
-            made.push(VaultCiphertext::parse(&new).unwrap());
+            ciphertexts.push(VaultCiphertext::parse(&new).unwrap());
         }
-        let asked: Vec<_> = (0..40).map(|n| &made[n % 4]).collect();
-        let opened =
-            join_all(asked.into_iter().map(|made| key.decrypt(made, Node::Any, soon()))).await;
+        let requested: Vec<_> = (0..40).map(|n| &ciphertexts[n % 4]).collect();
+        let opened = join_all(
+            requested
+                .into_iter()
+                .map(|ciphertext| key.decrypt(ciphertext, RequiredNode::Any, soon())),
+        )
+        .await;
         for (n, opened) in opened.into_iter().enumerate() {
             assert_eq!(opened.unwrap(), seed(n % 4), "round {round}");
         }
@@ -170,9 +189,11 @@ async fn batches_with_new_key_versions_work_on_a_standby() -> lab::Result {
     let never: Vec<_> =
         (1..=100).map(|n| VaultCiphertext::try_new(newest + n, payload).unwrap()).collect();
     let before = nodes.count_requests("transit/decrypt/kube");
-    for refused in join_all(never.iter().map(|never| key.decrypt(never, Node::Any, soon()))).await {
+    for refused in
+        join_all(never.iter().map(|never| key.decrypt(never, RequiredNode::Any, soon()))).await
+    {
         let refused = refused.unwrap_err();
-        assert_eq!(refused.refusal(), Some(&Refusal::TooNew), "{refused}");
+        assert_eq!(refused.refusal(), Some(&VaultRefusal::TooNew), "{refused}");
     }
     let requests = nodes.count_requests("transit/decrypt/kube") - before;
     assert!(requests <= 210, "{requests} requests");
@@ -183,8 +204,8 @@ async fn batches_with_new_key_versions_work_on_a_standby() -> lab::Result {
 async fn v1_round_trips(kms: &Kms, count: usize) {
     let one = |n| async move {
         let plaintext = seed(n);
-        let made = kms.v1().encrypt(plaintext.expose()).await.unwrap();
-        assert_eq!(kms.v1().decrypt(&made).await.unwrap(), plaintext.expose());
+        let ciphertext = kms.v1().encrypt(plaintext.expose()).await.unwrap();
+        assert_eq!(kms.v1().decrypt(&ciphertext).await.unwrap(), plaintext.expose());
     };
     join_all((0..count).map(one)).await;
 }
@@ -198,8 +219,8 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
     let daemon = Daemon::start(DAEMON, config.clone()).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
     let kms = daemon.kms();
-    let patient = daemon.kms().timeout(WAIT_TIMEOUT);
-    v1_round_trips(&patient, 300).await;
+    let long_deadline = daemon.kms().timeout(WAIT_TIMEOUT);
+    v1_round_trips(&long_deadline, 300).await;
     let labels = r#"cluster="default",verb="decrypt""#;
     let requests = daemon.metric("vault_kms_proxy_batch_size_count", labels).await?;
     let calls = daemon.metric("vault_kms_proxy_batch_size_sum", labels).await?;
@@ -209,14 +230,15 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
     // A reload during the calls fails none of them.
     let other = config.clone().with("tlsServerName", "localhost");
     let (_, reloaded) =
-        tokio::join!(v1_round_trips(&patient, 300), daemon.reload(other, RELOAD_SUCCEEDED));
+        tokio::join!(v1_round_trips(&long_deadline, 300), daemon.reload(other, RELOAD_SUCCEEDED));
     reloaded?;
 
     // In an outage, each error names the address that did not answer.
-    let made = kms.v1().encrypt(&[7; 32]).await?;
+    let ciphertext = kms.v1().encrypt(&[7; 32]).await?;
     proxy.delay(Duration::from_secs(30));
-    let hasty = daemon.kms().timeout(Duration::from_millis(800));
-    let calls = (0..8).map(|_| async { hasty.v1().decrypt(&made).await.unwrap_err() });
+    let short_deadline = daemon.kms().timeout(Duration::from_millis(800));
+    let calls =
+        (0..8).map(|_| async { short_deadline.v1().decrypt(&ciphertext).await.unwrap_err() });
     for refused in join_all(calls).await {
         let message = refused.message();
         assert!(matches!(refused.code(), Code::DeadlineExceeded | Code::Unavailable), "{refused}");
@@ -224,7 +246,7 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
     }
     proxy.heal().await?;
     lab::eventually("Decrypt succeeds again", WAIT_TIMEOUT, || async {
-        Ok(kms.v1().decrypt(&made).await.ok())
+        Ok(kms.v1().decrypt(&ciphertext).await.ok())
     })
     .await?;
     Ok(())
@@ -254,10 +276,10 @@ async fn a_shutdown_waits_for_batches() -> lab::Result {
         .await?;
         daemon.terminate()
     };
-    let (made, stopped) = tokio::join!(join_all(calls), stop);
+    let (results, stopped) = tokio::join!(join_all(calls), stop);
     stopped?;
-    for made in made {
-        assert!(!made.unwrap().is_empty());
+    for result in results {
+        assert!(!result.unwrap().is_empty());
     }
     assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 0);
     Ok(())

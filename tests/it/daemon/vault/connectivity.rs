@@ -24,8 +24,8 @@ async fn check(
     options: &[&str],
     environment: &[(&str, &str)],
 ) -> lab::Result<(i32, String)> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("vault-plugin.yaml");
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("vault-plugin.yaml");
     write_private(&file, &config.to_string())?;
     let mut command = cli(["check", "--config"]);
     command.arg(&file).args(options).envs(environment.iter().copied());
@@ -219,7 +219,7 @@ async fn the_target_of_every_redirect_is_reported() -> lab::Result {
     .await
 }
 
-/// Before Vault 1.10, the answer to a login does not contain the number of uses.
+/// Before Vault 1.10, the response to a login does not contain the number of uses.
 #[tokio::test]
 async fn check_finds_a_use_limit_that_the_login_response_omits() -> lab::Result {
     let fake = FakeVault::start().await?;
@@ -247,8 +247,8 @@ async fn an_ipv6_address_works_and_appears_in_errors() -> lab::Result {
     let config = bao.config(&["kube"]).await?.addresses(&[&address]);
     let daemon = Daemon::start(DAEMON, config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let made = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-    assert_eq!(daemon.kms().v2().decrypt(&made, "uid").await?, [7; 32]);
+    let encrypted = daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+    assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, [7; 32]);
     proxy.refuse().await?;
     let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&[7; 32]).await.unwrap_err();
     assert!(error.message().contains(&format!("{address}: ")), "{}", error.message());

@@ -45,7 +45,7 @@ async fn an_address_that_rejects_the_token_is_reported() -> lab::Result {
 
     let config = config.addresses(&[proxy.https()]).with("stateDir", "/proc/nowhere");
     let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_readyz("token_bound_cidrs", WAIT_TIMEOUT).await.map(drop)
+    daemon.wait_readyz("token_bound_cidrs", WAIT_TIMEOUT).await
 }
 
 /// The audit log of the leader becomes a named pipe that nobody reads.

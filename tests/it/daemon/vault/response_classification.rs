@@ -12,23 +12,23 @@ use http::{StatusCode, Uri};
 use lab::{Admin, ApiResponse, Cluster, DevNode, Node, eventually, policy_for};
 use serde_json::{Value, json};
 use vault_kms_proxy::config::settings::{AuthSettings, SecretSource};
-use vault_kms_proxy::transit::Refusal;
+use vault_kms_proxy::transit::VaultRefusal;
 use vault_kms_proxy::vault::role::Role;
 use vault_kms_proxy::vault::{Cluster as Vault, EndpointName, Fault, Response, Verb};
 
 use crate::support::vault_fixtures::cluster_at;
 
-/// How the daemon must classify an answer.
+/// How the daemon must classify a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Expect {
     /// Final, with this meaning.
-    Refused(Refusal),
+    Refused(VaultRefusal),
     /// Final: a bad request. The message of Vault contains this text.
     BadRequest(&'static str),
     /// Final. The meaning is not checked.
     Final,
     /// Possibly stale. If other nodes agree, it has this meaning.
-    Stale(Refusal),
+    Stale(VaultRefusal),
     /// Possibly stale. If other nodes agree, the mount or namespace does not exist.
     StaleMisconfigured,
     /// The token was rejected.
@@ -41,7 +41,7 @@ enum Expect {
 
 use Expect::{BadRequest, CannotServe, Final, Refused, Retry, Stale, StaleMisconfigured, Token};
 
-/// Sends one request and checks how the answer is classified.
+/// Sends one request and checks how the response is classified.
 async fn row(
     name: &str,
     admin: &Admin,
@@ -50,38 +50,38 @@ async fn row(
     body: Value,
     (status, expected): (u16, Expect),
 ) -> lab::Result<ApiResponse> {
-    let reply = admin.request(method, path, &body).await?;
-    check(name, verb, &reply, (status, expected));
-    Ok(reply)
+    let response = admin.request(method, path, &body).await?;
+    check(name, verb, &response, (status, expected));
+    Ok(response)
 }
 
-fn check(name: &str, verb: Verb, reply: &ApiResponse, (status, expected): (u16, Expect)) {
-    println!("{name}: {reply}");
-    assert_eq!(reply.status, status, "row `{name}`: {reply}");
-    let fault = fault_of(reply, verb);
+fn check(name: &str, verb: Verb, response: &ApiResponse, (status, expected): (u16, Expect)) {
+    println!("{name}: {response}");
+    assert_eq!(response.status, status, "row `{name}`: {response}");
+    let fault = fault_of(response, verb);
     let found = match fault.clone() {
         Some(Fault::TokenRejected) => Token,
         Some(Fault::CannotServe { .. }) => CannotServe,
         Some(Fault::Declined { .. } | Fault::Locked(_)) => Retry,
         Some(Fault::Redirected { .. } | Fault::RateLimited { .. }) => Retry,
-        Some(Fault::Stale(Refusal::Misconfigured(_))) => StaleMisconfigured,
+        Some(Fault::Stale(VaultRefusal::Misconfigured(_))) => StaleMisconfigured,
         Some(Fault::Stale(refusal)) => Stale(refusal),
         Some(Fault::Refused(refusal)) => match (&expected, refusal) {
-            (BadRequest(words), Refusal::BadRequest(said)) if said.contains(words) => {
-                BadRequest(words)
+            (BadRequest(phrase), VaultRefusal::BadRequest(message)) if message.contains(phrase) => {
+                BadRequest(phrase)
             }
             (_, refusal) => Refused(refusal),
         },
-        Some(fault) => panic!("row `{name}`: {reply}: {fault}"),
+        Some(fault) => panic!("row `{name}`: {response}: {fault}"),
         None => Final,
     };
-    assert_eq!(found, expected, "row `{name}`: {reply}: {fault:?}");
+    assert_eq!(found, expected, "row `{name}`: {response}: {fault:?}");
 }
 
-fn fault_of(reply: &ApiResponse, verb: Verb) -> Option<Fault> {
-    let status = StatusCode::from_u16(reply.status).expect("the status is valid");
+fn fault_of(response: &ApiResponse, verb: Verb) -> Option<Fault> {
+    let status = StatusCode::from_u16(response.status).expect("the status is valid");
     let endpoint = EndpointName::from_url(&Uri::from_static("https://127.0.0.1:8200"));
-    Response::new(verb, status, reply.headers.clone(), reply.body.clone(), endpoint).fault
+    Response::new(verb, status, response.headers.clone(), response.body.clone(), endpoint).fault
 }
 
 /// A client whose token has only the policy of a daemon with the key `kube`.
@@ -112,13 +112,13 @@ async fn key_and_ciphertext_errors_are_classified() -> lab::Result {
     row("a good read", &daemon, Verb::ReadKey, ("GET", "transit/keys/kube"), Value::Null, good)
         .await?;
 
-    let wrong_key = (400, Stale(Refusal::WrongKey));
+    let wrong_key = (400, Stale(VaultRefusal::WrongKey));
     row("ciphertext of another key", &daemon, Verb::Decrypt, DECRYPT, of(&others), wrong_key)
         .await?;
-    let too_new = (400, Stale(Refusal::TooNew));
+    let too_new = (400, Stale(VaultRefusal::TooNew));
     row("too new", &daemon, Verb::Decrypt, DECRYPT, of(&first.replace("v1", "v9")), too_new)
         .await?;
-    let above = (400, Stale(Refusal::NoSuchVersion));
+    let above = (400, Stale(VaultRefusal::NoSuchVersion));
     row("above the latest", &daemon, Verb::Encrypt, ENCRYPT, with(9), above).await?;
     let base64 = (400, BadRequest("base64"));
     row("bad base64", &daemon, Verb::Decrypt, DECRYPT, of("vault:v1:!!!!"), base64).await?;
@@ -129,20 +129,20 @@ async fn key_and_ciphertext_errors_are_classified() -> lab::Result {
 
     root.rotate("kube").await?;
     root.set_min_encryption_version("kube", 2).await?;
-    let below = (400, Refused(Refusal::BelowMinimumEncryption));
+    let below = (400, Refused(VaultRefusal::BelowMinimumEncryption));
     row("below the minimum", &daemon, Verb::Encrypt, ENCRYPT, with(1), below).await?;
     root.set_min_decryption_version("kube", 2).await?;
-    let too_old = (400, Stale(Refusal::TooOld));
+    let too_old = (400, Stale(VaultRefusal::TooOld));
     row("too old", &daemon, Verb::Decrypt, DECRYPT, of(&first), too_old).await?;
 
     root.delete_key("kube").await?;
-    let gone = || (400, Stale(Refusal::KeyNotFound));
+    let gone = || (400, Stale(VaultRefusal::KeyNotFound));
     row("no key, decrypt", &daemon, Verb::Decrypt, DECRYPT, of(&first), gone()).await?;
     let read = ("GET", "transit/keys/kube");
-    let unread = (404, Stale(Refusal::KeyNotFound));
+    let unread = (404, Stale(VaultRefusal::KeyNotFound));
     row("no key, read", &daemon, Verb::ReadKey, read, Value::Null, unread).await?;
     // Encrypt would create the key, and the policy forbids that.
-    let denied = (403, Stale(Refusal::PolicyDenied));
+    let denied = (403, Stale(VaultRefusal::PolicyDenied));
     row("no key, encrypt", &daemon, Verb::Encrypt, ENCRYPT, with(1), denied).await?;
 
     root.create_key_with("kube", json!({ "derived": true })).await?;
@@ -152,7 +152,7 @@ async fn key_and_ciphertext_errors_are_classified() -> lab::Result {
         return Ok(()); // only OpenBao has soft deletion
     }
     root.call("DELETE", "transit/keys/other/soft-delete", Value::Null).await?;
-    let deleted = (400, Stale(Refusal::KeyDeleted));
+    let deleted = (400, Stale(VaultRefusal::KeyDeleted));
     row(
         "soft-deleted",
         root,
@@ -175,13 +175,13 @@ async fn token_policy_mount_and_limit_errors_are_classified() -> lab::Result {
     let of = json!({ "ciphertext": root.encrypt("kube", b"seed").await? });
 
     // Policies.
-    let denied = || (403, Refused(Refusal::PolicyDenied));
+    let denied = || (403, Refused(VaultRefusal::PolicyDenied));
     let path = ("POST", "transit/decrypt/forbidden");
     row("policy, decrypt", &daemon, Verb::Decrypt, path, of.clone(), denied()).await?;
     let path = ("GET", "transit/keys/forbidden");
     row("policy, read", &daemon, Verb::ReadKey, path, Value::Null, denied()).await?;
     let path = ("POST", "transit/encrypt/forbidden");
-    let encrypt = (403, Stale(Refusal::PolicyDenied));
+    let encrypt = (403, Stale(VaultRefusal::PolicyDenied));
     row("policy, encrypt", &daemon, Verb::Encrypt, path, plain(), encrypt).await?;
 
     // Tokens.
@@ -220,14 +220,14 @@ async fn token_policy_mount_and_limit_errors_are_classified() -> lab::Result {
         Verb::Login,
         path,
         right.clone(),
-        (403, Stale(Refusal::PolicyDenied)),
+        (403, Stale(VaultRefusal::PolicyDenied)),
     )
     .await?;
     // Five failed logins lock the role, even for the right secret ID.
     for _ in 0..5 {
         anonymous.request("POST", login.1, &with(&role.role_id, "wrong")).await?;
     }
-    let locked = (403, Stale(Refusal::PolicyDenied));
+    let locked = (403, Stale(VaultRefusal::PolicyDenied));
     row("role locked out", &anonymous, Verb::Login, login, right, locked).await?;
 
     // Mounts and namespaces.
@@ -288,7 +288,7 @@ async fn token_policy_mount_and_limit_errors_are_classified() -> lab::Result {
     }
 
     // Rate limits, without and with the `Retry-After` header.
-    let pause = |reply: &ApiResponse| match fault_of(reply, Verb::Encrypt) {
+    let delay = |response: &ApiResponse| match fault_of(response, Verb::Encrypt) {
         Some(fault @ (Fault::Declined { .. } | Fault::RateLimited { .. })) => fault.retry_after(),
         fault => panic!("a rate limit was classified as {fault:?}"),
     };
@@ -297,11 +297,11 @@ async fn token_policy_mount_and_limit_errors_are_classified() -> lab::Result {
     row("below the limit", &daemon, Verb::Encrypt, ENCRYPT, plain(), (200, Final)).await?;
     let limited = row("rate limit", &daemon, Verb::Encrypt, ENCRYPT, plain(), (429, Retry)).await?;
     assert_eq!(limited.headers.get("retry-after"), None);
-    assert_eq!(pause(&limited), Some(Duration::from_secs(1)));
+    assert_eq!(delay(&limited), Some(Duration::from_secs(1)));
     root.write("sys/quotas/config", json!({ "enable_rate_limit_response_headers": true })).await?;
     let limited = row("rate limit", &daemon, Verb::Encrypt, ENCRYPT, plain(), (429, Retry)).await?;
     let seconds = limited.headers["retry-after"].to_str()?.parse()?;
-    assert_eq!(pause(&limited), Some(Duration::from_secs(seconds)));
+    assert_eq!(delay(&limited), Some(Duration::from_secs(seconds)));
     Ok(())
 }
 
@@ -361,12 +361,12 @@ async fn responses_from_a_standby_are_classified_with_and_without_a_leader() -> 
         node.kill();
     }
     let renew = ("POST", "auth/token/renew-self");
-    let reply = wait_for(&limited, renew, &json!({}), 307).await?;
-    check("no leader, renewal", Verb::RenewSelf, &reply, (307, Retry));
+    let response = wait_for(&limited, renew, &json!({}), 307).await?;
+    check("no leader, renewal", Verb::RenewSelf, &response, (307, Retry));
     let encrypted = if lab::install::is_vault()? { (307, Retry) } else { (200, Final) };
     row("no leader, encrypt", &limited, Verb::Encrypt, ENCRYPT, plain(), encrypted).await?;
-    let reply = wait_for(&anonymous, login, &secret, 307).await?;
-    check("no leader, login", Verb::Login, &reply, (307, Retry));
+    let response = wait_for(&anonymous, login, &secret, 307).await?;
+    check("no leader, login", Verb::Login, &response, (307, Retry));
     Ok(())
 }
 
@@ -408,11 +408,11 @@ async fn wait_for(
     status: u16,
 ) -> lab::Result<ApiResponse> {
     eventually(&format!("{path} answers {status}"), Duration::from_secs(10), || async {
-        let reply = admin.request(method, path, body).await?;
-        if reply.status != status {
-            lab::fail!("{reply}");
+        let response = admin.request(method, path, body).await?;
+        if response.status != status {
+            lab::fail!("{response}");
         }
-        Ok(Some(reply))
+        Ok(Some(response))
     })
     .await
 }

@@ -8,7 +8,9 @@ use serde_json::json;
 use vault_kms_proxy::clock::Deadline;
 use vault_kms_proxy::config::settings::{AuthSettings, SecretSource};
 use vault_kms_proxy::secret::Plaintext;
-use vault_kms_proxy::transit::{HttpTransitKey, Node, Refusal, TransitKey as _, VaultCiphertext};
+use vault_kms_proxy::transit::{
+    HttpTransitKey, RequiredNode, TransitKey as _, VaultCiphertext, VaultRefusal,
+};
 
 use crate::support::vault_fixtures::{cluster_at, key_in};
 
@@ -46,10 +48,10 @@ async fn every_symmetric_key_type_encrypts() -> lab::Result {
         node.admin().create_key_with(key_type, json!({ "type": key_type })).await?;
         let key = key_in(&cluster, "transit", key_type);
         let unknown = key.encrypt(&seed(), Some(1), soon()).await.unwrap();
-        assert_eq!(key.read(Node::Any, soon()).await.unwrap().key_type, key_type);
+        assert_eq!(key.read(RequiredNode::Any, soon()).await.unwrap().key_type, key_type);
         let known = key.encrypt(&seed(), Some(1), soon()).await.unwrap();
-        for made in [unknown, known] {
-            let plaintext = key.decrypt(&made, Node::Any, soon()).await.unwrap();
+        for ciphertext in [unknown, known] {
+            let plaintext = key.decrypt(&ciphertext, RequiredNode::Any, soon()).await.unwrap();
             assert_eq!(plaintext, seed(), "{key_type}");
         }
     }
@@ -67,16 +69,16 @@ async fn the_active_node_is_authoritative_for_unknown_versions() -> lab::Result 
     // two, the request can also go to the active node directly.
     for addresses in [&[standby.as_str()][..], &[standby.as_str(), leader.as_str()]] {
         let key = key_at(&nodes, addresses);
-        key.read(Node::Any, soon()).await.unwrap();
+        key.read(RequiredNode::Any, soon()).await.unwrap();
         for round in 0..ROUNDS {
             nodes.admin().rotate("kube").await?;
-            let made = nodes.admin().encrypt("kube", seed().expose()).await?;
-            let made = VaultCiphertext::parse(&made).unwrap();
-            let decrypted = key.decrypt(&made, Node::Any, soon()).await;
+            let ciphertext = nodes.admin().encrypt("kube", seed().expose()).await?;
+            let ciphertext = VaultCiphertext::parse(&ciphertext).unwrap();
+            let decrypted = key.decrypt(&ciphertext, RequiredNode::Any, soon()).await;
             assert_eq!(decrypted.unwrap(), seed(), "round {round} at {addresses:?}");
 
             nodes.admin().rotate("kube").await?;
-            let newest = made.version() + 1;
+            let newest = ciphertext.version() + 1;
             let pinned = key.encrypt(&seed(), Some(newest), soon()).await;
             assert_eq!(pinned.unwrap().version(), newest, "round {round}");
         }
@@ -84,22 +86,22 @@ async fn the_active_node_is_authoritative_for_unknown_versions() -> lab::Result 
         // If the active node does not know the version either, the error is final.
         let newest = nodes.admin().key("kube").await?.latest_version;
         let never = VaultCiphertext::try_new(newest + 1, "AAECAwQFBgcICQoLDA0ODw==").unwrap();
-        let refused = key.decrypt(&never, Node::Any, soon()).await.unwrap_err();
-        assert_eq!(refused.refusal(), Some(&Refusal::TooNew), "{refused}");
+        let refused = key.decrypt(&never, RequiredNode::Any, soon()).await.unwrap_err();
+        assert_eq!(refused.refusal(), Some(&VaultRefusal::TooNew), "{refused}");
         let refused = key.encrypt(&seed(), Some(newest + 1), soon()).await.unwrap_err();
-        assert_eq!(refused.refusal(), Some(&Refusal::NoSuchVersion), "{refused}");
+        assert_eq!(refused.refusal(), Some(&VaultRefusal::NoSuchVersion), "{refused}");
     }
 
-    // Without the active node, the answer of a standby is not final.
+    // Without the active node, the response of a standby is not final.
     let key = key_at(&nodes, &[standby.as_str()]);
-    key.read(Node::Any, soon()).await.unwrap();
+    key.read(RequiredNode::Any, soon()).await.unwrap();
     let newest = nodes.admin().key("kube").await?.latest_version;
     let never = VaultCiphertext::try_new(newest + 1, "AAECAwQFBgcICQoLDA0ODw==").unwrap();
     for node in nodes.nodes().iter().filter(|node| node.address() != standby) {
         node.kill();
     }
     let deadline = Deadline::after(Duration::from_secs(3));
-    let undecided = key.decrypt(&never, Node::Any, deadline).await.unwrap_err();
+    let undecided = key.decrypt(&never, RequiredNode::Any, deadline).await.unwrap_err();
     assert!(undecided.is_outage(), "{undecided}");
     Ok(())
 }

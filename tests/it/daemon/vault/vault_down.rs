@@ -108,7 +108,7 @@ async fn check_ok_within_grace(daemon: &Daemon) -> lab::Result {
     Ok(())
 }
 
-async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str) -> lab::Result {
+async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], phrase: &str) -> lab::Result {
     let v2 = daemon.kms().v2();
     let key_id = v2.status().await?.key_id;
     let began = Instant::now();
@@ -121,7 +121,7 @@ async fn check_outage(vault: &Node, daemon: &Daemon, cipher: &[u8], words: &str)
         .expect_err("Vault is down");
     println!("v1 Decrypt, after {:.1?}: {refused}", began.elapsed());
     // After its own deadline, the client would have another error.
-    assert_names(&refused, vault, words);
+    assert_names(&refused, vault, phrase);
 
     let reason = eventually("the grace is over", WAIT_TIMEOUT, || async {
         let status = v2.status().await?;

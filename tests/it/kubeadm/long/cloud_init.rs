@@ -66,9 +66,9 @@ async fn remove_voting_member(node: &Machine, name: &str) -> lab::Result {
     node.run(&format!("{list}\n{remove}")).await.map(drop)
 }
 
-/// Asserts that `output` contains the error that the page quotes and that begins with `words`.
-fn assert_quoted(output: &str, words: &str) -> lab::Result {
-    let quoted = block(DECLARED_CLUSTERS, "## If Vault is down", words)?;
+/// Asserts that `output` contains the error that the page quotes and that begins with `phrase`.
+fn assert_quoted(output: &str, phrase: &str) -> lab::Result {
+    let quoted = block(DECLARED_CLUSTERS, "## If Vault is down", phrase)?;
     for part in quoted.split("[…]") {
         assert!(output.contains(part.trim()), "the output lacks `{part}`:\n{output}");
     }

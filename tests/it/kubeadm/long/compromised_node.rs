@@ -157,7 +157,7 @@ async fn persist_state_key(node: &Machine) -> lab::Result {
 }
 
 async fn stop_control_plane(node: &mut Machine) -> lab::Result {
-    let step = |words| block(PAGE, "## 2. Stop the control plane", words);
+    let step = |phrase| block(PAGE, "## 2. Stop the control plane", phrase);
     let old_state_key = std::fs::read(node.path(STATE_KEY)?)?;
     node.run(&step("kubectl")?).await?;
     node.run(&step("systemctl mask")?.replace("systemctl reboot", "")).await?;
@@ -219,19 +219,19 @@ async fn follow_the_procedure() -> lab::Result {
     std::fs::remove_file(node.path(BACKDOOR_HAS_RUN)?)?;
 
     let old_ca = node.run("cat /etc/kubernetes/pki/ca.crt").await?;
-    for words in ["mkdir", "kubeadm init phase certs"] {
-        node.run(&block(PAGE, "## 3. Replace the cluster's CAs", words)?).await?;
+    for phrase in ["mkdir", "kubeadm init phase certs"] {
+        node.run(&block(PAGE, "## 3. Replace the cluster's CAs", phrase)?).await?;
     }
 
     revoke(&site, &block(PAGE, "## 4. Replace the credential", "./vault.sh")?).await?;
     install_credential(&site, &node, "recovery").await?;
     assert!(!attacker.use_vault(&site).await?);
 
-    for words in ["vault write -f", "vault write kms/keys/prod-1/config"] {
-        site.administer(&block(PAGE, "## 5. Rotate the key", words)?).await?;
+    for phrase in ["vault write -f", "vault write kms/keys/prod-1/config"] {
+        site.administer(&block(PAGE, "## 5. Rotate the key", phrase)?).await?;
     }
 
-    let step = |words| block(PAGE, "## 6. Clean up and re-encrypt", words);
+    let step = |phrase| block(PAGE, "## 6. Clean up and re-encrypt", phrase);
     wait_for_status(&node, "prod-1:v2:").await?;
     node.run(&step("mkdir")?).await?;
     wait_for(&node, READY).await?;

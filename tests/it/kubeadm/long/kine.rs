@@ -162,13 +162,13 @@ impl Server {
     }
 
     /// Runs a code block of the page.
-    async fn follow(&self, heading: &str, words: &str) -> lab::Result<String> {
-        self.run(&block(PAGE, heading, words)?.replace("k3s", self.layout.name)).await
+    async fn follow(&self, heading: &str, phrase: &str) -> lab::Result<String> {
+        self.run(&block(PAGE, heading, phrase)?.replace("k3s", self.layout.name)).await
     }
 
     /// Follows a code block that restarts kube-apiserver, which must then list all Secrets.
-    async fn follow_and_list(&self, heading: &str, words: &str) -> lab::Result {
-        self.follow(heading, words).await?;
+    async fn follow_and_list(&self, heading: &str, phrase: &str) -> lab::Result {
+        self.follow(heading, phrase).await?;
         self.wait_until_ready().await?;
         self.run("kubectl get secrets --all-namespaces >/dev/null").await.map(drop)
     }

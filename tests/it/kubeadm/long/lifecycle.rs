@@ -122,7 +122,7 @@ async fn remove_node(node: &Machine, first: &Machine) -> lab::Result {
 }
 
 async fn replace_credential(site: &Site, node: &Machine) -> lab::Result {
-    let step = |words| block(CREDENTIALS, "## Replace the credential", words);
+    let step = |phrase| block(CREDENTIALS, "## Replace the credential", phrase);
     let old_credential = Credential::new("prod-1", site.secret_id()?);
     let old_token = old_credential.log_in(&site.vault).await?.expect("the credential works");
 
@@ -141,7 +141,7 @@ async fn replace_credential(site: &Site, node: &Machine) -> lab::Result {
 
 async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Result {
     let heading = "## Upgrade the daemon";
-    let step = |words| block(UPGRADE, heading, words).map(|step| format!("cd upgrade\n{step}"));
+    let step = |phrase| block(UPGRADE, heading, phrase).map(|step| format!("cd upgrade\n{step}"));
     node.run(BUILD_NEXT_PACKAGE).await?;
     node.run(&step("dpkg-deb")?).await?;
     let check = step("new/")?;
@@ -173,8 +173,8 @@ async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Resul
     assert_ne!(node.run(PACKAGE_VERSION).await?, version);
     assert_ne!(node.run(DAEMON_PID).await?, pid);
 
-    for words in ["dpkg-deb", "old/", "apt-get"] {
-        node.run(&block(UPGRADE, "## Downgrade the daemon", words)?).await?;
+    for phrase in ["dpkg-deb", "old/", "apt-get"] {
+        node.run(&block(UPGRADE, "## Downgrade the daemon", phrase)?).await?;
     }
     node.run(&verify).await?;
     assert_eq!(node.run(PACKAGE_VERSION).await?, version);
@@ -202,7 +202,7 @@ async fn disable_encryption(node: &Machine) -> lab::Result {
 }
 
 async fn uninstall(site: &Site, node: &Machine) -> lab::Result {
-    let step = |words| block(UNINSTALL, "## Uninstall the daemon", words);
+    let step = |phrase| block(UNINSTALL, "## Uninstall the daemon", phrase);
     node.run(&step("apt-get")?).await?;
     node.run(&step("rm")?).await?;
     assert!(!node.path("etc/vault-kms-proxy/secret-id")?.try_exists()?);

@@ -36,7 +36,7 @@ const TOKEN_WORKS: &str = "kubectl --kubeconfig /dev/null --server https://$(hos
 /// Starts a cluster that is encrypted from its first write, which is minutes faster than `enable`.
 /// It has the Secret `before`, under version 1 of the key.
 async fn start_cluster(site: &Site) -> lab::Result<Machine> {
-    let step = |words| block(NEW_CLUSTER, "## Create the cluster", words);
+    let step = |phrase| block(NEW_CLUSTER, "## Create the cluster", phrase);
     let node = site.boot(1).await?;
     let cluster = CLUSTER.replace("kubernetes.example", "cluster.example");
     node.write("cluster.yaml", &cluster).await?;
@@ -57,8 +57,8 @@ END",
     // `write_config` starts from this copy.
     node.run("cp prod-1/vault-plugin.yaml .").await?;
     node.write("encryption.yaml", ENCRYPTION).await?;
-    for words in ["apt install", "install -D", "systemctl enable"] {
-        node.run(&step(words)?).await?;
+    for phrase in ["apt install", "install -D", "systemctl enable"] {
+        node.run(&step(phrase)?).await?;
     }
     // The timer is masked so that it cannot re-encrypt the objects that must stay on an old version.
     node.run("systemctl mask --now vault-kms-proxy-reencrypt.timer").await?;
@@ -76,8 +76,8 @@ async fn back_up_etcd(node: &Machine) -> lab::Result {
     let heading = "## Back up etcd";
     // In a new cluster, kube-apiserver cannot reach the pod through kubelet immediately.
     wait_for(node, "kubectl -n kube-system exec etcd-cp1 -- etcdctl version 2>&1").await?;
-    for words in ["kubectl", "mkdir", "cp"] {
-        node.run(&block(BACKUP, heading, words)?).await?;
+    for phrase in ["kubectl", "mkdir", "cp"] {
+        node.run(&block(BACKUP, heading, phrase)?).await?;
     }
     let output = node.run(&block(BACKUP, "## Verify a backup", "vault-kms-proxy")?).await?;
     let mut transcript = Transcript::default();
@@ -204,7 +204,7 @@ async fn a_backup_is_restored_on_new_machines_with_new_cas() -> lab::Result {
 /// Exports `prod-1` from `vault.snap` to `prod-1.backup`. The script also does what the page asks
 /// of the operator: it waits for `vault status`, and enters the unseal key.
 async fn export_key(site: &Site) -> lab::Result {
-    let step = |words| block(LOST_KEY, "### 1. Export the key from a temporary Vault", words);
+    let step = |phrase| block(LOST_KEY, "### 1. Export the key from a temporary Vault", phrase);
     let unseal_key = site.vault.unseal_key();
     let script = [
         r#"wait_for_status() {
@@ -308,8 +308,8 @@ async fn recover_key_version() -> lab::Result {
     site.administer(&block(LOST_KEY, heading, "vault policy")?).await?;
     verify_backup_with_recovered_key(&node).await?;
 
-    for words in ["vault write -f", "vault write kms/keys/prod-1/config"] {
-        site.administer(&block(LOST_KEY, FIRST_PASS, words)?).await?;
+    for phrase in ["vault write -f", "vault write kms/keys/prod-1/config"] {
+        site.administer(&block(LOST_KEY, FIRST_PASS, phrase)?).await?;
     }
     wait_for_status(&node, "prod-1:v3:").await?;
     set_key_names(&node, FIRST_PASS, "prod-1").await?;

@@ -28,8 +28,8 @@ async fn a_new_cluster_never_stores_an_unencrypted_secret() -> lab::Result {
         copy_example(&node).await?;
 
         site.grant(&node).await?;
-        for words in ["install", "kubeadm init phase certs", "chown"] {
-            node.run(&step(words)?).await?;
+        for phrase in ["install", "kubeadm init phase certs", "chown"] {
+            node.run(&step(phrase)?).await?;
         }
         let init = step("kubeadm init --config")?;
         node.run(&format!("{} --ignore-preflight-errors=all", init.trim_end())).await?;
@@ -50,9 +50,9 @@ async fn a_new_cluster_never_stores_an_unencrypted_secret() -> lab::Result {
     .await
 }
 
-/// Returns the commands of the steps for kubeadm that begin with `words`.
-fn step(words: &str) -> lab::Result<String> {
-    block(PAGE, "### With kubeadm", words)
+/// Returns the commands of the steps for kubeadm that begin with `phrase`.
+fn step(phrase: &str) -> lab::Result<String> {
+    block(PAGE, "### With kubeadm", phrase)
 }
 
 /// Copies the example to `/root`, with the addresses of the lab.

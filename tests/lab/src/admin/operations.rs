@@ -65,9 +65,9 @@ impl Admin {
     /// Mounts the Transit engine if it is not mounted yet.
     pub async fn mount_transit(&self) -> Result {
         let path = format!("sys/mounts/{}", self.mount);
-        let reply = self.request("POST", &path, &json!({ "type": "transit" })).await?;
-        if reply.status >= 300 && !reply.errors().contains("already in use") {
-            crate::fail!("mounting transit at {}: {reply}", self.mount);
+        let response = self.request("POST", &path, &json!({ "type": "transit" })).await?;
+        if response.status >= 300 && !response.errors().contains("already in use") {
+            crate::fail!("mounting transit at {}: {response}", self.mount);
         }
         Ok(())
     }
@@ -185,9 +185,10 @@ impl Admin {
 
     /// Enables the AppRole method at `auth/approle` if it is not enabled yet.
     pub async fn enable_approle(&self) -> Result {
-        let reply = self.request("POST", "sys/auth/approle", &json!({ "type": "approle" })).await?;
-        if reply.status >= 300 && !reply.errors().contains("already in use") {
-            crate::fail!("enabling approle: {reply}");
+        let response =
+            self.request("POST", "sys/auth/approle", &json!({ "type": "approle" })).await?;
+        if response.status >= 300 && !response.errors().contains("already in use") {
+            crate::fail!("enabling approle: {response}");
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ pub struct Server {
     kms: kms::V1,
     provider: String,
     version_checked: bool,
-    data_keys: KeyCache,
+    deks: KeyCache,
 }
 
 // === impl Server ===
@@ -21,8 +21,8 @@ impl Server {
     /// EncryptionConfiguration.
     pub fn new(kms: kms::V1, provider: &str) -> Self {
         let version_checked = false;
-        let data_keys = KeyCache::new();
-        Self { kms, provider: provider.to_owned(), version_checked, data_keys }
+        let deks = KeyCache::new();
+        Self { kms, provider: provider.to_owned(), version_checked, deks }
     }
 
     /// The prefix of every stored value.
@@ -38,7 +38,7 @@ impl Server {
     /// Clears all state in memory, as a restart does.
     pub fn restart(&mut self) {
         self.version_checked = false;
-        self.data_keys.clear();
+        self.deks.clear();
     }
 
     /// kube-apiserver's health check: encrypts and decrypts `ping`.
@@ -52,10 +52,10 @@ impl Server {
 
     /// Writes an object with a new DEK, which the plugin encrypts.
     pub async fn write(&mut self, store: &mut Store, etcd_key: &str, value: &[u8]) -> Result {
-        let data_key = random::<KEY>()?.to_vec();
-        let cipher = self.encrypt(&data_key).await?;
-        let stored = layout(&self.prefix(), &cipher, &seal(&data_key, value, etcd_key)?)?;
-        self.data_keys.insert(cipher, data_key);
+        let dek = random::<KEY>()?.to_vec();
+        let cipher = self.encrypt(&dek).await?;
+        let stored = layout(&self.prefix(), &cipher, &seal(&dek, value, etcd_key)?)?;
+        self.deks.insert(cipher, dek);
         store.insert(etcd_key.to_owned(), stored);
         Ok(())
     }
@@ -64,15 +64,15 @@ impl Server {
     /// stale, because the plugin does not report which key it uses.
     pub async fn read(&mut self, store: &Store, etcd_key: &str) -> Result<Object> {
         let (cipher, sealed) = self.parts(etcd_key, stored(store, etcd_key)?)?;
-        let data_key = match self.data_keys.get(cipher) {
-            Some(data_key) => data_key.clone(),
+        let dek = match self.deks.get(cipher) {
+            Some(dek) => dek.clone(),
             None => {
-                let data_key = self.decrypt(cipher).await.context(etcd_key)?;
-                self.data_keys.insert(cipher.to_vec(), data_key.clone());
-                data_key
+                let dek = self.decrypt(cipher).await.context(etcd_key)?;
+                self.deks.insert(cipher.to_vec(), dek.clone());
+                dek
             }
         };
-        let value = open(&data_key, sealed, etcd_key)?;
+        let value = open(&dek, sealed, etcd_key)?;
         Ok(Object { value, stale: false })
     }
 
@@ -119,8 +119,8 @@ impl Server {
 /// The storage format: prefix, length of the encrypted DEK (big-endian u16), encrypted DEK,
 /// encrypted object.
 fn layout(prefix: &str, cipher: &[u8], sealed: &[u8]) -> Result<Vec<u8>> {
-    let words = format!("a cipher of {} bytes does not fit its 16-bit length", cipher.len());
-    let length = u16::try_from(cipher.len()).context(words)?;
+    let message = format!("a cipher of {} bytes does not fit its 16-bit length", cipher.len());
+    let length = u16::try_from(cipher.len()).context(message)?;
     Ok([prefix.as_bytes(), &length.to_be_bytes(), cipher, sealed].concat())
 }
 

@@ -45,7 +45,7 @@ pub struct Outcome {
     normal: Duration,
     recovery: Duration,
     fault: Instant,
-    back: Instant,
+    returned: Instant,
     had_effect: bool,
     addresses: Vec<String>,
 }
@@ -57,7 +57,7 @@ pub(super) struct Times {
     pub(super) undo: Instant,
     /// When a node responded again, with [`RecoveryFrom::Return`]. In other rows, when the fault
     /// was injected completely.
-    pub(super) back: Instant,
+    pub(super) returned: Instant,
     pub(super) end: Instant,
 }
 
@@ -75,29 +75,32 @@ pub(super) struct Load {
 impl Outcome {
     pub(super) fn new(
         row: &Row,
-        seen: CallStats,
+        stats: CallStats,
         times: Times,
         load: Load,
         had_effect: bool,
         addresses: Vec<String>,
     ) -> Self {
-        let before = seen.calls.iter().filter(|call| call.end() < times.fault);
+        let before = stats.calls.iter().filter(|call| call.end() < times.fault);
         let normal = timeline::quantile(before, 990);
-        let after = |from| timeline::recovery(&seen.calls, from, times.end, normal);
+        let after = |from| timeline::recovery(&stats.calls, from, times.end, normal);
         let recovery = match row.recovery {
             RecoveryFrom::Fault => after(times.fault),
-            RecoveryFrom::Injected => after(times.back),
+            RecoveryFrom::Injected => after(times.returned),
             RecoveryFrom::Undo => after(times.undo),
             RecoveryFrom::Return => {
-                let good = seen.calls.iter().filter(|call| call.succeeded);
-                let first = good.map(crate::CallTiming::end).filter(|end| *end >= times.back).min();
-                first.map_or(Duration::MAX, |first| first - times.back)
+                let successful = stats.calls.iter().filter(|call| call.succeeded);
+                let first = successful
+                    .map(crate::CallTiming::end)
+                    .filter(|end| *end >= times.returned)
+                    .min();
+                first.map_or(Duration::MAX, |first| first - times.returned)
             }
         };
-        let since: Vec<_> = seen.calls.iter().filter(|call| call.end() >= times.fault).collect();
+        let since: Vec<_> = stats.calls.iter().filter(|call| call.end() >= times.fault).collect();
         Self {
             row: *row,
-            calls: seen.calls.len(),
+            calls: stats.calls.len(),
             load,
             p50: timeline::quantile(since.iter().copied(), 500),
             p99: timeline::quantile(since.iter().copied(), 990),
@@ -105,10 +108,10 @@ impl Outcome {
             normal,
             recovery,
             fault: times.fault,
-            back: times.back,
+            returned: times.returned,
             had_effect,
             addresses,
-            failures: seen.failures,
+            failures: stats.failures,
         }
     }
 
@@ -166,7 +169,9 @@ impl Outcome {
             limit("the slowest call", self.worst, self.normal + extra);
         }
         match self.row.recovery {
-            RecoveryFrom::Return => limit("the first answer", self.recovery, FIRST_RESPONSE_LIMIT),
+            RecoveryFrom::Return => {
+                limit("the first response", self.recovery, FIRST_RESPONSE_LIMIT)
+            }
             RecoveryFrom::Fault | RecoveryFrom::Injected | RecoveryFrom::Undo => {
                 limit("the return to normal latency", self.recovery, RECOVERY_LIMIT);
             }
@@ -184,7 +189,7 @@ impl Outcome {
         matches!(failure.code, Some(Code::Unavailable | Code::DeadlineExceeded))
             && failure.latency >= MIN_WAIT_BEFORE_FAILURE
             && failure.started_at + failure.latency >= self.fault
-            && failure.started_at + failure.latency <= self.back + SUFFICIENT_TIME_LEFT
+            && failure.started_at + failure.latency <= self.returned + SUFFICIENT_TIME_LEFT
             && self.addresses.iter().all(names)
     }
 

@@ -25,25 +25,25 @@ pub async fn run(row: &Row, setup: &Arc<Setup>, phases: Phases) -> Result<Outcom
     let before = stage.vault_requests().await?;
     sleep(phases.before).await;
 
-    let played = inject_and_undo(row, &stage).await;
-    if let Ok((_, _, back, _)) = &played {
+    let injection = inject_and_undo(row, &stage).await;
+    if let Ok((_, _, returned, _)) = &injection {
         sleep(phases.after).await;
         // If no call succeeds, the outcome reports it.
-        let _ = callers.wait_for_success_since(*back, RECOVERY_TIMEOUT).await;
+        let _ = callers.wait_for_success_since(*returned, RECOVERY_TIMEOUT).await;
     }
     let end = Instant::now();
-    let seen = callers.finish().await;
-    let (fault, undo, back, per_second) = played.context(row.name)?;
+    let stats = callers.finish().await;
+    let (fault, undo, returned, per_second) = injection.context(row.name)?;
     let requests = stage.vault_requests().await?;
-    let times = Times { fault, undo, back, end };
+    let times = Times { fault, undo, returned, end };
     let per_call = requests.per_call(&before);
     let had_effect = requests.had_effect(row, &before);
     let load = Load { per_call, per_second };
-    Ok(Outcome::new(row, seen, times, load, had_effect, stage.addresses()))
+    Ok(Outcome::new(row, stats, times, load, had_effect, stage.addresses()))
 }
 
 /// Injects the fault and undoes it. Returns the requests per second to Vault during the fault, and
-/// the times `fault`, `undo` and `back` of [`Times`].
+/// the times `fault`, `undo` and `returned` of [`Times`].
 async fn inject_and_undo(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f64)> {
     let before = stage.vault_requests().await?;
     let fault = Instant::now();
@@ -60,14 +60,14 @@ async fn inject_and_undo(row: &Row, stage: &Stage) -> Result<(Instant, Instant, 
         let per_second = requests?.since(&before) / (undo - fault).as_secs_f64();
         Ok::<_, crate::Error>((undo, per_second))
     };
-    let (undone, back) = if row.recovery == RecoveryFrom::Return {
+    let (undone, returned) = if row.recovery == RecoveryFrom::Return {
         tokio::join!(hold, first_response(stage))
     } else {
         (hold.await, Ok(complete))
     };
     injected?;
     let (undo, per_second) = undone?;
-    Ok((fault, undo, back?, per_second))
+    Ok((fault, undo, returned?, per_second))
 }
 
 /// Waits for the first successful Transit request that is sent directly to a node.
@@ -75,8 +75,8 @@ async fn first_response(stage: &Stage) -> Result<Instant> {
     let admins = stage.admins();
     eventually("a node responds again", RECOVERY_TIMEOUT, || async {
         for admin in &admins {
-            let asked = timeout(REQUEST_TIMEOUT, admin.encrypt(KEY, b"probe")).await;
-            if matches!(asked, Ok(Ok(_))) {
+            let result = timeout(REQUEST_TIMEOUT, admin.encrypt(KEY, b"probe")).await;
+            if matches!(result, Ok(Ok(_))) {
                 return Ok(Some(Instant::now()));
             }
         }

@@ -52,8 +52,8 @@ impl EtcdClient {
 
     /// Writes many values, in large transactions.
     pub async fn put_all(&self, values: &[(String, Vec<u8>)]) -> Result {
-        for some in values.chunks(MAX_TXN_OPERATIONS) {
-            let success = some.iter().map(|(key, value)| put(key, value)).collect();
+        for batch in values.chunks(MAX_TXN_OPERATIONS) {
+            let success = batch.iter().map(|(key, value)| put(key, value)).collect();
             let request = TxnRequest { success };
             self.kv().txn(request).await.context("etcd's Txn")?;
         }

@@ -90,9 +90,6 @@ impl Drop for Writer {
     }
 }
 
-/// Forwards data in one direction. Reading and writing are separate, so that a delay adds latency
-/// without limiting throughput. Returns the read half, so that the socket stays open until both
-/// directions have ended.
 async fn connect(from: IpAddr, target: &str) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     if from.is_ipv4() {
@@ -101,6 +98,9 @@ async fn connect(from: IpAddr, target: &str) -> io::Result<TcpStream> {
     socket.connect(target.parse().map_err(io::Error::other)?).await
 }
 
+/// Forwards data in one direction. Reading and writing are separate, so that a delay adds latency
+/// without limiting throughput. Returns the read half, so that the socket stays open until both
+/// directions have ended.
 async fn pump(
     mut read: OwnedReadHalf,
     write: OwnedWriteHalf,
@@ -133,7 +133,7 @@ async fn read_all(
     queue: mpsc::Sender<(Instant, Vec<u8>)>,
 ) -> End {
     let mut buffer = vec![0; CHUNK];
-    let mut seen = u64::MAX;
+    let mut last_change = u64::MAX;
     let mut left = 0;
     let mut lost = false;
     loop {
@@ -150,8 +150,8 @@ async fn read_all(
             }
             return End::Closed;
         }
-        if now.change != seen {
-            seen = now.change;
+        if now.change != last_change {
+            last_change = now.change;
             if let Flow::CutAfter(bytes) = flow {
                 left = bytes;
             }
@@ -161,7 +161,7 @@ async fn read_all(
         let mut last = false;
         match flow {
             Flow::Pass => {}
-            Flow::Delay(by) => at += by,
+            Flow::Delay(delay) => at += delay,
             Flow::Blackhole => {
                 lost = true;
                 continue;

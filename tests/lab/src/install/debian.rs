@@ -67,7 +67,7 @@ fn fetch(package: &str, directory: &Path, options: &[String]) -> Result<PathBuf>
     archives.next().context("apt-get download left no .deb file")
 }
 
-fn apt(directory: &Path, options: &[String], words: &[&str]) -> Command {
+fn apt(directory: &Path, options: &[String], arguments: &[&str]) -> Command {
     let mut command = Command::new("apt-get");
     command.current_dir(directory).arg("--quiet=2");
     // apt's download user has no permission to write into this directory.
@@ -75,7 +75,7 @@ fn apt(directory: &Path, options: &[String], words: &[&str]) -> Command {
     for option in options {
         command.args(["-o", option]);
     }
-    command.args(words);
+    command.args(arguments);
     command
 }
 

@@ -76,10 +76,10 @@ impl MigrationCluster {
 
     /// Runs a `vault-kms-proxy` command that is configured through environment variables, and
     /// records its output. It must exit with `code`.
-    pub(super) async fn run(&mut self, arguments: &[&str], code: i32) -> Result<String> {
+    pub(super) async fn run(&mut self, arguments: &[&str], code: i32) -> Result {
         let printed = self.printed(arguments, code).await?;
         self.transcript.command(&format!("vault-kms-proxy {}", arguments.join(" ")), &printed);
-        Ok(printed)
+        Ok(())
     }
 
     /// Re-encrypts the objects. The transcript omits the options.
@@ -109,9 +109,9 @@ impl MigrationCluster {
         let output = output.context(format!("{arguments:?} did not end"))??;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.code() != Some(code) {
-            let said = String::from_utf8_lossy(&output.stderr);
+            let stderr = String::from_utf8_lossy(&output.stderr);
             fail!(
-                "{arguments:?} exited with {} instead of {code}:\n{printed}{said}",
+                "{arguments:?} exited with {} instead of {code}:\n{printed}{stderr}",
                 output.status
             );
         }
@@ -126,7 +126,7 @@ impl MigrationCluster {
     }
 
     /// Shows which key an object in etcd needs, and whether Vault decrypts it.
-    pub(super) async fn inspect(&mut self, key: &str) -> Result<String> {
+    pub(super) async fn inspect(&mut self, key: &str) -> Result {
         self.run(&["scan", "--object", key, "--verify"], 0).await
     }
 
@@ -160,7 +160,7 @@ impl MigrationCluster {
         let admin = self.admin.clone();
         let mut arguments = vec!["check", "--config", &next, "--running", &admin];
         arguments.extend(online.then_some("--online"));
-        self.run(&arguments, 0).await.map(drop)
+        self.run(&arguments, 0).await
     }
 
     /// Records the response from `/readyz`, which lists the daemon's keys.
@@ -172,17 +172,17 @@ impl MigrationCluster {
         Ok(())
     }
 
-    /// Creates Secrets and ConfigMaps whose names start with `some`.
-    pub(super) async fn create(&self, some: &str) -> Result {
+    /// Creates Secrets and ConfigMaps whose names start with `prefix`.
+    pub(super) async fn create(&self, prefix: &str) -> Result {
         self.kubernetes.reload_encryption_config().await?;
-        create(&self.kubernetes, some).await
+        create(&self.kubernetes, prefix).await
     }
 
-    /// Reads the objects whose names start with one of `made`. The kube-apiserver must decrypt
+    /// Reads the objects whose names start with one of `prefixes`. The kube-apiserver must decrypt
     /// every DEK again.
-    pub(super) async fn read(&self, made: &[&str]) -> Result {
+    pub(super) async fn read(&self, prefixes: &[&str]) -> Result {
         self.kubernetes.reload_encryption_config().await?;
-        for (resource, name) in made.iter().copied().flat_map(objects) {
+        for (resource, name) in prefixes.iter().copied().flat_map(objects) {
             let path = format!("{API}/{resource}/{name}");
             let object = self.kubernetes.get(1, &path).await?;
             ensure!(object["data"]["name"] == VALUE, "{path} has another value");
@@ -212,9 +212,9 @@ async fn wait_ready(daemon: &Daemon, transcript: &mut Transcript) -> Result<Stri
     Ok(admin)
 }
 
-/// Creates Secrets and ConfigMaps whose names start with `some`, through the first kube-apiserver.
-pub(super) async fn create(kubernetes: &Kubernetes, some: &str) -> Result {
-    for (resource, name) in objects(some) {
+/// Creates Secrets and ConfigMaps whose names start with `prefix`, through the first kube-apiserver.
+pub(super) async fn create(kubernetes: &Kubernetes, prefix: &str) -> Result {
+    for (resource, name) in objects(prefix) {
         let kind = if resource == "secrets" { "Secret" } else { "ConfigMap" };
         let metadata = json!({ "name": name });
         let data = json!({ "name": VALUE });
@@ -225,8 +225,8 @@ pub(super) async fn create(kubernetes: &Kubernetes, some: &str) -> Result {
 }
 
 /// The resources and names of the objects that [`create`] makes.
-fn objects(some: &str) -> impl Iterator<Item = (&'static str, String)> {
-    let names = (0..OBJECTS).map(move |n| format!("{some}-{n:02}"));
+fn objects(prefix: &str) -> impl Iterator<Item = (&'static str, String)> {
+    let names = (0..OBJECTS).map(move |n| format!("{prefix}-{n:02}"));
     names.flat_map(|name| [("secrets", name.clone()), ("configmaps", name)])
 }
 
@@ -247,7 +247,7 @@ impl Scan {
         let head = rows.next().unwrap_or_default();
         let column = head.iter().position(|name| name == column).unwrap_or(usize::MAX);
         let rows = rows.take_while(|row| !row.is_empty());
-        let these = rows.filter(|row| row.get(column).is_some_and(|cell| cell == value));
-        these.filter_map(|row| row[1].replace(',', "").parse::<usize>().ok()).sum()
+        let matching = rows.filter(|row| row.get(column).is_some_and(|cell| cell == value));
+        matching.filter_map(|row| row[1].replace(',', "").parse::<usize>().ok()).sum()
     }
 }

@@ -92,12 +92,12 @@ impl Steps {
         plane.run(&["scan"], 0).await?;
         plane.create("after").await?;
         plane.read(&["after"]).await?;
-        let seen = callers.expect_no_failure().await?;
-        let is_new = |made: &String| *made == format!("{}:v1", self.to);
+        let stats = callers.expect_no_failure().await?;
+        let is_new = |version: &String| *version == format!("{}:v1", self.to);
         ensure!(
-            seen.ciphertexts_by_version.keys().any(is_new),
+            stats.ciphertexts_by_version.keys().any(is_new),
             "no ciphertext has the new key: {:?}",
-            seen.ciphertexts_by_version
+            stats.ciphertexts_by_version
         );
         plane.end().await
     }

@@ -26,7 +26,6 @@ pub(super) async fn run(daemon: &Path) -> Result<Transcript> {
 
     // Write objects with the other plugin.
     let other = OtherPlugin::start(bao.admin(), OLD, &socket)?;
-    // KMS v1 clients send an `:authority` that the server of this fake rejects.
     let encryption = encryption_config("secrets, configmaps: V2, PLAIN", &socket);
     let kubernetes = Kubernetes::start(&etcd, APISERVERS, &encryption).await?;
     create(&kubernetes, "before").await?;

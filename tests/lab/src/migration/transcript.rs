@@ -13,7 +13,7 @@ const WIDTH: usize = 98;
 pub struct Transcript {
     lines: Vec<String>,
     // Sorted by length, longest first: one path may be the prefix of another.
-    places: Vec<(String, String)>,
+    substitutions: Vec<(String, String)>,
 }
 
 // === impl Transcript ===
@@ -23,8 +23,8 @@ impl Transcript {
     pub(super) fn of(vaults: &[(&str, &DevNode, &Config)]) -> Self {
         let mut transcript = Self::default();
         for (name, vault, config) in vaults {
-            let several = if vaults.len() > 1 { format!("{name}-") } else { String::new() };
-            let file = |file: &str| format!("/etc/vault-kms-proxy/{several}{file}");
+            let prefix = if vaults.len() > 1 { format!("{name}-") } else { String::new() };
+            let file = |file: &str| format!("/etc/vault-kms-proxy/{prefix}{file}");
             transcript.substitute(vault.address(), &format!("https://{name}.example:8200"));
             for (key, shown) in [("secretIDFile", "secret-id"), ("vaultCACert", "ca.pem")] {
                 if let Some(path) = config.get(key).and_then(serde_json::Value::as_str) {
@@ -37,14 +37,14 @@ impl Transcript {
 
     /// Replaces `lab` with `installed` in all subsequent commands and outputs.
     pub fn substitute(&mut self, lab: &str, installed: &str) {
-        self.places.push((lab.to_owned(), installed.to_owned()));
-        self.places.sort_by_key(|(lab, _)| std::cmp::Reverse(lab.len()));
+        self.substitutions.push((lab.to_owned(), installed.to_owned()));
+        self.substitutions.sort_by_key(|(lab, _)| std::cmp::Reverse(lab.len()));
     }
 
     /// Adds a heading for the next step.
-    pub fn step(&mut self, words: &str) {
+    pub fn step(&mut self, heading: &str) {
         self.lines.push(String::new());
-        self.lines.push(format!("# {words}"));
+        self.lines.push(format!("# {heading}"));
     }
 
     /// Adds a command and its output.
@@ -58,7 +58,7 @@ impl Transcript {
     fn installed(&self, text: &str) -> String {
         let replace =
             |text: String, (lab, installed): &(String, String)| text.replace(lab, installed);
-        self.places.iter().fold(text.to_owned(), replace)
+        self.substitutions.iter().fold(text.to_owned(), replace)
     }
 
     /// Returns the first line of `section` that is not in this transcript, or not in the same
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     fn transcript(text: &str) -> Transcript {
-        Transcript { lines: text.lines().map(str::to_owned).collect(), places: Vec::new() }
+        Transcript { lines: text.lines().map(str::to_owned).collect(), substitutions: Vec::new() }
     }
 
     #[test]

@@ -114,8 +114,8 @@ pub(super) fn quoted_command(message: &str, own_node: usize) -> Option<Run> {
 /// Returns the nodes that the first sentence of `text` refers to.
 fn nodes(text: &str, own_node: usize) -> Vec<usize> {
     let sentence = text.split(". ").next().unwrap_or_default();
-    let is_everywhere = sentence.contains("on every") || sentence.contains("on all");
-    let is_meant = |node: &usize| is_everywhere || sentence.contains(&format!("node-{node}"));
+    let names_all_nodes = sentence.contains("on every") || sentence.contains("on all");
+    let is_meant = |node: &usize| names_all_nodes || sentence.contains(&format!("node-{node}"));
     let meant: Vec<_> = NODES.into_iter().filter(is_meant).collect();
     if meant.is_empty() { vec![own_node] } else { meant }
 }

@@ -123,14 +123,17 @@ impl Host {
 
     /// Writes kube-apiserver's manifest, with or without the encryption flags.
     pub(super) fn write_manifest(&self, kubernetes: &Kubernetes, has_flags: bool) -> Result {
-        let mut words = vec![kubernetes.program().display().to_string()];
-        words.extend(kubernetes.flags(self.index));
-        words.retain(|word| !word.starts_with(ENCRYPTION_FLAG));
+        let mut arguments = vec![kubernetes.program().display().to_string()];
+        arguments.extend(kubernetes.flags(self.index));
+        arguments.retain(|argument| !argument.starts_with(ENCRYPTION_FLAG));
         if has_flags {
-            words.push(format!("{ENCRYPTION_FLAG}={ENCRYPTION_CONFIG}"));
-            words.push(format!("{ENCRYPTION_FLAG}-automatic-reload=true"));
+            arguments.push(format!("{ENCRYPTION_FLAG}={ENCRYPTION_CONFIG}"));
+            arguments.push(format!("{ENCRYPTION_FLAG}-automatic-reload=true"));
         }
-        self.write(self.manifest, &MANIFEST_TEMPLATE.replace("COMMAND", &words.join("\n    - ")))
+        self.write(
+            self.manifest,
+            &MANIFEST_TEMPLATE.replace("COMMAND", &arguments.join("\n    - ")),
+        )
     }
 
     /// The text of kube-apiserver's manifest.
@@ -141,10 +144,10 @@ impl Host {
     /// Returns the command that starts kube-apiserver from the text of a manifest.
     pub(super) fn apiserver_command(&self, manifest: &str) -> Result<Command> {
         let mut pod: Value = serde_saphyr::from_str(manifest)?;
-        let words: Vec<String> =
+        let arguments: Vec<String> =
             serde_json::from_value(pod["spec"]["containers"][0]["command"].take())?;
         let mut command = self.command("env");
-        command.args(words).envs([super::MEMORY_LIMIT]);
+        command.args(arguments).envs([super::MEMORY_LIMIT]);
         Ok(command)
     }
 

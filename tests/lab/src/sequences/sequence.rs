@@ -42,7 +42,7 @@ struct Sequence<'a> {
     site: &'a Site,
     admin: &'a Admin,
     binary: &'a Path,
-    began: Instant,
+    started_at: Instant,
     world: World,
     plane: ControlPlane,
     /// State directories and tokens of the daemons.
@@ -141,7 +141,7 @@ impl<'a> Sequence<'a> {
             site,
             admin,
             binary,
-            began: Instant::now(),
+            started_at: Instant::now(),
             world: World::new(site.vaults()),
             plane: ControlPlane::start(binary, &[]).await?,
             directory: crate::process::temporary_directory("sequence-")?,
@@ -199,7 +199,7 @@ impl<'a> Sequence<'a> {
     /// Performs a step if it is possible, and records it in `outcome`.
     async fn run_step(&mut self, step: Step, outcome: &mut Outcome) -> Result {
         self.read_reports().await;
-        let at = self.began.elapsed().as_secs_f32();
+        let at = self.started_at.elapsed().as_secs_f32();
         let before = self.world.clone();
         let result = if before.allows(step) {
             self.world = before.after(step);
@@ -209,7 +209,7 @@ impl<'a> Sequence<'a> {
         };
         let note = match &result {
             Ok(None) => String::new(),
-            Ok(Some(why)) => format!(" was left out: {why}"),
+            Ok(Some(reason)) => format!(" was left out: {reason}"),
             Err(error) => format!(" failed: {error}"),
         };
         outcome.steps.push(format!("{at:6.1} s  {step:?}{note}"));
@@ -311,7 +311,7 @@ impl Sequence<'_> {
             let is_claim =
                 |line: &&str| line.contains(&subject) && line.ends_with("; survives a reboot");
             if let Some(claim) = report.lines().find(is_claim) {
-                fail!("after a power cut, node {node} says {claim:?}, but: {error}");
+                fail!("after a power cut, node {node} reports {claim:?}, but: {error}");
             }
         }
         self.site.cut_off(node, 0).await
@@ -322,9 +322,9 @@ impl Sequence<'_> {
         let file = self.file("state", node).join("state.json");
         let before = std::fs::read(&file)?;
         self.rotate(0).await?;
-        let left_out = self.raise_minimum(0, true).await?;
-        if left_out.is_some() {
-            return Ok(left_out);
+        let skip_reason = self.raise_minimum(0, true).await?;
+        if skip_reason.is_some() {
+            return Ok(skip_reason);
         }
         self.plane.daemon(node).stop().await?;
         std::fs::write(&file, before)?;
@@ -365,7 +365,7 @@ impl Sequence<'_> {
         {
             let is_reported = ciphertext.split(':').next().is_some_and(|name| lost.contains(name));
             self.gaps.entry(ciphertext).or_insert(gap);
-            let written = format!("{:.1} s, node {node}", self.began.elapsed().as_secs_f32());
+            let written = format!("{:.1} s, node {node}", self.started_at.elapsed().as_secs_f32());
             self.writes.insert(key.to_owned(), (written, is_reported));
         }
     }
@@ -414,8 +414,8 @@ impl Sequence<'_> {
             let gap = self.gaps[&ciphertext].filter(|_| may_be_gap);
             let gap = if *is_reported { Some(REPORTED) } else { gap };
             let version = ciphertext.split(':').take(2).collect::<Vec<_>>().join(":");
-            let of = if is_recreated { "a recreated key" } else { "the original key" };
-            lost.push((gap, format!("{key} ({written}), {version} of {of}: {error}")));
+            let origin = if is_recreated { "a recreated key" } else { "the original key" };
+            lost.push((gap, format!("{key} ({written}), {version} of {origin}: {error}")));
         }
         Ok(lost)
     }
@@ -492,7 +492,7 @@ impl Sequence<'_> {
     /// Returns the error if the daemon rejects its new configuration.
     async fn reload(&self, node: usize) -> Result<Option<String>> {
         let line = self.plane.daemon(node).reload(self.config(node), "Reload").await?;
-        Ok(line.split_once(RELOAD_FAILED).map(|(_, why)| why.to_owned()))
+        Ok(line.split_once(RELOAD_FAILED).map(|(_, reason)| reason.to_owned()))
     }
 
     async fn change_key_names(&mut self, before: &World) -> Result<Option<String>> {
@@ -522,8 +522,8 @@ impl Sequence<'_> {
             let v2 = self.plane.daemon(node).kms().v2();
             eventually(&format!("daemon {node} uses {version}"), WAIT_TIMEOUT, || async {
                 let status = v2.status().await?;
-                let predicate = status.healthz == "ok" && status.key_id.starts_with(&version);
-                if predicate { Ok(Some(())) } else { fail!("{status:?}") }
+                let is_current = status.healthz == "ok" && status.key_id.starts_with(&version);
+                if is_current { Ok(Some(())) } else { fail!("{status:?}") }
             })
             .await?;
         }

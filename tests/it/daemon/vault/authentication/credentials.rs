@@ -26,7 +26,7 @@ impl Bao {
         let admin = self.node.admin();
         admin.write_policy(name, &policy_for(keys)).await?;
         let role = admin.create_approle(name, json!({ "token_policies": [name] })).await?;
-        replace(&self.folder.path().join("role-id"), &role.role_id)?;
+        replace(&self.directory.path().join("role-id"), &role.role_id)?;
         replace(&self.secret_file(), &role.secret_id)?;
         Ok(role.role_id)
     }
@@ -35,7 +35,7 @@ impl Bao {
     async fn config_with_role_file(&self) -> lab::Result<Config> {
         self.node.admin().create_key("older").await?;
         self.install_role("first", &KEYS).await?;
-        let file = self.folder.path().join("role-id").display().to_string();
+        let file = self.directory.path().join("role-id").display().to_string();
         Ok(self.config().await?.keys(&KEYS).without("roleID").with("roleIDFile", file))
     }
 }
@@ -146,7 +146,7 @@ async fn a_reload_keeps_the_client_of_an_older_key_if_the_new_one_cannot_log_in(
     let bao = Bao::start("1h", "24h").await?;
     bao.node.admin().create_key("older").await?;
     let role_id = bao.install_role("first", &KEYS).await?;
-    let old_secret_file = bao.folder.path().join("old-secret-id");
+    let old_secret_file = bao.directory.path().join("old-secret-id");
     std::fs::copy(bao.secret_file(), &old_secret_file)?;
     let cluster = |secret_file| {
         json!({

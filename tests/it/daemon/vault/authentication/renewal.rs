@@ -54,10 +54,10 @@ async fn a_token_is_renewed_after_a_leader_election_on_openbao() -> lab::Result 
     while began.elapsed() < TTL + Duration::from_secs(4) {
         callers.wait_for_successes(20, WAIT_TIMEOUT).await?;
     }
-    let seen = callers.expect_no_failure().await?;
+    let stats = callers.expect_no_failure().await?;
     let (renewals, logins) =
         (cluster.count_requests(RENEW), cluster.count_requests(LOGIN) - logins);
-    println!("{} calls, {renewals} renewals, {logins} logins", seen.successes);
+    println!("{} calls, {renewals} renewals, {logins} logins", stats.successes);
     assert!(renewals > 0 && (1..=2).contains(&logins), "{renewals}, {logins}");
     assert_eq!(daemon.stop().await?, 0);
     Ok(())

@@ -13,7 +13,7 @@ use crate::config::settings::Settings;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::error_chain::root_cause;
 use crate::file::is_same_file;
-use crate::keyring::{SELF_TEST_UID, TEST_UID};
+use crate::keyring::{SELF_TEST_UID, VERIFY_UID};
 use crate::proto::{v1beta1, v2};
 
 /// The timeout for the KMS Status and Version calls, and for `/statusz`.
@@ -93,12 +93,13 @@ impl Plugin {
         Ok(client.version(request(message, TIMEOUT)).await?.into_inner())
     }
 
-    /// Asks the daemon to decrypt a DEK. The request carries [`TEST_UID`], so the daemon contacts
+    /// Asks the daemon to decrypt a DEK. The request carries [`VERIFY_UID`], so the daemon contacts
     /// Vault even if outage protection would let it use a local key.
     pub(crate) async fn decrypt(&self, body: Body) -> DecryptOutcome {
         let Body { key_id, ciphertext, annotations } = body;
         let annotations = annotations.into_iter().collect();
-        let message = v2::DecryptRequest { ciphertext, uid: TEST_UID.into(), key_id, annotations };
+        let message =
+            v2::DecryptRequest { ciphertext, uid: VERIFY_UID.into(), key_id, annotations };
         let Err(status) = self.v2().decrypt(request(message, VAULT_TIMEOUT)).await else {
             return DecryptOutcome::Decrypted;
         };
@@ -113,7 +114,7 @@ impl Plugin {
 
     /// Encrypts a test value with the current key, and asks Vault to decrypt it.
     pub(crate) async fn test_current_key(&self) -> DecryptOutcome {
-        let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: TEST_UID.into() };
+        let message = v2::EncryptRequest { plaintext: vec![0; 32], uid: VERIFY_UID.into() };
         match self.v2().encrypt(request(message, VAULT_TIMEOUT)).await {
             Ok(response) => {
                 let v2::EncryptResponse { ciphertext, key_id, annotations } = response.into_inner();

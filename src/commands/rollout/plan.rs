@@ -162,7 +162,8 @@ pub(crate) enum PlanError {
 impl RolloutPlan {
     /// Computes the plan that continues from `on_disk`, the text of this node's current file.
     ///
-    /// # Errors Fails if the text is invalid, or if provider names or etcd value prefixes would be
+    /// # Errors
+    /// Fails if the text is invalid, or if provider names or etcd value prefixes would be
     /// ambiguous.
     pub(crate) fn new(on_disk: impl AsRef<[u8]>, goal: Goal<'_>) -> Result<Self, PlanError> {
         let original = temporary_identity::remove(&on_disk);

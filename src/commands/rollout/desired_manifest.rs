@@ -1,4 +1,5 @@
-//! Adds the [encryption flags](super) and their volumes to the kube-apiserver static pod manifest.
+//! Computes a copy of the kube-apiserver static pod manifest that has the [encryption flags](super)
+//! and their volumes.
 //!
 //! The new lines are inserted as text. Regenerating the manifest with `kubeadm init phase
 //! control-plane apiserver` would discard manual edits, and a round trip through a YAML library
@@ -9,11 +10,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::commands::control_plane::command_line::is_true;
-use crate::commands::control_plane::manifest::{
-    ENCRYPTION_CONFIG_FLAG, Manifest, ManifestError, RELOAD_FLAG, items,
-};
-use crate::commands::kubernetes_yaml;
+use crate::commands::control_plane::command_line::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG, is_true};
+use crate::commands::control_plane::manifest::{Manifest, ManifestError};
+use crate::commands::kubernetes_yaml::{self, items};
 
 /// The `type` of the `hostPath` volumes that this module adds. The type `Directory` is avoided,
 /// because kubelet would then not start the pod while the directory is missing.

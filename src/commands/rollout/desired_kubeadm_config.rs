@@ -7,9 +7,11 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::manifest::to_yaml;
-use crate::commands::control_plane::command_line::{CommandLine, is_true};
-use crate::commands::control_plane::manifest::{ENCRYPTION_CONFIG_FLAG, Manifest, RELOAD_FLAG};
+use super::desired_manifest::to_yaml;
+use crate::commands::control_plane::command_line::{
+    CommandLine, ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG, is_true,
+};
+use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::kubernetes_yaml;
 
 /// The ConfigMap annotation that lists the flags and volumes added by `enable`, so that `disable`
@@ -232,7 +234,7 @@ fn error(problem: impl Into<String>) -> KubeadmError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::rollout::manifest::tests::{SOCKET, manifest_before_and_after};
+    use crate::commands::rollout::desired_manifest::tests::{SOCKET, manifest_before_and_after};
 
     /// Builds a ClusterConfiguration whose `apiServer` field is the YAML `api_server`.
     fn cluster_configuration(api_server: &str) -> Value {

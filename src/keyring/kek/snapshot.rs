@@ -1,0 +1,82 @@
+//! The values that `/statusz` and `/metrics` report about a key encryption key (KEK).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Kek;
+use crate::clock::{UnixSeconds, node_time};
+use crate::config::settings::KekSettings;
+use crate::keyring::KeyId;
+use crate::keyring::rotation::is_legacy_rsa_key;
+use crate::keyring::state_key::StateKey;
+
+/// A copy of the state of a KEK. It contains no secrets.
+#[derive(Debug)]
+pub struct KekSnapshot {
+    pub settings: Arc<KekSettings>,
+    /// See [`Kek::active_version_and_key_id`].
+    pub active: Option<(u32, KeyId)>,
+    /// The version that Vault is asked to encrypt with or, if no version is usable any longer, the
+    /// last one that was. `None` until the metadata has been fetched.
+    pub last_active_version: Option<u32>,
+    /// See [`Kek::active_version_age`].
+    pub version_age: Option<Duration>,
+    /// See [`Kek::rotation_overdue`].
+    pub rotation_overdue: Option<Duration>,
+    /// See [`Kek::next_version`].
+    pub next_version: Option<(u32, Duration)>,
+    /// See [`Kek::creation_times`].
+    pub creation_times: BTreeMap<String, UnixSeconds>,
+    /// See [`Kek::time_since_last_success`].
+    pub since_last_success: Option<Duration>,
+    /// Whether the Transit key was replaced, or is missing a version that this node has used.
+    pub is_lost: bool,
+    /// Whether outage protection is enabled, and supports this type of key.
+    pub expects_protection: bool,
+    /// Until when the KEK can encrypt without Vault. `None` if it cannot.
+    pub protected_until: Option<UnixSeconds>,
+    /// Whether the state key is unusable. `None` if outage protection is disabled.
+    pub is_state_key_lost: Option<bool>,
+    /// See [`Kek::can_replace_state_key`].
+    pub can_replace_state_key: bool,
+}
+
+impl Kek {
+    /// Copies the current state, without changing it or contacting Vault.
+    pub fn snapshot(&self) -> KekSnapshot {
+        let active_version = self.active_version().ok();
+        let status_version = self.status_version().ok();
+
+        let state = self.state.lock();
+        let last_active_version = active_version.or(state.last_activated);
+        let is_lost = state.history.record.fault.is_some();
+        let protection = state.local_keys.protection.as_ref();
+        let metadata = state.history.metadata.as_ref();
+        let is_unsupported =
+            metadata.is_some_and(|key| is_legacy_rsa_key(key) || key.is_external());
+        let expects_protection = protection.is_some() && !is_unsupported;
+        let lifetime = protection
+            .and(status_version)
+            .and_then(|version| state.local_keys.encrypt_lifetime(version));
+        let is_state_key_lost =
+            protection.map(|protection| matches!(protection.state_key, StateKey::Lost(_)));
+        drop(state);
+
+        KekSnapshot {
+            settings: Arc::clone(&self.settings),
+            active: self.active_version_and_key_id(),
+            last_active_version: last_active_version.map(|version| version.number),
+            version_age: self.active_version_age(),
+            rotation_overdue: self.rotation_overdue(),
+            next_version: self.next_version(),
+            creation_times: self.creation_times(),
+            since_last_success: self.time_since_last_success(),
+            is_lost,
+            expects_protection,
+            protected_until: lifetime.map(|lifetime| node_time().plus(lifetime)),
+            is_state_key_lost,
+            can_replace_state_key: self.can_replace_state_key(),
+        }
+    }
+}
