@@ -1,4 +1,4 @@
-# A tag such as v0.4.0 publishes a GitHub release and a container image. See docs/development/building.md.
+# A tag such as v0.5.0 publishes a GitHub release and a container image. See docs/development/building.md.
 # `.ci/package` makes all files. Only the signatures and the uploads happen here.
 name: release
 

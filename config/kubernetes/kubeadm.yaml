@@ -1,5 +1,5 @@
 # The flags and volumes that kube-apiserver needs, in kubeadm's configuration.
-# docs/get-started/kubeadm-cloud-init.md explains what must be on a node before kubeadm runs. In a
+# docs/get-started/declared-clusters.md explains what must be on a node before kubeadm runs. In a
 # running cluster, `vault-kms-proxy enable` adds these flags and volumes.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration

@@ -1,5 +1,5 @@
 # Runs the daemon as a kube-apiserver sidecar in a hosted control plane. This example uses the
-# namespace `prod-1` in a host cluster named `seed-1`. See docs/get-started/hosted-control-planes.md for the procedure.
+# namespace `prod-1` in a host cluster named `host-1`. See docs/get-started/hosted-control-planes.md for the procedure.
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: vault-kms-proxy, namespace: prod-1 }
@@ -10,7 +10,7 @@ data:
     addr: [https://vault.example:8200]
     #vaultCACert: /etc/vault-kms-proxy/ca.pem # for a private CA; also add ca.pem to this ConfigMap
     auth:
-      jwt: { mount: seed-1, role: prod-1, tokenFile: /var/run/secrets/vault/token }
+      jwt: { mount: host-1, role: prod-1, tokenFile: /var/run/secrets/vault/token }
     socket: { sharedDirectory: true } # required, because an emptyDir has mode 0777
     watchConfig: true # reload when this ConfigMap changes
   encryption.yaml: |
@@ -49,7 +49,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       initContainers:
         - name: vault-kms-proxy
-          image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
+          image: registry.example/vault-kms-proxy:0.5.0 # pin the digest
           # This makes the container a sidecar, which starts before kube-apiserver and stops after
           # it.
           restartPolicy: Always

@@ -298,7 +298,7 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         )),
         Some(RollbackAdvice::Manual) => print_line(
             "No command rolls this change back. To return to the current provider by hand, see \
-             \"Migrate from a static key\" in docs/get-started/kubeadm.md.",
+             \"Roll back\" in docs/get-started/migrate-from-a-static-key.md.",
         ),
         None => {}
     }

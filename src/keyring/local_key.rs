@@ -18,8 +18,7 @@
 //! Each ciphertext has its own AES key, which is derived from the local key with HKDF-SHA256, using
 //! the random bytes as the salt. The nonce can therefore be zero. Everything before `sealed` is the
 //! associated data. This format must never change. The test `the_format_is_frozen` enforces this.
-//! Development builds before 0.3.0 wrote `local1` instead of `local2`, and omitted the marker from
-//! `wrapped`.
+//! The form `local1`, which omits the marker from `wrapped`, is read but never written.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
@@ -34,8 +33,7 @@ use crate::config::settings::KekName;
 use crate::secret::Plaintext;
 use crate::transit::VaultCiphertext;
 
-/// The tags that start the payload of a local ciphertext: the current one, and the one from
-/// development builds before 0.3.0.
+/// The tags that start the payload of a local ciphertext. Only the first one is written.
 const FORMAT_TAGS: [&str; 2] = ["local2", "local1"];
 
 /// Precedes the local key in the plaintext that Vault wraps, so that Decrypt can recognize a local

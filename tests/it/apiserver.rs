@@ -8,6 +8,7 @@ mod progress;
 mod reencrypt;
 mod robustness;
 mod rollout;
+mod troubleshooting;
 
 /// Makes a file look as if it was last changed `age` ago.
 fn backdate(path: &std::path::Path, age: std::time::Duration) -> lab::Result {

@@ -3,9 +3,9 @@
 //! Two cores can run at most three machines. `.ci/run` therefore runs [`three_nodes`] alone, and the other
 //! tests two at a time. Only `.ci/run full` runs those in [`long`].
 
-use lab::{Context, Machine};
+use lab::Machine;
 
-use crate::support::code_blocks;
+use crate::support::block;
 
 mod documentation;
 mod failed_restart;
@@ -29,15 +29,6 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 const TIMER: &str = "systemctl start vault-kms-proxy-reencrypt.service";
 
 const SECRET: &str = "kubectl create secret generic before --from-literal=password=hunter2";
-
-/// Returns the code block below `heading` that begins with `phrase`.
-fn block(page: &str, heading: &str, phrase: &str) -> lab::Result<String> {
-    let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
-    let level = heading.split(' ').next().unwrap_or_default();
-    let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
-    let found = code_blocks(section).find(|text| text.starts_with(phrase));
-    found.context(format!("{heading} has no commands that begin with {phrase}"))
-}
 
 /// Checks that the README's short form of the quickstart has the commands and the output that
 /// [`documentation`] takes from the full page.

@@ -1,5 +1,6 @@
 //! Fixtures that the integration tests share. The `lab` crate starts the servers and the daemon.
 
+pub(crate) mod troubleshooting;
 pub(crate) mod vault_fixtures;
 
 use std::ffi::OsStr;
@@ -133,6 +134,15 @@ pub(crate) fn contains_key(output: &str, key_pem: &str) -> bool {
     let bytes = format!("{:?}", line.as_bytes());
     let encoded = BASE64_STANDARD.encode(key_pem);
     [line, bytes.trim_matches(['[', ']']), &encoded].iter().any(|form| output.contains(form))
+}
+
+/// Returns the code block below `heading` that begins with `phrase`.
+pub(crate) fn block(page: &str, heading: &str, phrase: &str) -> lab::Result<String> {
+    let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
+    let level = heading.split(' ').next().unwrap_or_default();
+    let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
+    let found = code_blocks(section).find(|text| text.starts_with(phrase));
+    found.context(format!("{heading} has no commands that begin with {phrase}"))
 }
 
 /// Returns the fenced code blocks of a Markdown text, without their fences and indentation.

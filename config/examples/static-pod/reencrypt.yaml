@@ -29,7 +29,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: reencrypt
-              image: registry.example/vault-kms-proxy:0.4.0 # the same image as the daemon
+              image: registry.example/vault-kms-proxy:0.5.0 # the same image as the daemon
               args:
                 - reencrypt
                 - --file=/etc/kubernetes/encryption/config.yaml

@@ -23,7 +23,7 @@ spec:
     supplementalGroups: [65534] # lets the daemon assign the socket to kube-apiserver's group
   containers:
     - name: vault-kms-proxy
-      image: registry.example/vault-kms-proxy:0.4.0 # pin the digest
+      image: registry.example/vault-kms-proxy:0.5.0 # pin the digest
       imagePullPolicy: IfNotPresent # a node must be able to start while the registry is down
       command:
         - /usr/bin/vault-kms-proxy

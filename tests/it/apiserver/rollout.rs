@@ -20,6 +20,7 @@ use crate::{DAEMON, replace};
 
 mod advice;
 mod lists;
+mod pages;
 mod removal;
 
 const OBJECTS: usize = 40;
@@ -411,8 +412,9 @@ async fn identity_is_removed_on_request_and_returns_only_for_a_repair() -> lab::
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: AES").await?;
         bed.create(OBJECTS).await?;
-        roll_out(&bed, ENABLE).await?;
+        pages::migrate_from_static_key(&bed).await?;
         assert!(!file(&bed)?.contains("identity"));
+        pages::remove_static_key_and_roll_back(&bed).await?;
 
         bed.configure("secrets: V2, AES, PLAIN").await?;
         let unchanged = file(&bed)?;

@@ -287,6 +287,14 @@ pub fn demo() -> Result<PathBuf> {
     Ok(program)
 }
 
+/// Returns the kubectl on `PATH`, or installs one from conda-forge.
+pub fn kubectl() -> Result<PathBuf> {
+    match on_path("kubectl") {
+        Some(found) => Ok(found),
+        None => Ok(kubernetes_release()?.join("kubectl")),
+    }
+}
+
 /// Returns the directory with the programs of the Kubernetes release `KUBEADM`, from conda-forge.
 fn kubernetes_release() -> Result<PathBuf> {
     let packages = format!("kubernetes-server={KUBEADM} kubernetes-client={KUBEADM}");

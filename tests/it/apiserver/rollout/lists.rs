@@ -2,7 +2,7 @@
 
 use lab::Testbed;
 
-use super::{OBJECTS, command, file, refuses, roll_out, run};
+use super::{OBJECTS, command, file, pages, refuses, roll_out, run};
 use crate::DAEMON;
 
 /// Resources with a static key, with the daemon, and without an entry.
@@ -12,7 +12,7 @@ const LIST: &str = "configmaps,secrets,widgets.example.com";
 const SHUFFLED: &str = "widgets.example.com --resource secrets,configmaps --resource secrets";
 
 /// Asserts that all values in an etcd directory begin with `prefix`.
-async fn assert_stored(bed: &Testbed, directory: &str, prefix: &str) -> lab::Result {
+pub(super) async fn assert_stored(bed: &Testbed, directory: &str, prefix: &str) -> lab::Result {
     let mut stored = bed.stored().await?;
     stored.retain(|key, _| key.starts_with(&format!("/registry/{directory}/")));
     assert!(!stored.is_empty(), "{directory}");
@@ -33,7 +33,9 @@ async fn several_resources_are_enabled_and_disabled_together() -> lab::Result {
         one_invalid_name_rejects_the_list(&bed).await?;
         an_interrupted_rollout_names_the_list(&bed).await?;
         nodes_may_write_the_list_differently(&bed).await?;
-        disable_decrypts_only_the_list(&bed).await
+        disable_decrypts_only_the_list(&bed).await?;
+        pages::add_resources_with_enable(&bed).await?;
+        pages::add_resources_by_hand(&bed).await
     })
     .await
 }
@@ -81,6 +83,10 @@ async fn nodes_may_write_the_list_differently(bed: &Testbed) -> lab::Result {
 
 async fn disable_decrypts_only_the_list(bed: &Testbed) -> lab::Result {
     roll_out(bed, "disable --apply --resource widgets.example.com,configmaps").await?;
+    assert_only_secrets_are_encrypted(bed).await
+}
+
+pub(super) async fn assert_only_secrets_are_encrypted(bed: &Testbed) -> lab::Result {
     assert!(!file(bed)?.contains("vault-v2-"));
     assert_stored(bed, "configmaps", "k8s\0").await?;
     assert_stored(bed, "example.com/widgets", "{").await?;

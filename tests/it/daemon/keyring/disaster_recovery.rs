@@ -3,14 +3,19 @@
 use std::path::Path;
 
 use lab::migration::Transcript;
-use lab::{Admin, Config, ControlPlane, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT, policy_for_mount};
-use serde_json::json;
+use lab::{
+    Admin, Config, Context as _, ControlPlane, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT,
+    policy_for_mount,
+};
+use serde_json::{Value, json};
 
 use crate::DAEMON;
+use crate::support::code_blocks;
 
 const PAGE: &str = include_str!("../../../../docs/incidents/lost-key.md");
 const MOUNT: &str = "kms";
 const KEY: &str = "prod-1";
+const NEW_KEY: &str = "prod-1-b";
 const RECOVERED_KEY: &str = "prod-1-recovered";
 
 /// A Vault server, and one control plane node with ten objects.
@@ -27,7 +32,7 @@ async fn start() -> lab::Result<Setup> {
     let admin = bao.admin().transit(MOUNT);
     admin.mount_transit().await?;
     admin.create_key_with_backup(KEY).await?;
-    admin.write_policy(KEY, &policy_for_mount(MOUNT, &[KEY, RECOVERED_KEY])).await?;
+    admin.write_policy(KEY, &policy_for_mount(MOUNT, &[KEY, NEW_KEY, RECOVERED_KEY])).await?;
     let token = admin.create_token(json!({ "policies": [KEY], "period": "24h" })).await?;
     let config = bao.config(&[KEY]).await?.token(&token).with("transitPath", MOUNT);
     let mut plane = ControlPlane::start(Path::new(DAEMON), std::slice::from_ref(&config)).await?;
@@ -38,6 +43,22 @@ async fn start() -> lab::Result<Setup> {
 /// Imports a backup without `force`.
 async fn import(admin: &Admin, name: &str, backup: &str) -> lab::Result {
     admin.write(&format!("{MOUNT}/restore/{name}"), json!({ "backup": backup })).await.map(drop)
+}
+
+/// Reloads the daemon with the page's first `keyNames` setting that begins with `phrase`.
+async fn set_key_names(plane: &ControlPlane, config: &Config, phrase: &str) -> lab::Result {
+    let block = code_blocks(PAGE).find(|block| block.starts_with(phrase));
+    let mut settings: Value = serde_saphyr::from_str(&block.context(format!("no {phrase}"))?)?;
+    let config = config.clone().with("keyNames", settings["keyNames"].take());
+    plane.daemon(0).reload(config, RELOAD_SUCCEEDED).await.map(drop)
+}
+
+/// Takes the steps for a deleted key, until the new key encrypts.
+async fn switch_to_new_key(admin: &Admin, plane: &ControlPlane, config: &Config) -> lab::Result {
+    admin.create_key(NEW_KEY).await?;
+    set_key_names(plane, config, "keyNames: [prod-1,").await?;
+    set_key_names(plane, config, "keyNames: [prod-1-b,").await?;
+    plane.wait_readyz("[+] status: ok").await
 }
 
 /// Waits until `/readyz` contains `phrase`, and adds its output to the transcript.
@@ -65,14 +86,19 @@ async fn vault_restored(transcript: &mut Transcript) -> lab::Result {
 }
 
 async fn key_deleted(transcript: &mut Transcript) -> lab::Result {
-    let Setup { bao: _bao, admin, mut plane, .. } = start().await?;
+    let Setup { bao: _bao, admin, config, mut plane } = start().await?;
     let backup = admin.backup(KEY).await?;
     admin.delete_key(KEY).await?;
     transcript.step("the Transit key is deleted");
     show(transcript, &plane, "was deleted or replaced").await?;
+    switch_to_new_key(&admin, &plane, &config).await?;
+    assert_eq!(plane.readable_after_restart().await, 0);
     import(&admin, KEY, &backup).await?;
     transcript.step("it is imported again");
-    show(transcript, &plane, "[+] status: ok").await?;
+    show(transcript, &plane, "[+] kek prod-1:").await?;
+    assert_eq!(plane.readable_after_restart().await, 10);
+    plane.reencrypt(0).await?;
+    admin.delete_key(KEY).await?;
     assert_eq!(plane.readable_after_restart().await, 10);
     Ok(())
 }
@@ -92,18 +118,30 @@ async fn archived_too_early(transcript: &mut Transcript) -> lab::Result {
 }
 
 #[tokio::test]
+async fn a_new_key_saves_the_cached_objects_of_a_deleted_key() -> lab::Result {
+    let Setup { bao: _bao, admin, config, mut plane } = start().await?;
+    admin.delete_key(KEY).await?;
+    plane.wait_readyz("was deleted or replaced").await?;
+    switch_to_new_key(&admin, &plane, &config).await?;
+    plane.reencrypt(0).await?;
+    assert_eq!(plane.readable_after_restart().await, 10);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_replaced_key_is_imported_under_another_name() -> lab::Result {
     let Setup { bao: _bao, admin, config, mut plane } = start().await?;
     let backup = admin.backup(KEY).await?;
     admin.delete_key(KEY).await?;
     plane.wait_readyz("was deleted or replaced").await?;
     admin.create_key(KEY).await?;
+    switch_to_new_key(&admin, &plane, &config).await?;
     assert!(import(&admin, KEY, &backup).await.is_err(), "the other key was overwritten");
     assert_eq!(plane.readable_after_restart().await, 0);
 
     import(&admin, RECOVERED_KEY, &backup).await?;
-    let key_names = json!([{ "name": KEY, "transitKey": RECOVERED_KEY, "epoch": "recovery" }]);
-    plane.daemon(0).reload(config.with("keyNames", key_names), RELOAD_SUCCEEDED).await?;
+    set_key_names(&plane, &config, "keyNames:\n  - prod-1-b").await?;
+    plane.wait_readyz("[+] kek prod-1:").await?;
     plane.wait_readyz("[+] status: ok").await?;
     assert_eq!(plane.readable_after_restart().await, 10);
     Ok(())

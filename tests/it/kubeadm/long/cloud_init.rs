@@ -1,6 +1,8 @@
-//! `config/examples/kubeadm` in an existing cluster, and while Vault is down.
+//! `config/examples/kubeadm` in an existing cluster, and while Vault or the daemon is down.
 
-use lab::{Context, Machine, Site};
+use std::time::Duration;
+
+use lab::{Context, Machine, Site, eventually};
 
 use crate::DAEMON;
 use crate::kubeadm::platforms::cloud_init::{PAGE, first_user_data, join_user_data};
@@ -8,9 +10,14 @@ use crate::kubeadm::platforms::cluster::ControlPlane;
 use crate::kubeadm::platforms::{
     DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute,
 };
-use crate::kubeadm::{SECRET, block, etcdctl};
+use crate::kubeadm::{SECRET, block, etcdctl, wait_for};
+use crate::support::troubleshooting::{KUBEADM_FAILS, WRITES_FAIL, quotes};
 
+const TROUBLESHOOTING: &str = include_str!("../../../../docs/incidents/troubleshooting.md");
 const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
+
+/// Twice the time for which kube-apiserver keeps writing without its KMS plugin.
+const DEK_EXPIRY_TIMEOUT: Duration = Duration::from_secs(360);
 
 const UNENCRYPTED_FIRST_NODE: &str = "#cloud-config
 runcmd:
@@ -66,11 +73,13 @@ async fn remove_voting_member(node: &Machine, name: &str) -> lab::Result {
     node.run(&format!("{list}\n{remove}")).await.map(drop)
 }
 
-/// Asserts that `output` contains the error that the page quotes and that begins with `phrase`.
-fn assert_quoted(output: &str, phrase: &str) -> lab::Result {
-    let quoted = block(DECLARED_CLUSTERS, "## If Vault is down", phrase)?;
-    for part in quoted.split("[…]") {
-        assert!(output.contains(part.trim()), "the output lacks `{part}`:\n{output}");
+/// Asserts that a section of the troubleshooting guide quotes one error from each output, in this order.
+fn assert_quoted(section: &str, outputs: &[&str]) -> lab::Result {
+    let mut quotes = quotes()?;
+    quotes.retain(|quote| quote.section == section);
+    assert_eq!(quotes.len(), outputs.len(), "{quotes:#?}");
+    for (quote, output) in quotes.iter().zip(outputs) {
+        assert!(quote.is_in(output), "the output lacks {quote:?}:\n{output}");
     }
     Ok(())
 }
@@ -108,8 +117,31 @@ async fn no_node_can_be_created_while_vault_is_down() -> lab::Result {
         cluster.stop_clients().await?;
 
         assert!(init_code != 0 && join_code != 0);
-        assert_quoted(&init_output, "error: error execution phase bootstrap-token")?;
-        assert_quoted(&join_output, "error: error execution phase kubelet-wait-bootstrap")
+        assert_quoted(KUBEADM_FAILS, &[&init_output, &join_output])
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
+async fn only_writes_fail_while_the_daemon_is_down() -> lab::Result {
+    lab::with_machines(async || {
+        let site = Site::start(DAEMON).await?;
+        let mut cluster = ControlPlane::new(&site, 1).await?;
+        cluster.add_node(&first_user_data(&site).await?).await?;
+        let node = cluster.oldest();
+        node.run("systemctl stop vault-kms-proxy.socket vault-kms-proxy.service").await?;
+        eventually("the client's writes fail", DEK_EXPIRY_TIMEOUT, || async {
+            let requests = std::fs::read_to_string(node.path("root/requests")?)?;
+            Ok(requests.contains("CREATE 500").then_some(()))
+        })
+        .await?;
+        let (_, output) = node.exit_code(SECRET).await?;
+        assert_quoted(WRITES_FAIL, &[&output])?;
+
+        node.run(&block(TROUBLESHOOTING, "### Start the daemon", "systemctl")?).await?;
+        wait_for(node, SECRET).await?;
+        cluster.stop_clients().await
     })
     .await
 }

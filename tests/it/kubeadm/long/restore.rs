@@ -1,5 +1,5 @@
-//! The procedures that restore etcd on new machines and recover a lost key version, with their
-//! commands taken from the pages.
+//! The procedures that restore etcd and recover a lost key version, with their commands taken from
+//! the pages.
 
 use lab::migration::Transcript;
 use lab::{Machine, Site};
@@ -9,7 +9,8 @@ use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, join, wait_for, wait_for_status};
 use crate::vault_setup::Credential;
 
-const BACKUP: &str = include_str!("../../../../docs/operate/backup-and-restore.md");
+const BACKUP: &str = include_str!("../../../../docs/operate/backup.md");
+const RESTORE: &str = include_str!("../../../../docs/incidents/restore-etcd.md");
 const LOST_KEY: &str = include_str!("../../../../docs/incidents/lost-key.md");
 const NEW_CLUSTER: &str = include_str!("../../../../docs/get-started/kubeadm-new-cluster.md");
 const ENCRYPTION: &str = include_str!("../../../../config/kubernetes/encryption.yaml");
@@ -17,6 +18,7 @@ const CLUSTER: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml")
 
 const CONFIG: &str = "/etc/vault-kms-proxy/vault-plugin.yaml";
 
+const NEW_MACHINES: &str = "## Restore etcd on new machines";
 const FIRST_PASS: &str = "### 3. Re-encrypt the objects that are still readable";
 
 const TOKEN_SECRET: &str = "kubectl create serviceaccount robot
@@ -110,21 +112,20 @@ async fn back_up_and_destroy_cluster(site: &Site) -> lab::Result {
 }
 
 async fn remove_old_machines(node: &Machine) -> lab::Result {
-    let heading = "### 5. Remove what belongs to the old machines";
     let nodes = "kubectl get nodes -o name";
     assert_eq!(node.run(nodes).await?, "node/cp1\nnode/cp2\n");
-    node.run(&block(BACKUP, heading, "kubectl get nodes")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "kubectl get nodes")?).await?;
     assert_eq!(node.run(nodes).await?, "node/cp2\n");
 
-    node.run(&block(BACKUP, heading, "kubectl -n kube-system delete secrets")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "kubectl -n kube-system delete secrets")?).await?;
     assert!(!node.run("kubectl -n kube-system get secrets").await?.contains("bootstrap-token"));
 
     let old_ca = std::fs::read_to_string(node.path("root/old-ca.crt")?)?;
-    let delete = block(BACKUP, heading, "kubectl -n kube-system delete configmap")?;
+    let delete = block(RESTORE, NEW_MACHINES, "kubectl -n kube-system delete configmap")?;
     remove_old_ca_from_extension_servers(node, &old_ca, &delete).await?;
 
     assert!(node.exit_code(TOKEN_WORKS).await?.1.contains("Unauthorized"));
-    node.run(&block(BACKUP, heading, "kubectl get secrets")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "kubectl get secrets")?).await?;
     wait_for(node, TOKEN_WORKS).await
 }
 
@@ -150,35 +151,34 @@ async fn restore_on_new_machines() -> lab::Result {
 
     let old_credential = Credential::new("prod-1", site.secret_id()?);
     assert!(old_credential.log_in(&site.vault).await?.is_some());
-    revoke(&site, &block(BACKUP, "### 1. Replace the credential", "./vault.sh")?).await?;
+    revoke(&site, &block(RESTORE, NEW_MACHINES, "./vault.sh")?).await?;
     assert!(old_credential.log_in(&site.vault).await?.is_none());
     deliver_secret_id(&site, &node)?;
-    node.run(&block(BACKUP, "### 2. Prepare the first node", "apt install")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "apt install")?).await?;
 
-    let heading = "### 3. Check that the snapshot can be decrypted";
-    node.run(&block(BACKUP, heading, "systemctl")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "systemctl")?).await?;
     wait_for_status(&node, "credential restored").await?;
-    let verify = block(BACKUP, heading, "vault-kms-proxy scan")?;
+    let verify = block(RESTORE, NEW_MACHINES, "vault-kms-proxy scan")?;
     let (code, output) = node.exit_code(&verify).await?;
     assert!(code == 2 && output.contains("which is not configured"), "{output}");
-    let heading = "#### The key was retired";
+    let heading = "### The key was retired";
     site.administer(&block(BACKUP, heading, "vault policy")?).await?;
     write_config(&node, CONFIG, &block(BACKUP, heading, "keyNames")?).await?;
     node.run(&block(BACKUP, heading, "systemctl")?).await?;
     let (code, output) = node.exit_code(&verify).await?;
     assert!(code == 2 && output.contains("below min_decryption_version"), "{output}");
-    site.administer(&block(BACKUP, "#### The key version was archived", "vault write")?).await?;
+    site.administer(&block(BACKUP, "### The key version was archived", "vault write")?).await?;
     node.run(&verify).await?;
 
-    let heading = "### 4. Restore the snapshot and start the control plane";
-    node.run(&block(BACKUP, heading, "address=")?.replace("10.0.0.21", node.address())).await?;
-    let init = block(BACKUP, heading, "kubeadm init")?;
+    node.run(&block(RESTORE, NEW_MACHINES, "address=")?.replace("10.0.0.21", node.address()))
+        .await?;
+    let init = block(RESTORE, NEW_MACHINES, "kubeadm init")?;
     node.run(&init.replace("DirAvailable--var-lib-etcd", "all")).await?;
     assert_eq!(password(&node, "before").await?, "hunter2");
 
     remove_old_machines(&node).await?;
 
-    node.run(&block(BACKUP, "### 6. Re-encrypt the objects", "vault-kms-proxy")?).await?;
+    node.run(&block(RESTORE, NEW_MACHINES, "vault-kms-proxy reencrypt")?).await?;
     assert!(stored_secret(&node, "before").await?.contains("prod-1-b:v1:"));
     site.administer("vault write kms/keys/prod-1/config min_decryption_version=2").await?;
 
@@ -187,15 +187,68 @@ async fn restore_on_new_machines() -> lab::Result {
     let other = boot_replacement(&site, 3).await?;
     join(&other, &node).await?;
     other.run("vault-kms-proxy status --wait").await?;
-    for node in [&node, &other] {
-        node.run(&block(BACKUP, "### Verify the restore", "vault-kms-proxy")?).await?;
+    verify_restore([&node, &other]).await?;
+
+    // The procedures share one cluster, because setting it up takes several minutes.
+    restore_in_place(&node, &other).await
+}
+
+async fn run_on_each(nodes: [&Machine; 2], commands: &str) -> lab::Result {
+    for node in nodes {
+        node.run(commands).await?;
     }
     Ok(())
 }
 
+async fn verify_restore(nodes: [&Machine; 2]) -> lab::Result {
+    run_on_each(nodes, &block(RESTORE, "## Verify the restore", "vault-kms-proxy")?).await
+}
+
+/// Takes a new backup, deletes the Secret `before`, and gets it back by restoring both members.
+async fn restore_in_place(first: &Machine, second: &Machine) -> lab::Result {
+    let step = |phrase| block(RESTORE, "## Restore etcd in place", phrase);
+    let nodes = [first, second];
+    first.run("mv backup restored-backup").await?;
+    for phrase in ["kubectl", "mkdir"] {
+        first.run(&block(BACKUP, "## Back up etcd", phrase)?).await?;
+    }
+    first.run("kubectl delete secret before").await?;
+
+    second.run("mkdir backup").await?;
+    for file in ["root/backup/snapshot.db", "usr/bin/etcdutl"] {
+        second.copy(&first.path(file)?, file)?;
+    }
+    run_on_each(nodes, &step("vault-kms-proxy scan")?).await?;
+    run_on_each(nodes, &step("mkdir")?).await?;
+    for node in nodes {
+        wait_for(node, &format!("! {}", step("pgrep")?)).await?;
+    }
+    run_on_each(nodes, &step("mv /var/lib/etcd")?).await?;
+
+    let example =
+        "cp1=https://10.0.0.11:2380,cp2=https://10.0.0.12:2380,cp3=https://10.0.0.13:2380";
+    let members = nodes.map(|node| format!("{}=https://{}:2380", node.name(), node.address()));
+    let restore = step("address=")?.replace(example, &members.join(","));
+    for node in nodes {
+        let address = format!("address={}", node.address());
+        node.run(&restore.replace("address=10.0.0.11", &address)).await?;
+    }
+    run_on_each(nodes, &step("mv before-restore")?).await?;
+    for node in nodes {
+        wait_for(node, &step("kubectl")?).await?;
+    }
+    first.run(&step("vault-kms-proxy reencrypt")?).await?;
+    verify_restore(nodes).await?;
+
+    assert_eq!(password(first, "before").await?, "hunter2");
+    // The members form one cluster.
+    first.run("kubectl create secret generic after").await?;
+    second.run("kubectl --server=https://$(hostname):6443 get secret before after").await.map(drop)
+}
+
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
-async fn a_backup_is_restored_on_new_machines_with_new_cas() -> lab::Result {
+async fn a_backup_is_restored_on_new_machines_and_in_place() -> lab::Result {
     // The test's network namespace cannot download the source.
     tokio::task::spawn_blocking(lab::install::build_etcdutl).await??;
     lab::with_machines(async || Box::pin(restore_on_new_machines()).await).await
@@ -249,7 +302,7 @@ async fn set_key_names(node: &Machine, heading: &str, first_entry: &str) -> lab:
     write_config(node, CONFIG, &key_names).await?;
     let reloads = "journalctl -u vault-kms-proxy | grep -c 'Reloaded; the new' || true";
     let before = node.run(reloads).await?;
-    node.run(&block(LOST_KEY, FIRST_PASS, "systemctl")?).await?;
+    node.run(&block(LOST_KEY, "## Find the cause", "systemctl")?).await?;
     wait_for(node, &format!("[ $({reloads}) -gt {} ]", before.trim())).await
 }
 
@@ -281,7 +334,7 @@ async fn verify_backup_with_recovered_key(node: &Machine) -> lab::Result {
     let (code, output) =
         node.exit_code(&block(BACKUP, "## Verify a backup", "vault-kms-proxy")?).await?;
     assert!(code == 2 && output.contains("was trimmed"), "{output}");
-    let heading = "#### The key version was trimmed or the key was deleted";
+    let heading = "### The key version was trimmed or the key was deleted";
     write_config(node, "recovered.yaml", &block(BACKUP, heading, "keyNames")?).await?;
     node.run(&block(BACKUP, heading, "systemd-run")?).await.map(drop)
 }
@@ -329,13 +382,13 @@ async fn recover_key_version() -> lab::Result {
     let heading = "### 5. Remove the recovered key";
     set_key_names(&node, heading, "").await?;
     site.administer(&block(LOST_KEY, heading, "vault policy")?).await?;
-    node.run(&block(LOST_KEY, "### Verify", "vault-kms-proxy")?).await?;
+    node.run(&block(LOST_KEY, heading, "vault-kms-proxy")?).await?;
 
     node.reboot().await?;
     wait_for(&node, READY).await?;
     assert_eq!(password(&node, "before").await?, "hunter2");
     assert_eq!(password(&node, "after").await?, "swordfish");
-    node.run(&block(LOST_KEY, "### Verify", "vault-kms-proxy")?).await?;
+    node.run(&block(LOST_KEY, heading, "vault-kms-proxy")?).await?;
 
     assert_eq!(vault.read("kms/keys/prod-2").await?["data"], other_key);
     assert_eq!(vault.decrypt("prod-2", &other_ciphertext).await?, b"other cluster");
