@@ -194,7 +194,7 @@ async fn disable_encryption(node: &Machine) -> lab::Result {
     wait_for(node, &format!("{preview}\n[ $? = 3 ]")).await?;
     let output = node.run(&block(UNINSTALL, heading, "vault-kms-proxy disable --apply")?).await?;
     let last_line = output.lines().last().unwrap_or_default();
-    for part in block(UNINSTALL, heading, "Done.")?.split("[…]") {
+    for part in block(UNINSTALL, heading, "Done.")?.trim_end().split("[…]") {
         assert!(last_line.contains(part), "{last_line}");
     }
     assert!(stored_secret(node, "before").await?.contains("hunter2"));
