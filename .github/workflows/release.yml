@@ -1,65 +1,144 @@
-# A tag such as v0.5.0 publishes a GitHub release and a container image. See docs/development/building.md.
-# `.ci/package` makes all files. Only the signatures and the uploads happen here.
+# Pushing a tag such as v0.5.0 publishes a GitHub release and a container image. Starting the workflow by hand is a dry
+# run, which publishes nothing. `.ci/release` builds and verifies the files. See docs/development/building.md.
 name: release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+concurrency:
+  group: release-${{ github.ref }}
+
 env:
-  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in test.yml. A new release can add clippy warnings.
+  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in test.yml.
 
 jobs:
   test:
+    name: test
     uses: ./.github/workflows/test.yml
 
+  # This job restores no cache and runs no test, because the tests download programs from third parties.
   build:
-    needs: test
+    name: build (${{ matrix.arch }})
     strategy:
       matrix:
-        os: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.os }}
+        include:
+          - { arch: x86_64, runner: ubuntu-24.04 }
+          - { arch: aarch64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    # Any job can replace an artifact with another one of the same name, but the replacement gets a new ID.
+    outputs:
+      x86_64: ${{ matrix.arch == 'x86_64' && steps.upload.outputs.artifact-id || '' }}
+      aarch64: ${{ matrix.arch == 'aarch64' && steps.upload.outputs.artifact-id || '' }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - run: .ci/release notes "$TAG" >>"$GITHUB_STEP_SUMMARY"
+        env:
+          TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: sudo apt-get update && sudo apt-get install --yes umoci
-      - run: .ci/package binary deb rpm image sbom
-      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends golang-go jq python3-venv rpm skopeo umoci
+      - run: .ci/release build
+      - id: upload
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
-          name: ${{ matrix.os }}
+          name: release-${{ matrix.arch }}
           path: target/package/
+          if-no-files-found: error
+
+  smoke-test:
+    name: smoke test (${{ matrix.arch }})
+    needs: build
+    strategy:
+      matrix:
+        include:
+          - { arch: x86_64, runner: ubuntu-24.04 }
+          - { arch: aarch64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          artifact-ids: ${{ needs.build.outputs[matrix.arch] }}
+          path: target/package
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: .ci/run full release-archive
+      - name: Run the image with containerd
+        run: |
+          sudo ctr images import --base-name localhost/release target/package/*.oci.tar
+          image=$(sudo ctr images list --quiet | grep '^localhost/release:')
+          sudo ctr run --rm "$image" release /usr/bin/vault-kms-proxy --version
 
   publish:
-    needs: build
+    name: publish
+    if: github.event_name == 'push'
+    needs: [test, build, smoke-test]
     runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: release
     permissions:
       contents: write # the release
       packages: write # the image
-      id-token: write # the signatures
-      attestations: write # the signatures
-    env:
-      GH_TOKEN: ${{ github.token }}
-      GH_REPO: ${{ github.repository }}
+      id-token: write # the attestations
+      attestations: write # the attestations
+    outputs:
+      image: ${{ steps.push.outputs.name }}:${{ steps.push.outputs.tag }}
     steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      # The action only warns about a missing artifact. `.ci/release push` then fails.
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          path: release
+          artifact-ids: ${{ needs.build.outputs.x86_64 }},${{ needs.build.outputs.aarch64 }}
+          path: target/package
           merge-multiple: true
+      - id: push
+        name: Push the image
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          name=ghcr.io/${GITHUB_REPOSITORY,,}
+          # Both skopeo and the attestation read Docker's credentials.
+          docker login "${name%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          digest=$(.ci/release push "$name")
+          printf '%s\n' "name=$name" "tag=${GITHUB_REF_NAME#v}" "digest=$digest" >>"$GITHUB_OUTPUT"
       - uses: actions/attest-build-provenance@a2bbfa25375fe432b6a289bc6b6cd05ecd0c4c32 # v4.1.0
         with:
-          subject-path: release/*
-      - name: Push the image
+          subject-name: ${{ steps.push.outputs.name }}
+          subject-digest: ${{ steps.push.outputs.digest }}
+          push-to-registry: true
+          create-storage-record: false
+      - uses: actions/attest-build-provenance@a2bbfa25375fe432b6a289bc6b6cd05ecd0c4c32 # v4.1.0
+        with:
+          subject-path: target/package/*
+      - name: Create the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          IMAGE: ${{ steps.push.outputs.name }}:${{ steps.push.outputs.tag }}@${{ steps.push.outputs.digest }}
+          IS_PRERELEASE: ${{ contains(github.ref_name, '-') }}
         run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          for arch in x86_64 aarch64; do
-              archive=release/vault-kms-proxy-${GITHUB_REF_NAME#v}-$arch.oci.tar
-              skopeo copy "oci-archive:$archive" "docker://$image-$arch"
-          done
-          docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes 'See CHANGELOG.md.' release/*
+          .ci/release notes "$GITHUB_REF_NAME" >notes.md
+          printf '\n%s\n' "The container image is \`$IMAGE\`." >>notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --prerelease="$IS_PRERELEASE" \
+              --title "$GITHUB_REF_NAME" --notes-file notes.md target/package/*
+
+  # No job depends on this one, so it cannot block the release.
+  kind:
+    name: kind
+    needs: publish
+    uses: ./.github/workflows/kind.yml
+    permissions:
+      contents: read
+      packages: read # the image, which is private until the owner makes it public
+    with:
+      image: ${{ needs.publish.outputs.image }}

@@ -50,9 +50,7 @@ fn both_packages_contain_the_same_files() -> lab::Result {
         let source = assets.map(|asset| asset.get(0).unwrap_or(&asset["source"]));
         source.map(|source| source.as_str().expect("a path").to_owned()).collect()
     };
-    let mut deb = sources("deb");
-    // cargo-deb has a setting of its own for the licence.
-    deb.insert("LICENSE".to_owned());
+    let deb = sources("deb");
     assert_eq!(deb, sources("generate-rpm"));
     for source in deb.iter().filter(|source| !source.starts_with("target/")) {
         match source.split_once('*') {

@@ -14,6 +14,7 @@ mod install;
 mod kubeadm;
 mod lab_self_tests;
 mod layers;
+mod release_archive;
 mod support;
 mod vault_setup;
 

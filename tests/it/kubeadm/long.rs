@@ -7,6 +7,7 @@ mod compromised_node;
 mod drift;
 mod kine;
 mod lifecycle;
+mod release;
 mod restore;
 mod tpm;
 mod upgrade;
