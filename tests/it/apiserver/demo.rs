@@ -14,7 +14,8 @@ use crate::DAEMON;
 async fn the_demo_succeeds() -> lab::Result {
     lab::with_kubernetes(async || {
         let kube_apiserver = install::kube_apiserver()?.context("there is no kube-apiserver")?;
-        Box::pin(demo::run(Path::new(DAEMON), &Mode::Real { kube_apiserver })).await
+        let mode = Mode::Real { kube_apiserver };
+        Box::pin(demo::run(Path::new(DAEMON), &mode, install::bao)).await
     })
     .await
 }

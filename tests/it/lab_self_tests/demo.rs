@@ -10,5 +10,5 @@ use crate::DAEMON;
 #[tokio::test]
 async fn the_simulated_demo_succeeds() -> lab::Result {
     let mode = Mode::Simulated { reason: "this test needs no kube-apiserver".to_owned() };
-    Box::pin(demo::run(Path::new(DAEMON), &mode)).await
+    Box::pin(demo::run(Path::new(DAEMON), &mode, lab::install::bao)).await
 }

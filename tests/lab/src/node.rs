@@ -73,6 +73,11 @@ impl Node {
         &self.address
     }
 
+    /// The server binary.
+    pub(crate) fn program(&self) -> &Path {
+        &self.launch.program
+    }
+
     /// The host and port, without the scheme, as [`FaultProxy`](crate::FaultProxy) takes them.
     pub fn authority(&self) -> &str {
         self.address.split("://").nth(1).unwrap_or(&self.address)

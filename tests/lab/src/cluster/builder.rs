@@ -64,8 +64,14 @@ impl ClusterBuilder {
 
     /// Runs HashiCorp Vault, whichever server the environment selects.
     #[must_use]
-    pub fn hashicorp_vault(mut self) -> Self {
-        self.program = install::vault;
+    pub fn hashicorp_vault(self) -> Self {
+        self.program(install::vault)
+    }
+
+    /// Runs the server binary that `find` returns (default: [`install::bao`]).
+    #[must_use]
+    pub fn program(mut self, find: fn() -> Result<PathBuf>) -> Self {
+        self.program = find;
         self
     }
 
