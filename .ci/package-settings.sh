@@ -26,7 +26,8 @@ version=${PACKAGE_VERSION:-$(manifest_field version)}
 # file that contains a tilde, and the checksums would then no longer name it.
 sortable_version=$(tr - '~' <<<"$version")
 repository=https://github.com/${GITHUB_REPOSITORY:-OWNER/REPOSITORY}
-commit=${VAULT_KMS_PROXY_COMMIT:-$(git rev-parse HEAD 2>/dev/null || echo unknown)}
+# build.rs puts the same text in the output of --version.
+commit=${VAULT_KMS_PROXY_COMMIT:-$(git rev-parse --short=12 HEAD 2>/dev/null || echo unknown)}
 
 # Every file gets the time of the commit. See https://reproducible-builds.org/specs/source-date-epoch/.
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}

@@ -1,4 +1,5 @@
 # Runs each fuzz target for ten minutes. If a target fails, its input is in the artifact `failing-inputs`.
+# In a public repository, anyone can read that artifact and the log.
 name: fuzz
 
 on:

@@ -21,6 +21,7 @@ permissions:
 
 jobs:
   kind:
+    name: kind
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:

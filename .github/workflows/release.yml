@@ -43,7 +43,11 @@ jobs:
         env:
           TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends golang-go jq python3-venv rpm skopeo umoci
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: "1.26" # for syft
+          cache: false
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends jq python3-venv rpm skopeo umoci
       - run: .ci/release build
       - id: upload
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
@@ -68,13 +72,16 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          artifact-ids: ${{ needs.build.outputs[matrix.arch] }}
+          artifact-ids: ${{ needs.build.outputs.x86_64 }},${{ needs.build.outputs.aarch64 }}
           path: target/package
+          merge-multiple: true
+      - name: Rehearse the push
+        run: .ci/release push "oci:$RUNNER_TEMP/registry"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/run full release-archive
       - name: Run the image with containerd
         run: |
-          sudo ctr images import --base-name localhost/release target/package/*.oci.tar
+          sudo ctr images import --base-name localhost/release target/package/*-"$(uname -m)".oci.tar
           image=$(sudo ctr images list --quiet | grep '^localhost/release:')
           sudo ctr run --rm "$image" release /usr/bin/vault-kms-proxy --version
 
@@ -110,7 +117,7 @@ jobs:
           name=ghcr.io/${GITHUB_REPOSITORY,,}
           # Both skopeo and the attestation read Docker's credentials.
           docker login "${name%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          digest=$(.ci/release push "$name")
+          digest=$(.ci/release push "docker://$name")
           printf '%s\n' "name=$name" "tag=${GITHUB_REF_NAME#v}" "digest=$digest" >>"$GITHUB_OUTPUT"
       - uses: actions/attest-build-provenance@a2bbfa25375fe432b6a289bc6b6cd05ecd0c4c32 # v4.1.0
         with:

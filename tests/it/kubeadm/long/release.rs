@@ -11,7 +11,7 @@ use tokio::process::Command;
 use super::stored_secret;
 use crate::DAEMON;
 use crate::kubeadm::state_key::SURVIVES_RESTART;
-use crate::kubeadm::{SECRET, encrypt, kill_apiserver, wait_for_status};
+use crate::kubeadm::{SECRET, encrypt, kill_apiserver, wait_for, wait_for_status};
 use crate::release_archive::release_file;
 use crate::support::GrpcCallers;
 
@@ -51,13 +51,14 @@ async fn upgrade_while_vault_is_down(site: &Site, node: &Machine) -> lab::Result
     node.run("systemctl is-enabled vault-kms-proxy.service").await?;
     node.run("systemctl is-active vault-kms-proxy-reencrypt.timer").await?;
     kill_apiserver(node).await?;
-    site.set_vault_unreachable(false).await
+    site.set_vault_unreachable(false).await?;
+    wait_for(node, "vault-kms-proxy status").await
 }
 
 async fn remove(node: &Machine) -> lab::Result {
     let (code, refusal) = node.exit_code(REMOVE).await?;
     assert!(code != 0 && refusal.contains("refers to the daemon's socket"), "{refusal}");
-    node.run("vault-kms-proxy status --wait").await?;
+    node.run("vault-kms-proxy status").await?;
 
     node.run("vault-kms-proxy disable --apply").await?;
     node.run(REMOVE).await?;
