@@ -7,6 +7,11 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::text::shorten;
+
+/// The path of a setting is truncated after this many characters.
+const MAX_KEY_PATH_CHARS: usize = 200;
+
 /// An error or a warning about a configuration. Only errors make the configuration invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -56,7 +61,7 @@ impl Problem {
     ) -> Self {
         Self {
             is_error: true,
-            key_path: key_path.into(),
+            key_path: printable_key_path(&key_path.into()),
             location,
             message: message.into(),
             advice: advice.into(),
@@ -95,6 +100,15 @@ impl fmt::Display for Problem {
         }
         write!(f, "{message}\n    help: {advice}")
     }
+}
+
+/// Truncates `path` at the first character that no valid key contains. An unknown key is arbitrary
+/// text, and can include a secret: without a space after the colon, YAML reads `{token:SECRET}` as
+/// one key.
+fn printable_key_path(path: &str) -> String {
+    let is_valid = |c: &char| c.is_alphanumeric() || "._-[]".contains(*c);
+    let valid_chars = path.chars().take_while(is_valid).count();
+    shorten(path.to_owned(), valid_chars.min(MAX_KEY_PATH_CHARS))
 }
 
 // === impl Location ===

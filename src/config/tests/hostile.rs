@@ -66,3 +66,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_secret_that_becomes_part_of_a_key_is_not_printed() {
+    for separator in [":", "=", " ", "\t"] {
+        let text = format!("keyNames: [k]\naddr: https://v\nauth: {{token{separator}{SECRET}}}\n");
+        let errors = Case::yaml(&text).errors();
+        assert!(errors.contains("auth.token…: unknown key"), "{errors}");
+        assert!(!errors.contains(SECRET), "{errors}");
+    }
+}
