@@ -19,6 +19,7 @@ import sys
 import urllib.error
 import urllib.parse
 import urllib.request
+import zlib
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -37,6 +38,12 @@ ENCRYPTED_DEK_SOURCE_TYPE = 5
 # If the ENCRYPTED_DEK_SOURCE_TYPE field has this value, the ENCRYPTED_DEK_SOURCE field holds a
 # secret seed, from which the data encryption key (DEK) is derived.
 SEED = 1
+
+# Kubernetes 1.38 and later can put an object into a compression frame before they encrypt it.
+FRAME_MARKER = b"\0k8s"
+FRAME_HEADER_LENGTH = 9
+STORED = 0
+DEFLATE = 1
 
 
 def transit_decrypt(mount, transit_key, ciphertext):
@@ -129,6 +136,20 @@ def decrypt(etcd_key, value, mount, transit_key):
     return AESGCM(dek).decrypt(data[:12], data[12:], etcd_key)
 
 
+def decompress(plaintext):
+    """Returns the object in a compression frame, or the plaintext itself if it is not a frame."""
+    if not plaintext.startswith(FRAME_MARKER):
+        return plaintext
+    # AES-GCM has authenticated the frame, so its checksum adds nothing.
+    algorithm = plaintext[len(FRAME_MARKER)]
+    if algorithm == STORED:
+        return plaintext[FRAME_HEADER_LENGTH:]
+    if algorithm != DEFLATE:
+        raise ValueError(f"the object is compressed with the unknown algorithm {algorithm}")
+    _length, start = read_varint(plaintext, FRAME_HEADER_LENGTH)
+    return zlib.decompress(plaintext[start:], wbits=-zlib.MAX_WBITS)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--mount", default="kms", help="the path of the Transit mount (default: kms)")
@@ -143,12 +164,13 @@ def main():
             raise ValueError(f"the input has {len(entries)} etcd keys instead of one")
         etcd_key = base64.b64decode(entries[0]["key"])
         value = base64.b64decode(entries[0]["value"])
-        sys.stdout.buffer.write(decrypt(etcd_key, value, options.mount, options.key))
+        plaintext = decrypt(etcd_key, value, options.mount, options.key)
+        sys.stdout.buffer.write(decompress(plaintext))
     except urllib.error.HTTPError as error:
         sys.exit(f"error: Vault responded with {error.code}: {error.read().decode().strip()}")
     except InvalidTag:
         sys.exit("error: the value is damaged, does not use AES-GCM, or was copied from another etcd key")
-    except (LookupError, TypeError):
+    except (LookupError, TypeError, zlib.error):
         sys.exit("error: the value is damaged")
     except (OSError, ValueError) as error:
         sys.exit(f"error: {error}")

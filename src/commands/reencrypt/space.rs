@@ -21,6 +21,9 @@ pub(super) const ASSUMED_PERCENT_IN_USE: u64 = 75;
 /// An allowance for the key and the metadata of a revision, in bytes.
 const REVISION_OVERHEAD: u64 = 512;
 
+/// The default of etcd's `--max-request-bytes`. kube-apiserver does not compress larger objects.
+const MAX_OBJECT_SIZE: u64 = 1_536 << 10;
+
 /// The number of large values that a change to one B+tree node copies.
 const VALUES_PER_NODE: u64 = 4;
 
@@ -119,7 +122,16 @@ impl Reserve {
             file += written;
             in_use <= limit(self.unused_percent) && file <= limit(self.growth_percent)
         };
-        sizes.iter().take_while(fits).count()
+        sizes.iter().take(self.max_batch_len(database)).take_while(fits).count()
+    }
+
+    /// Returns how many objects may be written before the database must be measured again.
+    ///
+    /// An object can grow to many times its stored size, if kube-apiserver compressed it (KEP-6264)
+    /// and no longer does. Even then, a batch must use only a quarter of the remaining quota.
+    fn max_batch_len(self, database: DatabaseSize) -> usize {
+        let remaining = database.quota.unwrap_or(DEFAULT_QUOTA).saturating_sub(database.file);
+        (remaining / 4 / self.bytes_written(MAX_OBJECT_SIZE)).max(1) as usize
     }
 }
 
@@ -160,6 +172,15 @@ mod tests {
             Reserve::ROUTINE.count_objects_that_fit(&[MIB; 10], database, &uncompacted)
         };
         assert_eq!([0, 3, 4].map(count_after), [3, 1, 0]);
+    }
+
+    #[test]
+    fn a_batch_leaves_room_for_objects_that_grow() {
+        let count_at = |file| {
+            let database = DatabaseSize { file, in_use: MIB, quota: Some(100 * MIB) };
+            Reserve::ROUTINE.count_objects_that_fit(&[100; 500], database, &Uncompacted::default())
+        };
+        assert_eq!([MIB, 50 * MIB, 94 * MIB].map(count_at), [16, 8, 1]);
     }
 
     #[test]

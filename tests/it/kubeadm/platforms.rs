@@ -58,7 +58,7 @@ impl SecretsOnDisk {
 
     async fn search(node: &Machine, script: &str) -> lab::Result<Self> {
         // grep exits with 1 if it finds nothing. If it cannot read a file, its error fails to parse as a number.
-        let output = node.run(&format!("set +o pipefail\n{script}")).await?;
+        let output = node.run(&format!("set +e +o pipefail\n{script}")).await?;
         let counts: Vec<usize> =
             output.lines().map(str::parse).collect::<Result<_, _>>().context(&output)?;
         let [unencrypted, encrypted] = counts[..] else {
