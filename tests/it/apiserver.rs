@@ -9,6 +9,7 @@ mod reencrypt;
 mod robustness;
 mod rollout;
 mod troubleshooting;
+mod versions;
 
 /// Makes a file look as if it was last changed `age` ago.
 fn backdate(path: &std::path::Path, age: std::time::Duration) -> lab::Result {

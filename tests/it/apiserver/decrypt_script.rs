@@ -7,18 +7,23 @@ use base64::prelude::BASE64_STANDARD;
 use lab::{Cluster, Context as _, Daemon, Etcd, Kubernetes, WAIT_TIMEOUT, encryption_config};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
 
 use crate::DAEMON;
 
 const MARKER: &str = "the content of this object";
 
-/// Runs the script with the input that `etcdctl get --write-out=json` prints.
-async fn decrypt(vault: &Cluster, etcd_key: &str, value: &[u8]) -> lab::Result<Output> {
+/// Runs the script with the input that `etcdctl get --write-out=json` prints. `command` is
+/// Python, with the environment that connects it to Vault.
+pub(super) async fn decrypt(
+    mut command: Command,
+    etcd_key: &str,
+    value: &[u8],
+) -> lab::Result<Output> {
     let entry = json!({
         "key": BASE64_STANDARD.encode(etcd_key),
         "value": BASE64_STANDARD.encode(value),
     });
-    let mut command = vault.command(lab::install::python_with_cryptography()?)?;
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/config/decrypt.py"));
     command.args(["--mount", "transit"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -51,6 +56,7 @@ async fn check(outage_protection: bool) -> lab::Result {
     kubernetes.stop(0);
     daemon.kill();
 
+    let python = || vault.command(lab::install::python_with_cryptography()?);
     for (resource, _, api_version) in resources {
         let etcd_key = format!("/registry/{resource}/default/example");
         let mut value = etcd.client().get(&etcd_key).await?.context("the object is missing")?;
@@ -59,14 +65,15 @@ async fn check(outage_protection: bool) -> lab::Result {
         assert_eq!(readable.contains(":local2:"), outage_protection);
         assert!(!readable.contains(MARKER));
 
-        let output = decrypt(&vault, &etcd_key, &value).await?;
+        let output = decrypt(python()?, &etcd_key, &value).await?;
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let object = String::from_utf8_lossy(&output.stdout);
         assert!(object.starts_with("k8s\0") && object.contains(MARKER));
 
-        let under_another_key = decrypt(&vault, "/registry/secrets/default/other", &value).await?;
+        let under_another_key =
+            decrypt(python()?, "/registry/secrets/default/other", &value).await?;
         value.truncate(value.len() / 2);
-        let truncated = decrypt(&vault, &etcd_key, &value).await?;
+        let truncated = decrypt(python()?, &etcd_key, &value).await?;
         for output in [under_another_key, truncated] {
             assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
             assert!(output.stderr.starts_with(b"error: "), "{output:?}");
@@ -76,7 +83,7 @@ async fn check(outage_protection: bool) -> lab::Result {
 }
 
 /// Installs Python, which cannot be downloaded inside the network namespace.
-async fn install_python() -> lab::Result {
+pub(super) async fn install_python() -> lab::Result {
     tokio::task::spawn_blocking(lab::install::python_with_cryptography).await?.map(drop)
 }
 

@@ -37,7 +37,7 @@ async fn start() -> lab::Result<Testbed> {
 }
 
 /// Returns `reencrypt`, for a kube-apiserver without slow writes.
-fn reencrypt(bed: &Testbed) -> Command {
+pub(super) fn reencrypt(bed: &Testbed) -> Command {
     let mut command = bed.command("reencrypt");
     command.arg("--request-timeout=1s").arg("--file").arg(bed.kubernetes.encryption_file(0));
     command

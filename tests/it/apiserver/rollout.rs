@@ -23,7 +23,7 @@ mod lists;
 mod pages;
 mod removal;
 
-const OBJECTS: usize = 40;
+pub(super) const OBJECTS: usize = 40;
 
 const ENABLE: &str = "enable --apply";
 
@@ -44,7 +44,7 @@ async fn run(bed: &Testbed, n: usize, arguments: &str) -> lab::Result<(i32, Stri
 }
 
 /// Runs the command on all nodes, while clients change objects.
-async fn roll_out(bed: &Testbed, arguments: &str) -> lab::Result {
+pub(super) async fn roll_out(bed: &Testbed, arguments: &str) -> lab::Result {
     let all = join_all((0..bed.kubernetes.count()).map(|n| run(bed, n, arguments)));
     let (results, changes) = bed.change_during(OBJECTS, Box::pin(all)).await;
     println!("{changes:?}");

@@ -33,8 +33,19 @@ pub const KUBERNETES_VARIABLE: &str = "VAULT_KMS_PROXY_LAB_KUBERNETES";
 /// The release of Kubernetes whose kube-apiserver the tests use.
 pub const KUBERNETES: &str = "1.36.3";
 
-/// The release of the control planes that the tests create with kubeadm: the newest one on conda-forge.
-pub(crate) const KUBEADM: &str = "1.34.3";
+/// The default release of the control planes that the tests create with kubeadm: the newest one on
+/// conda-forge.
+const KUBEADM: &str = "1.34.3";
+
+/// The programs of Kubernetes that a control plane node needs.
+const NODE_PROGRAMS: [&str; 6] = [
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubeadm",
+    "kubectl",
+    "kubelet",
+];
 
 /// The release of etcd in these control planes.
 const ETCD_OF_KUBEADM: &str = "3.6.17";
@@ -235,8 +246,13 @@ pub fn demo_vault() -> Result<PathBuf> {
 pub fn vault() -> Result<PathBuf> {
     match named_by(VAULT_VARIABLE)?.or_else(|| on_path("vault")) {
         Some(found) => Ok(found),
-        None => conda(&format!("vault={VAULT}"), "bin/vault"),
+        None => vault_release(VAULT),
     }
+}
+
+/// Returns a release of HashiCorp Vault from conda-forge.
+pub fn vault_release(version: &str) -> Result<PathBuf> {
+    conda(&format!("vault={version}"), "bin/vault")
 }
 
 /// Returns `jq` from PATH, or else from conda-forge.
@@ -358,39 +374,67 @@ fn minor_version(program: &Path) -> Option<u32> {
 pub fn build_kube_apiserver(version: &str) -> Result<PathBuf> {
     let directory = cached("kube-apiserver", version, KUBE_APISERVER);
     let built = once(&cache_directory()?, &directory, "kube-apiserver", |partial| {
-        let module = format!("k8s.io/kubernetes@v{version}");
-        let download = go(partial, &["mod", "download", "-json", &module])?;
-        let download: serde_json::Value = serde_json::from_str(&download)?;
-        let kubernetes = fs::read_to_string(download["GoMod"].as_str().unwrap_or_default())?;
-        // Kubernetes names the libraries of its own repository with the version v0.0.0. They are
-        // published with the same minor version.
-        let mut module = format!("module kube-apiserver\n\nrequire k8s.io/kubernetes v{version}\n");
-        for line in kubernetes.lines() {
-            if line.starts_with("go ") {
-                module += &format!("\n{line}\n\n");
-            } else if let Some(name) = line.trim().strip_suffix(" v0.0.0") {
-                module += &format!("replace {name} => {name} v0{}\n", &version[1..]);
-            }
-        }
-        fs::write(partial.join("go.mod"), module)?;
+        write_kubernetes_module(partial, version)?;
         fs::write(partial.join("main.go"), KUBE_APISERVER)?;
-        let flags =
-            format!("-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v{version}");
+        let flags = kubernetes_linker_flags(version)?;
         go(partial, &["build", "-mod=mod", &flags, "-o", "kube-apiserver"]).map(drop)
     })?;
     Ok(built.join("kube-apiserver"))
 }
 
+/// Builds the unmodified programs of a control plane node, unless they already exist, and returns
+/// their directory. This takes about 20 minutes on two cores.
+pub fn build_kubernetes(version: &str) -> Result<PathBuf> {
+    once(&cache_directory()?, &format!("kubernetes-{version}"), "kubeadm", |partial| {
+        write_kubernetes_module(partial, version)?;
+        let flags = kubernetes_linker_flags(version)?;
+        for program in NODE_PROGRAMS {
+            let package = format!("k8s.io/kubernetes/cmd/{program}");
+            go(partial, &["build", "-mod=mod", &flags, "-o", program, &package])?;
+        }
+        Ok(())
+    })
+}
+
+/// Writes a `go.mod` that depends on a release of Kubernetes.
+fn write_kubernetes_module(directory: &Path, version: &str) -> Result {
+    let module = format!("k8s.io/kubernetes@v{version}");
+    let download = go(directory, &["mod", "download", "-json", &module])?;
+    let download: serde_json::Value = serde_json::from_str(&download)?;
+    let kubernetes = fs::read_to_string(download["GoMod"].as_str().unwrap_or_default())?;
+    // Kubernetes names the libraries of its own repository with the version v0.0.0. They are
+    // published with the same minor version.
+    let mut module = format!("module kubernetes\n\nrequire k8s.io/kubernetes v{version}\n");
+    for line in kubernetes.lines() {
+        if line.starts_with("go ") {
+            module += &format!("\n{line}\n\n");
+        } else if let Some(name) = line.trim().strip_suffix(" v0.0.0") {
+            module += &format!("replace {name} => {name} v0{}\n", &version[1..]);
+        }
+    }
+    Ok(fs::write(directory.join("go.mod"), module)?)
+}
+
+/// Returns the argument of `go build` that tells a Kubernetes program its own version.
+fn kubernetes_linker_flags(version: &str) -> Result<String> {
+    let minor = version.split('.').nth(1).context("expected a version such as 1.36.3")?;
+    let package = "k8s.io/component-base/version";
+    Ok(format!(
+        "-ldflags=-s -w -X {package}.gitVersion=v{version} -X {package}.gitMajor=1 \
+         -X {package}.gitMinor={minor}"
+    ))
+}
+
 /// Returns etcd 3.6, which neither Debian nor conda-forge has. The first use builds it, which is not
 /// possible inside a test's network namespace.
 pub fn etcd_3_6() -> Result<PathBuf> {
-    let directory = build_etcd().context("run `cargo run --bin lab -- install etcd-3.6`")?;
+    let directory =
+        build_etcd(ETCD_OF_KUBEADM).context("run `cargo run --bin lab -- install etcd-3.6`")?;
     Ok(directory.join("etcd"))
 }
 
-/// Builds the etcd and etcdctl of a control plane, because Debian's are too old for kubeadm.
-fn build_etcd() -> Result<PathBuf> {
-    let version = ETCD_OF_KUBEADM;
+/// Builds a release of etcd and etcdctl, unless they already exist, and returns their directory.
+pub fn build_etcd(version: &str) -> Result<PathBuf> {
     once(&cache_directory()?, &format!("etcd-{version}"), "etcd", |partial| {
         let module = "module etcd\n\ngo 1.24\n\nrequire (\n\tgo.etcd.io/etcd/server/v3 vX\n\t\
                       go.etcd.io/etcd/etcdctl/v3 vX\n)\n";
@@ -433,6 +477,8 @@ fn go(directory: &Path, arguments: &[&str]) -> Result<String> {
         None => conda("go-nocgo=1.26.3", "bin/go")?,
     };
     let mut command = Command::new(program);
+    // A new release of Kubernetes can need a newer Go, which Go then downloads and verifies.
+    command.env("GOTOOLCHAIN", "auto");
     // Without C, so that the programs also run in an empty container.
     let output = command.args(arguments).current_dir(directory).env("CGO_ENABLED", "0").output()?;
     if !output.status.success() {
@@ -443,9 +489,22 @@ fn go(directory: &Path, arguments: &[&str]) -> Result<String> {
 }
 
 /// Returns the directory with the programs of a control plane node, which [`install_kubeadm`] has created.
-pub fn kubeadm() -> Option<PathBuf> {
-    let directory = lab_directory().join(cached("kubeadm", KUBEADM, INSTALL_KUBEADM));
-    directory.is_dir().then_some(directory)
+pub fn kubeadm() -> Result<PathBuf> {
+    let directory = lab_directory().join(cached("kubeadm", &kubeadm_version()?, INSTALL_KUBEADM));
+    if !directory.is_dir() {
+        fail!("{} does not exist", directory.display());
+    }
+    Ok(directory)
+}
+
+/// Returns the release of the programs in [`kubeadm`], such as `1.34.3`.
+pub(crate) fn kubeadm_version() -> Result<String> {
+    let Some(directory) = std::env::var_os(KUBERNETES_VARIABLE) else {
+        return Ok(KUBEADM.to_owned());
+    };
+    let kubelet = version(&Path::new(&directory).join("kubelet"))
+        .context(format!("cannot run the kubelet in {KUBERNETES_VARIABLE}"))?;
+    Ok(kubelet.trim_start_matches("Kubernetes ").to_owned())
 }
 
 /// Creates the directory with the programs of a control plane node, unless it already exists, and installs the
@@ -459,12 +518,12 @@ pub fn install_kubeadm() -> Result<PathBuf> {
     swtpm()?;
     cloud_init()?;
     umoci()?;
-    let etcd = build_etcd()?;
+    let etcd = build_etcd(ETCD_OF_KUBEADM)?;
     let kubernetes = match std::env::var_os(KUBERNETES_VARIABLE) {
         Some(directory) => std::path::absolute(directory)?,
         None => kubernetes_release()?,
     };
-    let directory = cached("kubeadm", KUBEADM, INSTALL_KUBEADM);
+    let directory = cached("kubeadm", &kubeadm_version()?, INSTALL_KUBEADM);
     once(&lab_directory(), &directory, "usr/bin/kubeadm", |partial| {
         for package in &CONTAINERS {
             package.unpack(partial)?;

@@ -231,7 +231,7 @@ impl Machine {
 
     /// Initializes a cluster with this machine as its first control plane node.
     pub async fn init(&self) -> Result {
-        self.init_with_version(install::KUBEADM).await
+        self.init_with_version(&install::kubeadm_version()?).await
     }
 
     /// Like [`Machine::init`], with another `kubernetesVersion`, such as `1.34.0`. The machine must

@@ -100,6 +100,13 @@ impl Testbed {
         Ok(bed)
     }
 
+    /// Stops the current daemon, and uses this one for all later commands and configurations.
+    pub async fn replace_daemon(&mut self, daemon: Daemon) -> Result {
+        self.admin = daemon.admin_url().await?.replace("http://", "");
+        self.daemon = daemon;
+        Ok(())
+    }
+
     /// Creates the custom resources, and an API group whose server is down.
     async fn define_resources(&self) -> Result {
         for (kind, _, plural, _) in &RESOURCES[2..] {
