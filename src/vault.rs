@@ -245,3 +245,43 @@ impl Drop for Cluster {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::findings::Level;
+    use crate::vault::role::Role;
+    use crate::vault::testing::{
+        cluster_with_app_role, default_deadline, record_node, settings, silent_endpoints,
+        static_token,
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_replaces_the_state_of_the_token_in_the_findings() {
+        let endpoints = silent_endpoints(&["https://192.0.2.1"]);
+        let failover = stack::failover(Arc::clone(&endpoints));
+        let cluster =
+            Cluster::with_failover(settings(static_token("t")), failover, endpoints, Vec::new());
+        let levels = || cluster.findings().iter().map(|finding| finding.level).collect::<Vec<_>>();
+        assert_eq!(levels(), [Level::Pending]);
+        record_node(&cluster.endpoints.current()[0], Role::Sealed, "c");
+        assert_eq!(levels(), [Level::Error, Level::Warning]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timeout_in_the_queue_reports_a_missing_token() {
+        let (cluster, ..) = cluster_with_app_role(60, true);
+        let reports_no_token =
+            || matches!(cluster.queue_timeout_error().kind, CallErrorKind::NoToken(_));
+        assert!(reports_no_token());
+        cluster.ready(default_deadline()).await.unwrap();
+        assert!(!reports_no_token());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_can_be_dropped_outside_the_runtime() {
+        let (cluster, ..) = cluster_with_app_role(60, true);
+        cluster.ready(default_deadline()).await.unwrap();
+        std::thread::spawn(move || drop(cluster)).join().unwrap();
+    }
+}

@@ -234,3 +234,123 @@ fn server_chain_warning(
         Finding::new(subject, Level::Warning, text)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::settings::{ClientIdentity, TlsSettings};
+    use crate::task::OwnedTask;
+    use crate::tls::testing::{Authority, ValidityPeriod, write};
+    use crate::vault::role::Role;
+    use crate::vault::testing::{
+        record_node, settings, silent_endpoints, static_token, wait_seconds,
+    };
+    use crate::vault::transport::tests::tls_server;
+
+    /// An address at which nothing listens.
+    const UNREACHABLE: &str = "https://127.0.0.1:1";
+
+    /// Writes `authority` to `ca.pem` in `directory`. Returns settings with that file, and the
+    /// loaded file.
+    fn trust(authority: &Authority, directory: &Path) -> (ClusterSettings, LoadedTls) {
+        let mut settings = (*settings(static_token("t"))).clone();
+        settings.tls.ca_file = Some(authority.write(directory, "ca.pem"));
+        let tls = LoadedTls::read(&settings.tls).unwrap();
+        (settings, tls)
+    }
+
+    /// Starts a server with a certificate from `authority`. Returns its URL and its task.
+    async fn server(authority: &Authority) -> (String, OwnedTask) {
+        let identity = authority.issue("127.0.0.1", ValidityPeriod::Current);
+        let (port, task) = tls_server(identity, None).await;
+        (format!("https://127.0.0.1:{port}"), task)
+    }
+
+    #[tokio::test]
+    async fn changed_files_are_loaded_unless_they_would_break_the_connections() {
+        let directory = tempfile::tempdir().unwrap();
+        let [right, wrong, also_wrong] = ["right", "wrong", "also wrong"].map(Authority::new);
+        let (url, _server) = server(&right).await;
+        let endpoints = silent_endpoints(&[&url, UNREACHABLE]);
+
+        for (case, current, next, expected) in [
+            ("unchanged", &right, &right, Ok(false)),
+            ("repaired", &wrong, &right, Ok(true)),
+            ("no worse", &wrong, &also_wrong, Ok(true)),
+            ("broken", &right, &wrong, Err(())),
+        ] {
+            let (_, tls) = trust(current, directory.path());
+            let (settings, next_tls) = trust(next, directory.path());
+            let result = reload_if_changed(&tls, &settings, &endpoints).await;
+            assert_eq!(result.map_err(drop), expected, "{case}");
+            assert_eq!(tls == next_tls, expected.is_ok(), "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn files_that_cannot_be_tested_are_not_loaded() {
+        let directory = tempfile::tempdir().unwrap();
+        let (_, tls) = trust(&Authority::new("current"), directory.path());
+        let (settings, next_tls) = trust(&Authority::new("next"), directory.path());
+        reload_if_changed(&tls, &settings, &silent_endpoints(&[UNREACHABLE])).await.unwrap_err();
+        assert_ne!(tls, next_tls);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_invalid_file_is_reported_from_the_second_poll_until_it_is_repaired() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::new("ours");
+        let (settings, tls) = trust(&authority, directory.path());
+        write(directory.path(), "ca.pem", "not a certificate");
+        let endpoints = silent_endpoints(&[]);
+        let _task = OwnedTask::spawn(watch(tls, Arc::new(settings), Arc::clone(&endpoints)));
+        let finding_count = || endpoints.certificates.load().findings().count();
+
+        wait_seconds(4).await;
+        assert_eq!(finding_count(), 0);
+        wait_seconds(1).await;
+        assert_eq!(finding_count(), 1);
+        authority.write(directory.path(), "ca.pem");
+        wait_seconds(5).await;
+        assert_eq!(finding_count(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificates_are_inspected_every_five_minutes() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::new("ours");
+        let (settings, tls) = trust(&authority, directory.path());
+        let identity = authority.issue("client", ValidityPeriod::Current);
+        let (cert_file, key_file) = identity.write(directory.path(), "client");
+        let client = Some(ClientIdentity { cert_file, key_file });
+        let with_client = TlsSettings { client, ..settings.tls.clone() };
+        let endpoints = silent_endpoints(&[]);
+        let _task =
+            OwnedTask::spawn(watch(tls.clone(), Arc::new(settings), Arc::clone(&endpoints)));
+
+        wait_seconds(1).await;
+        tls.replace(&LoadedTls::read(&with_client).unwrap());
+        wait_seconds(298).await;
+        assert!(endpoints.certificates.load().client.expires_at.is_none());
+        wait_seconds(1).await;
+        assert!(endpoints.certificates.load().client.expires_at.is_some());
+    }
+
+    #[tokio::test]
+    async fn a_tls_failure_of_new_connections_is_reported_only_for_a_working_endpoint() {
+        let directory = tempfile::tempdir().unwrap();
+        let (_, tls) = trust(&Authority::new("ours"), directory.path());
+        let (url, _server) = server(&Authority::new("theirs")).await;
+        let endpoint = &silent_endpoints(&[&url]).current()[0];
+        let warning =
+            async || inspect_endpoint(endpoint, &tls, Inspection::default()).await.warning;
+
+        assert_eq!(warning().await, None, "before the first health check");
+        record_node(endpoint, Role::Active, "c");
+        assert!(warning().await.is_some());
+        record_node(endpoint, Role::Sealed, "c");
+        assert_eq!(warning().await, None);
+    }
+}

@@ -128,8 +128,9 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::*;
+    use crate::vault::Call;
     use crate::vault::role::Role;
-    use crate::vault::testing::{attempt, endpoints, error, response};
+    use crate::vault::testing::{attempt, attempt_of, call, endpoints, error, response};
 
     /// Creates `endpoint_count` endpoints, and sends up to 20 requests to the first. That endpoint
     /// always responds with the HTTP `status` and the error `text`. Returns how many requests the
@@ -171,5 +172,50 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rate_limit_starts_a_backoff() {
         assert_eq!(count_admitted(2, 429, "rate limit quota exceeded").await, 1);
+    }
+
+    /// Like [`count_admitted`] with two endpoints, for a `call` that always fails with `fault`.
+    async fn count_admitted_with_fault(call: Call, fault: &Fault, latency: Duration) -> usize {
+        let endpoints = endpoints(&[Role::Standby; 2]).await;
+        let mut admitted = 0;
+        for _ in 0..20 {
+            if let Some(attempt) = attempt_of(call.clone(), &endpoints) {
+                record_fault(&attempt.endpoint.health, &attempt, fault, latency);
+                admitted += 1;
+            }
+        }
+        admitted
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timeout_counts_only_if_the_endpoint_had_one_second() {
+        for (millis, expected) in [(999, 20), (1_000, 5)] {
+            let latency = Duration::from_millis(millis);
+            let admitted =
+                count_admitted_with_fault(call(Verb::Decrypt), &Fault::Deadline, latency).await;
+            assert_eq!(admitted, expected, "{latency:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_are_limited_only_if_the_endpoint_itself_is_at_fault() {
+        let decrypt = || call(Verb::Decrypt);
+        let forwarded = || Call { forwarding_index: Some("index".parse().unwrap()), ..decrypt() };
+        let rate_limit =
+            || Fault::RateLimited { is_from_vault: true, delay: Duration::from_secs(1) };
+        let redirect_to = |target: &str| Fault::Redirected { target: target.to_owned() };
+        for (case, call, fault, expected) in [
+            ("the active node hangs", forwarded(), Fault::Deadline, 20),
+            ("the active node is busy", forwarded(), rate_limit(), 20),
+            ("a standby relays a renewal", call(Verb::RenewSelf), rate_limit(), 20),
+            ("nothing was sent", decrypt(), Fault::Unsendable("invalid path"), 20),
+            ("a proxy may hide a denial", decrypt(), Fault::Forbidden(String::new()), 20),
+            ("one namespace is locked", decrypt(), Fault::Locked(503), 20),
+            ("a load balancer", decrypt(), redirect_to("https://unlisted"), 20),
+            ("a standby that cannot serve", decrypt(), redirect_to("https://127.0.0.1:1"), 1),
+        ] {
+            let admitted = count_admitted_with_fault(call, &fault, MIN_TIME_TO_RESPOND).await;
+            assert_eq!(admitted, expected, "{case}");
+        }
     }
 }

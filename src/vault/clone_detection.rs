@@ -174,8 +174,11 @@ mod tests {
     use super::*;
     use crate::config::settings::ClusterSettings;
     use crate::task::OwnedTask;
-    use crate::vault::Transport;
-    use crate::vault::testing::{response, settings, static_token};
+    use crate::vault::testing::{
+        endpoints_with_transport, record_clone, record_node, response, settings, silent_endpoints,
+        static_token,
+    };
+    use crate::vault::{Fault, Transport};
 
     /// Maps the elapsed seconds to the node's `active_time`, or to `None` while it is a standby.
     type ScriptedNode = fn(u64) -> Option<&'static str>;
@@ -251,5 +254,73 @@ mod tests {
             ])
             .await
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clone_is_reported_one_minute_after_it_is_first_seen() {
+        let endpoints = start_endpoints(&[|_| Some("1"), |_| Some("2")]);
+        let _task = OwnedTask::spawn(watch(Arc::clone(&endpoints)));
+        // The first check sees nothing, because the health checks are still running.
+        sleep(CHECK_INTERVAL + Duration::from_secs(59)).await;
+        assert!(!endpoints.has_cloned_cluster());
+        sleep(Duration::from_secs(2)).await;
+        assert!(endpoints.has_cloned_cluster());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clone_stays_reported_until_every_endpoint_is_up() {
+        for (role, expected) in
+            [(Role::Unknown, true), (Role::Sealed, true), (Role::Standby, false)]
+        {
+            let endpoints = silent_endpoints(&["https://192.0.2.1", "https://192.0.2.2"]);
+            record_clone(&endpoints, 0, 1);
+            record_node(&endpoints.current()[0], Role::Active, "c");
+            record_node(&endpoints.current()[1], role, "c");
+            publish(&endpoints, &[]);
+            assert_eq!(endpoints.has_cloned_cluster(), expected, "{role}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspicion_remains_for_one_minute_while_a_node_does_not_respond() {
+        let endpoints = silent_endpoints(&["https://192.0.2.1"]);
+        *endpoints.last_leader_conflict.lock() = Some(Instant::now());
+        endpoints.current()[0].health.record_check(Err(Fault::Deadline), Duration::ZERO);
+        sleep(Duration::from_secs(59)).await;
+        assert!(is_suspected(&endpoints).await);
+        sleep(Duration::from_secs(1)).await;
+        assert!(!is_suspected(&endpoints).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_active_node_of_an_unrelated_cluster_is_not_suspected() {
+        let endpoints = start_endpoints(&[|_| Some("1"), |_| Some("2")]);
+        wait_for_roles(&endpoints).await;
+        record_node(&endpoints.current()[1], Role::Active, "unrelated");
+        assert!(!is_suspected(&endpoints).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_stepped_down_after_its_health_check_is_not_suspected() {
+        let endpoints = start_endpoints(&[|now| (now < 2).then_some("1"), |_| Some("2")]);
+        sleep(Duration::from_secs(2)).await;
+        assert!(!is_suspected(&endpoints).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frozen_nodes_leave_a_call_half_of_its_time() {
+        let frozen = Transport::new(tower::service_fn(|call: Call| async move {
+            sleep(call.deadline.remaining()).await;
+            Err(Fault::Deadline)
+        }));
+        let urls = ["https://192.0.2.1", "https://192.0.2.2", "https://192.0.2.3"];
+        let endpoints = endpoints_with_transport(&urls, frozen);
+        // The third node has not responded to its first health check.
+        record_node(&endpoints.current()[0], Role::Active, "c");
+        record_node(&endpoints.current()[1], Role::Active, "c");
+
+        let started = Instant::now();
+        is_suspected(&endpoints).await;
+        assert_eq!(started.elapsed(), Duration::from_millis(1_500));
     }
 }

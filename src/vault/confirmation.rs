@@ -157,10 +157,41 @@ fn standby_would_forward(attempt: &Attempt) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
     use tower::ServiceExt as _;
 
     use super::*;
-    use crate::vault::testing::{attempt, endpoints, error, response};
+    use crate::vault::endpoints::Endpoints;
+    use crate::vault::forwarding::{X_VAULT_INDEX, highest_index_for_cluster};
+    use crate::vault::role::HealthReport;
+    use crate::vault::testing::{
+        WRONG_SECRET, attempt, attempt_of, call, endpoints, endpoints_with_transport, error,
+        record_node, response, silent_endpoints,
+    };
+    use crate::vault::{Call, Transport};
+
+    /// Returns the result of `call` when the first endpoint responds with `status` and `body`.
+    async fn send(
+        endpoints: &Arc<Endpoints>,
+        call: Call,
+        status: u16,
+        body: &str,
+    ) -> Result<Response, Fault> {
+        let verb = call.verb;
+        let responds = tower::service_fn(|_| std::future::ready(Ok(response(verb, status, body))));
+        Confirmation::new(responds).oneshot(attempt_of(call, endpoints).unwrap()).await
+    }
+
+    fn call_for_active_node() -> Call {
+        Call { node: RequiredNode::Active, ..call(Verb::ReadKey) }
+    }
+
+    /// Whether a successful response of the first endpoint counts as that of the active node.
+    async fn is_success_confirmed(endpoints: &Arc<Endpoints>) -> bool {
+        send(endpoints, call_for_active_node(), 200, r#"{"data":{}}"#).await.is_ok()
+    }
 
     /// Returns the fault that results when a node with `role` rejects a ciphertext's key version as
     /// too new.
@@ -176,5 +207,113 @@ mod tests {
     async fn a_rejection_is_final_only_from_the_active_node() {
         assert_eq!(rejection_by(Role::Active).await, Fault::Refused(VaultRefusal::TooNew));
         assert_eq!(rejection_by(Role::Standby).await, Fault::Stale(VaultRefusal::TooNew));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_must_be_active_both_before_and_after_the_request() {
+        for (before, after, expected) in [
+            (Role::Active, Role::Active, true),
+            (Role::Active, Role::Standby, false),
+            (Role::Standby, Role::Active, false),
+        ] {
+            let endpoints = endpoints(&[after, Role::Standby]).await;
+            record_node(&endpoints.current()[0], before, "c");
+            assert_eq!(is_success_confirmed(&endpoints).await, expected, "{before}, then {after}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_through_a_possible_load_balancer_confirms_nothing() {
+        for (endpoint_count, earlier_role, expected) in
+            [(1, Role::Standby, false), (1, Role::Active, true), (2, Role::Standby, true)]
+        {
+            let endpoints = endpoints(&vec![Role::Active; endpoint_count]).await;
+            record_node(&endpoints.current()[0], earlier_role, "c");
+            record_node(&endpoints.current()[0], Role::Active, "c");
+            let is_confirmed = is_success_confirmed(&endpoints).await;
+            assert_eq!(is_confirmed, expected, "{endpoint_count} {earlier_role}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_that_hangs_confirms_nothing_and_is_repeated() {
+        let endpoints = silent_endpoints(&["https://192.0.2.1"]);
+        let endpoint = &endpoints.current()[0];
+        record_node(endpoint, Role::Active, "c");
+        assert!(!is_success_confirmed(&endpoints).await);
+        assert!(endpoint.health.check_trigger.notified().now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_confirms_a_response_of_openbao_before_its_index_is_known() {
+        let openbao = Transport::new(tower::service_fn(|_| async {
+            let body = r#"{"initialized":true,"sealed":false,"version":"2.7.2"}"#;
+            Ok(response(Verb::Health, 200, body))
+        }));
+        let endpoints = endpoints_with_transport(&["https://192.0.2.1"], openbao);
+        record_node(&endpoints.current()[0], Role::Active, "c");
+        assert!(is_success_confirmed(&endpoints).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_index_that_the_server_does_not_support_confirms_nothing() {
+        let endpoints = endpoints(&[Role::Standby]).await;
+        let forwarding_index = highest_index_for_cluster("c".to_owned());
+        let call = Call { forwarding_index, ..call_for_active_node() };
+        send(&endpoints, call, 200, r#"{"data":{}}"#).await.unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_standby_cannot_refuse_a_login_or_a_call_for_the_active_node() {
+        let endpoints = endpoints(&[Role::Standby]).await;
+        for (call, is_final) in [
+            (call(Verb::Decrypt), true),
+            (call(Verb::Login), false),
+            (call_for_active_node(), false),
+        ] {
+            let verb = call.verb;
+            let fault = send(&endpoints, call, 400, &error("invalid request")).await.unwrap_err();
+            assert_eq!(matches!(fault, Fault::Refused(_)), is_final, "{verb:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejected_login_is_final_if_the_node_turns_out_to_be_active() {
+        let endpoints = endpoints(&[Role::Active]).await;
+        record_node(&endpoints.current()[0], Role::Unknown, "c");
+        let fault = send(&endpoints, call(Verb::Login), 400, WRONG_SECRET).await.unwrap_err();
+        assert!(matches!(fault, Fault::Refused(_)), "{fault:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_error_page_with_status_400_can_hide_a_rejected_login() {
+        for (verb, status, proxy_rejects_client, is_rejection) in [
+            (Verb::Login, 400, false, true),
+            (Verb::Login, 400, true, false),
+            (Verb::Login, 404, false, false),
+            (Verb::Decrypt, 400, false, false),
+        ] {
+            let endpoints = endpoints(&[Role::Active]).await;
+            let report = HealthReport { proxy_rejects_client, ..HealthReport::default() };
+            endpoints.current()[0].health.record_check(Ok(report), Duration::ZERO);
+            let fault = send(&endpoints, call(verb), status, "<html>").await.unwrap_err();
+            assert_eq!(fault.is_rejection(), is_rejection, "{verb:?}: {fault:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_successful_transit_response_sets_the_forwarding_index() {
+        for (verb, status, expected) in [
+            (Verb::Decrypt, 200, true),
+            (Verb::Decrypt, 500, false),
+            (Verb::LookupSelf, 200, false),
+        ] {
+            let endpoints = endpoints(&[Role::Active]).await;
+            let mut response = response(verb, status, r#"{"data":{}}"#);
+            let index = highest_index_for_cluster("c".to_owned()).unwrap();
+            response.headers.insert(X_VAULT_INDEX, index);
+            record_forwarding_index(&attempt_of(call(verb), &endpoints).unwrap(), &response);
+            assert_eq!(endpoints.forwarding.header().is_some(), expected, "{verb:?} {status}");
+        }
     }
 }

@@ -306,3 +306,6 @@ impl Endpoints {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

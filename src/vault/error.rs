@@ -329,4 +329,31 @@ mod tests {
              refused; https://b:443: connection refused"
         );
     }
+
+    fn call_error(faults: &[Fault]) -> CallError {
+        let endpoint = EndpointName::from_url(&http::Uri::from_static("https://vault"));
+        let attempt =
+            |fault: &Fault| AttemptError { endpoint: endpoint.clone(), fault: fault.clone() };
+        CallError::new(ClusterName::try_new("main").unwrap(), faults.iter().map(attempt).collect())
+    }
+
+    #[test]
+    fn a_call_that_found_no_suitable_endpoint_is_unconfirmed() {
+        assert_eq!(call_error(&[Fault::NotTried(None)]).kind, CallErrorKind::Unconfirmed);
+        let timed_out = call_error(&[Fault::Deadline, Fault::NotTried(None)]);
+        assert_eq!(timed_out.kind, CallErrorKind::Deadline);
+    }
+
+    #[test]
+    fn unconfirmed_and_hidden_denials_count_as_denials() {
+        for (fault, expected) in [
+            (Fault::Stale(VaultRefusal::PolicyDenied), true),
+            (Fault::Forbidden(String::new()), true),
+            (Fault::Stale(VaultRefusal::TooNew), false),
+            (Fault::TokenRejected, false),
+        ] {
+            let error = call_error(&[Fault::Deadline, fault]);
+            assert_eq!(error.is_denial(), expected, "{error}");
+        }
+    }
 }

@@ -109,7 +109,8 @@ mod tests {
         // Vault Enterprise's signed format, and then a JSON format with an unknown field.
         let signed = headers("v1:f431928e:40:0:8a163868");
         let unknown = headers(r#"{"cluster":"c","value":"40","epoch":1}"#);
-        for other in [HeaderMap::new(), signed, unknown] {
+        let not_a_number = headers(r#"{"cluster":"c","value":"40:1"}"#);
+        for other in [HeaderMap::new(), signed, unknown, not_a_number] {
             let forwarding = Forwarding::default();
             forwarding.observe(&good);
             forwarding.observe(&other);

@@ -394,6 +394,8 @@ impl Drop for Permit {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     const fn ms(n: u64) -> Duration {
@@ -429,6 +431,19 @@ mod tests {
 
     fn is_open(health: &Health) -> bool {
         health.state().is_circuit_open()
+    }
+
+    fn redirect(health: &Health, times: u32) {
+        for _ in 0..times {
+            health.record_redirect(ServedBy::AnyNode, Fault::Redirected { target: String::new() });
+        }
+    }
+
+    /// Whether `event` wakes the calls that are waiting for an endpoint.
+    fn wakes_calls(health: &Health, event: impl FnOnce()) -> bool {
+        let changed = health.availability_changed.notified();
+        event();
+        changed.now_or_never().is_some()
     }
 
     fn back_off(health: &Health, delay: Duration) {
@@ -530,5 +545,146 @@ mod tests {
         assert_eq!(cost(), Some(1));
         let _busy = health.try_acquire().unwrap();
         assert_eq!(cost(), Some(2), "requests in flight add to the cost");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn thirty_redirects_start_a_backoff_until_an_active_node_is_found() {
+        let health = health();
+        redirect(&health, 29);
+        assert!(health.try_acquire().is_ok());
+        redirect(&health, 1);
+        check(&health, Role::Standby);
+        assert!(health.try_acquire().is_err());
+        check(&health, Role::Active);
+        assert!(health.try_acquire().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_wakes_calls_only_if_it_may_let_them_continue() {
+        let health = health();
+        let check_wakes_calls = |role| wakes_calls(&health, || check(&health, role));
+        assert!(check_wakes_calls(Role::Unknown), "the first check");
+        assert!(check_wakes_calls(Role::Active), "a new role");
+        assert!(!check_wakes_calls(Role::Active), "no change");
+        redirect(&health, 30);
+        assert!(check_wakes_calls(Role::Active), "the end of an election");
+        fail(&health, 5);
+        assert!(check_wakes_calls(Role::Active), "an open circuit admits a request");
+        check(&health, Role::Sealed);
+        assert!(!check_wakes_calls(Role::Sealed), "still sealed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_success_wakes_calls_only_if_requests_were_limited() {
+        for (failures, expected) in [(4, false), (5, true)] {
+            let health = health();
+            fail(&health, failures);
+            assert_eq!(wakes_calls(&health, || health.record_success(ms(1))), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_standby_is_remembered_for_five_minutes() {
+        let health = health();
+        check(&health, Role::Standby);
+        tokio::time::advance(ms(299_999)).await;
+        check(&health, Role::Active);
+        assert!(health.was_recently_standby());
+        tokio::time::advance(ms(1)).await;
+        assert!(!health.was_recently_standby());
+    }
+
+    #[test]
+    fn a_success_keeps_the_role_of_a_working_node() {
+        let health = health();
+        check(&health, Role::Active);
+        health.record_success(ms(1));
+        assert_eq!(health.state().role, Role::Active);
+    }
+
+    #[test]
+    fn a_sealed_node_keeps_its_cluster_id() {
+        let health = health();
+        let report = HealthReport { cluster_id: Some("c".to_owned()), ..Role::Active.into() };
+        health.record_check(Ok(report), ms(1));
+        check(&health, Role::Sealed);
+        assert_eq!(health.state().cluster_id.as_deref(), Some("c"));
+    }
+
+    #[test]
+    fn an_ambiguous_403_raises_the_cost_but_a_locked_namespace_does_not() {
+        let health = health();
+        health.record_declined(Fault::Locked(503), None);
+        assert_eq!(health.state().cost(), None);
+        health.record_declined(Fault::Forbidden(String::new()), None);
+        assert_eq!(health.state().cost(), Some(FAILURE_PENALTY));
+    }
+
+    #[test]
+    fn the_cost_discounts_the_handshakes_of_the_first_health_check() {
+        let health = health();
+        for latency in [40, 10] {
+            health.record_check(Ok(Role::Active.into()), ms(latency));
+            assert_eq!(health.state().cost(), Some(ms(10)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rate_limit_is_an_outage_once_it_exceeds_three_seconds() {
+        let health = health();
+        for (elapsed, is_outage) in [(0, false), (2_000, false), (1, true)] {
+            tokio::time::advance(ms(elapsed)).await;
+            let fault = Fault::RateLimited { is_from_vault: true, delay: ms(1_000) };
+            health.record_declined(fault, None);
+            // Health checks are exempt from rate limits.
+            check(&health, Role::Active);
+            assert_eq!(health.state().outage().is_some(), is_outage);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_declined_request_is_reported_for_15_seconds() {
+        let rate_limit = Fault::RateLimited { is_from_vault: true, delay: Duration::ZERO };
+        for fault in [Fault::Locked(503), rate_limit] {
+            let health = health();
+            health.record_declined(fault.clone(), None);
+            check(&health, Role::Active);
+            tokio::time::advance(ms(14_999)).await;
+            assert_eq!(health.state().recent_error(), Some(&fault));
+            tokio::time::advance(ms(1)).await;
+            assert_eq!(health.state().recent_error(), None);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endpoint_with_an_open_circuit_is_down_for_15_seconds() {
+        let health = health();
+        fail(&health, 4);
+        assert!(!health.state().is_down());
+        fail(&health, 1);
+        tokio::time::advance(ms(14_999)).await;
+        assert!(health.state().is_down());
+        tokio::time::advance(ms(1)).await;
+        assert!(!health.state().is_down());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_clears_failures_that_are_older_than_90_seconds() {
+        for (age, stays_open) in [(90_000, true), (90_001, false)] {
+            let health = health();
+            fail(&health, 5);
+            tokio::time::advance(ms(age)).await;
+            check(&health, Role::Active);
+            assert_eq!(is_open(&health), stays_open);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn further_failures_do_not_postpone_the_trial_request() {
+        let health = health();
+        fail(&health, 5);
+        tokio::time::advance(ms(500)).await;
+        fail(&health, 1);
+        assert!(health.try_acquire().is_ok());
     }
 }

@@ -139,6 +139,9 @@ fn major_minor(version: &str) -> Option<(u32, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::settings::ClusterName;
+    use crate::task::OwnedTask;
+    use crate::vault::EndpointName;
     use crate::vault::testing::response;
 
     impl From<Role> for HealthReport {
@@ -214,5 +217,50 @@ mod tests {
             );
         }
         assert!(parse(&response(Verb::Health, 502, "<html>")).is_err());
+    }
+
+    #[test]
+    fn only_status_400_shows_that_a_proxy_rejects_the_client() {
+        for (status, expected) in [(400, true), (403, false)] {
+            let report = parse(&response(Verb::Health, status, "<html>")).unwrap();
+            assert_eq!(report.proxy_rejects_client, expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn an_empty_cluster_id_is_ignored() {
+        for (id, expected) in [("c", Some("c")), ("", None)] {
+            let body = format!(r#"{{"initialized":true,"sealed":false,"cluster_id":"{id}"}}"#);
+            let report = parse(&response(Verb::Health, 200, &body)).unwrap();
+            assert_eq!(report.cluster_id.as_deref(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_interval_depends_on_the_result_and_on_failed_requests() {
+        for (status, is_triggered, intervals) in [
+            (200, false, [10_000; 4]),
+            (502, false, [1_000, 2_000, 4_000, 5_000]),
+            (200, true, [500; 4]),
+        ] {
+            let (sender, mut checks) = tokio::sync::mpsc::unbounded_channel();
+            let transport = Transport::new(tower::service_fn(move |_| {
+                sender.send(()).unwrap();
+                std::future::ready(Ok(response(Verb::Health, status, "")))
+            }));
+            let name = EndpointName::from_url(&http::Uri::from_static("https://vault"));
+            let health = Health::new(&ClusterName::try_new("test").unwrap(), name, Arc::default());
+            let _task = OwnedTask::spawn(run(Arc::clone(&health), transport));
+
+            checks.recv().await.unwrap();
+            for interval in intervals {
+                let previous_check = Instant::now();
+                if is_triggered {
+                    health.check_trigger.notify_one();
+                }
+                checks.recv().await.unwrap();
+                assert_eq!(previous_check.elapsed().as_millis(), interval);
+            }
+        }
     }
 }

@@ -119,6 +119,8 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use crate::vault::Verb;
+    use crate::vault::testing::call;
 
     fn redirect_and_serve(redirects: &mut Redirects) {
         let redirect = Fault::Redirected { target: "https://active:8200".to_owned() };
@@ -147,6 +149,28 @@ mod tests {
         }
         assert!(redirects.persistent_redirect().is_some());
         advance(REPORT_FOR).await;
+        assert_eq!(redirects.persistent_redirect(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn elections_that_are_far_apart_are_not_reported() {
+        let mut redirects = Redirects::default();
+        for _ in 0..3 {
+            advance(REPORT_FOR).await;
+            redirect_and_serve(&mut redirects);
+        }
+        assert_eq!(redirects.persistent_redirect(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn redirected_logins_are_not_reported() {
+        let mut redirects = Redirects::default();
+        let kind = ServedBy::for_call(&call(Verb::Login));
+        for _ in 0..3 {
+            advance(REPORT_AFTER).await;
+            redirects.record_redirect(kind, &Fault::Redirected { target: String::new() });
+            redirects.record_success(kind);
+        }
         assert_eq!(redirects.persistent_redirect(), None);
     }
 }

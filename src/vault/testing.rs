@@ -10,8 +10,8 @@ use http::{HeaderMap, StatusCode};
 use secrecy::ExposeSecret as _;
 
 use super::attempt::{Attempt, Reason};
-use super::endpoints::Endpoints;
-use super::role::Role;
+use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
+use super::role::{HealthReport, Role};
 use super::{
     AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
     RequiredNode, Response, Transport, Verb,
@@ -250,17 +250,54 @@ pub(super) async fn endpoints(roles: &[Role]) -> Arc<Endpoints> {
     endpoints
 }
 
+/// Creates endpoints that never respond, so that only the test changes their health.
+pub(super) fn silent_endpoints(urls: &[&str]) -> Arc<Endpoints> {
+    let transport = Transport::new(tower::service_fn(|_| std::future::pending()));
+    endpoints_with_transport(urls, transport)
+}
+
+/// Creates endpoints that all use `transport`. Host names are not resolved.
+pub(super) fn endpoints_with_transport(urls: &[&str], transport: Transport) -> Arc<Endpoints> {
+    let addresses = urls.iter().map(|url| url.parse().unwrap()).collect();
+    let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
+    let (endpoints, _) = Endpoints::start(&settings, Box::new(move |_, _, _| transport.clone()));
+    endpoints
+}
+
+/// Records a health check that found a node with this `role` and `cluster_id`.
+pub(super) fn record_node(endpoint: &Endpoint, role: Role, cluster_id: &str) {
+    let report = HealthReport { cluster_id: Some(cluster_id.to_owned()), ..role.into() };
+    endpoint.health.record_check(Ok(report), Duration::ZERO);
+}
+
+/// Records that the endpoints at these positions are the active nodes of a cluster and its clone.
+pub(super) fn record_clone(endpoints: &Endpoints, first: usize, second: usize) {
+    let name = |index: usize| endpoints.current()[index].name.clone();
+    let cloned = ClonedCluster { first: name(first), second: name(second) };
+    endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
+}
+
 /// Builds a Decrypt attempt for the first endpoint, unless its circuit breaker rejects the attempt.
 pub(super) fn attempt(endpoints: &Arc<Endpoints>) -> Option<Arc<Attempt>> {
+    attempt_of(decrypt(default_deadline()), endpoints)
+}
+
+/// Like [`attempt`], for any call.
+pub(super) fn attempt_of(call: Call, endpoints: &Arc<Endpoints>) -> Option<Arc<Attempt>> {
     let endpoint = Arc::clone(&endpoints.current()[0]);
     Some(Arc::new(Attempt {
         _permit: endpoint.health.try_acquire().ok()?,
-        call: decrypt(default_deadline()),
+        call,
         endpoint,
         endpoints: Arc::clone(endpoints),
         number: 1,
         reason: Reason::First,
     }))
+}
+
+/// Builds a call for a test in which only the verb matters.
+pub(super) fn call(verb: Verb) -> Call {
+    Call::new(verb, "/v1/test", default_deadline())
 }
 
 fn endpoint() -> EndpointName {

@@ -429,4 +429,4 @@ fn client_fault(error: &ClientError) -> Fault {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -53,7 +53,7 @@ pub(super) async fn watch(endpoints: Arc<Endpoints>, index: usize) {
 
 /// Stores the IP addresses from a successful lookup, and rebuilds the endpoints if the list has
 /// changed.
-fn store_ips(endpoints: &Endpoints, index: usize, ips: &[IpAddr]) {
+pub(super) fn store_ips(endpoints: &Endpoints, index: usize, ips: &[IpAddr]) {
     let mut addresses = endpoints.addresses.lock();
     let address = &mut addresses[index];
     address.dns_error = None;
@@ -128,5 +128,10 @@ mod tests {
         let broadcast = IpAddr::from(Ipv4Addr::BROADCAST);
         assert_eq!(filter_routable(vec![loopback, broadcast]), [loopback]);
         assert_eq!(filter_routable(vec![broadcast]), [broadcast]);
+    }
+
+    #[tokio::test]
+    async fn a_lookup_returns_the_ip_address() {
+        assert_eq!(resolve("127.0.0.1").await, Ok(vec![Ipv4Addr::LOCALHOST.into()]));
     }
 }

@@ -1,5 +1,9 @@
 //! Tests failover with scripted endpoints in virtual time.
 
+mod hedging;
+mod retries;
+mod routing;
+
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,12 +13,11 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 use crate::config::settings::{ClusterName, ClusterSettings, TlsSettings};
-use crate::vault::endpoints::ClonedCluster;
 use crate::vault::error::CallErrorKind;
 use crate::vault::forwarding::X_VAULT_INDEX;
 use crate::vault::request::Verb;
 use crate::vault::role::HealthReport;
-use crate::vault::testing::{error, static_token};
+use crate::vault::testing::{error, record_clone, static_token};
 use crate::vault::{ClusterService, EndpointName, Transport, stack};
 
 /// An OpenBao `X-Vault-Index` value (see [`forwarding`]): the Base64 encoding of
@@ -39,6 +42,8 @@ enum Behavior {
     IsDown,
     ResetsConnection,
     Hangs,
+    /// Fails requests with this fault, but passes health checks.
+    Fails(Fault),
     /// Responds with `STALE`, unless the request is forwarded to the active node. A forwarded
     /// request gets `SUCCESS`.
     Lags,
@@ -116,6 +121,30 @@ impl ScriptedCluster {
         roles: &[Role],
         script: impl Fn(u8, usize) -> Behavior + Send + Sync + 'static,
     ) -> Self {
+        let vault = Self::start(roles, script);
+        let is_checked = |endpoint: &Arc<Endpoint>| endpoint.health.state().is_checked;
+        while !vault.endpoints.current().iter().all(is_checked) {
+            tokio::task::yield_now().await;
+        }
+        vault
+    }
+
+    /// Creates one endpoint for each of `behaviors`.
+    async fn with_behaviors<const N: usize>(behaviors: [Behavior; N]) -> Self {
+        let script = move |index, _| behaviors[usize::from(index)].clone();
+        Self::with_roles(&[Role::Unknown; N], script).await
+    }
+
+    /// Creates a single endpoint that follows `sequence`, and then repeats the last behavior.
+    async fn with_sequence<const N: usize>(sequence: [Behavior; N]) -> Self {
+        Self::new(1, move |_, earlier_requests| sequence[earlier_requests.min(N - 1)].clone()).await
+    }
+
+    /// Like [`Self::with_roles`], but does not wait for the first health checks.
+    fn start(
+        roles: &[Role],
+        script: impl Fn(u8, usize) -> Behavior + Send + Sync + 'static,
+    ) -> Self {
         let addresses = (0..roles.len()).map(|n| format!("https://127.0.0.{n}:8200"));
         let settings = ClusterSettings {
             name: ClusterName::try_new("test").unwrap(),
@@ -142,10 +171,6 @@ impl ScriptedCluster {
             )
         });
         let (endpoints, _) = Endpoints::start(&settings, make_transport);
-        let is_checked = |endpoint: &Arc<Endpoint>| endpoint.health.state().is_checked;
-        while !endpoints.current().iter().all(is_checked) {
-            tokio::task::yield_now().await;
-        }
         Self { failover: stack::failover(Arc::clone(&endpoints)), endpoints, requested, roles }
     }
 
@@ -175,6 +200,12 @@ impl ScriptedCluster {
 
     fn is_circuit_open(&self, index: usize) -> bool {
         self.endpoint(index).health.state().is_circuit_open()
+    }
+
+    /// Wakes the calls after `delay`, as the recovery of an endpoint would.
+    async fn change_availability_after(&self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        self.endpoints.availability_changed.notify_waiters();
     }
 
     /// Makes failover treat the cluster as OpenBao, whose standbys can forward requests.
@@ -273,6 +304,7 @@ fn transport(
                         respond(if call.forwarding_index.is_some() { REDIRECT } else { SUCCESS })
                     }
                     Behavior::ResetsConnection => Err(Fault::Connection("connection reset".into())),
+                    Behavior::Fails(fault) => Err(fault),
                     Behavior::Hangs => std::future::pending().await,
                     Behavior::Lags => {
                         respond(if call.forwarding_index.is_some() { SUCCESS } else { STALE })
@@ -863,9 +895,7 @@ async fn a_cloned_cluster_is_used_only_to_decrypt() {
         if index == 0 { Behavior::SucceedsAfter(1_000) } else { Behavior::Responds(SUCCESS) }
     })
     .await;
-    let [first, second] = [0, 1].map(|n| vault.endpoint(n).name.clone());
-    let cloned = ClonedCluster { first, second };
-    vault.endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
+    record_clone(&vault.endpoints, 0, 1);
     let encrypted = vault.send(new_call(Verb::Encrypt, RequiredNode::Any)).await.unwrap();
     assert_eq!(
         (encrypted.endpoint.as_str(), vault.take_requested()),

@@ -1,6 +1,8 @@
 //! Tests the classification of responses with the messages that Vault and OpenBao send.
 
-use super::{Duration, HeaderMap, Response, Verb, header};
+use std::mem::discriminant;
+
+use super::{Duration, Fault, HeaderMap, Response, VaultRefusal, Verb, header};
 use crate::vault::testing::{error, response};
 use Verb::{Decrypt, Encrypt, Login, LookupSelf, ReadKey, RenewSelf};
 
@@ -25,21 +27,21 @@ enum Expect {
 
 use Expect::{CannotServe, Declined, Failure, Final, Forbidden, Stale, Token};
 
-fn classification(fault: Option<&super::Fault>) -> Expect {
+fn classification(fault: Option<&Fault>) -> Expect {
     match fault {
-        None | Some(super::Fault::Refused(_)) => Final,
-        Some(super::Fault::TokenRejected) => Token,
-        Some(super::Fault::Stale(_)) => Stale,
-        Some(super::Fault::Declined { .. } | super::Fault::Locked(_)) => Declined,
-        Some(super::Fault::Redirected { .. } | super::Fault::RateLimited { .. }) => Declined,
-        Some(super::Fault::Forbidden(_)) => Forbidden,
-        Some(super::Fault::Failed { .. }) => Failure,
-        Some(super::Fault::CannotServe { .. }) => CannotServe,
+        None | Some(Fault::Refused(_)) => Final,
+        Some(Fault::TokenRejected) => Token,
+        Some(Fault::Stale(_)) => Stale,
+        Some(Fault::Declined { .. } | Fault::Locked(_)) => Declined,
+        Some(Fault::Redirected { .. } | Fault::RateLimited { .. }) => Declined,
+        Some(Fault::Forbidden(_)) => Forbidden,
+        Some(Fault::Failed { .. }) => Failure,
+        Some(Fault::CannotServe { .. }) => CannotServe,
         Some(fault) => panic!("{fault}"),
     }
 }
 
-fn fault_of(verb: Verb, status: u16, body: &str) -> Option<super::Fault> {
+fn fault_of(verb: Verb, status: u16, body: &str) -> Option<Fault> {
     response(verb, status, body).fault
 }
 
@@ -145,6 +147,25 @@ fn errors_are_classified_by_status_and_message() {
         ("token, wrapped", Decrypt, 403, "1 error occurred: permission denied: bad token", Token),
         ("request timeout", Decrypt, 408, "", Declined),
         ("another 4xx", Decrypt, 418, "", Final),
+        ("soft deleted", Decrypt, 400, "the key is soft deleted", Stale),
+        ("no such version", Decrypt, 400, "no such key version", Stale),
+        ("expired token", Decrypt, 403, "token is expired", Token),
+        ("expired token, other wording", Decrypt, 403, "token has expired", Token),
+        ("sealed namespace", Decrypt, 503, "namespace is sealed", Declined),
+        ("active node not found", Decrypt, 500, "active cluster node not found", Declined),
+        ("local node not active", Decrypt, 500, "local node not active", Declined),
+        ("unknown header value", Decrypt, 400, "invalid X-Vault-Inconsistent", Declined),
+        ("client certificate", Login, 500, "invalid certificate", Final),
+        ("renewal", RenewSelf, 500, "failed to renew entry: policies have changed", Final),
+        // A known message counts only with the status and the verb that it belongs to.
+        ("sealed, with 400", Decrypt, 400, "Vault is sealed", Final),
+        ("key not found, with 403", Decrypt, 403, NOT_FOUND, Forbidden),
+        ("key not found, login", Login, 500, NOT_FOUND, Failure),
+        ("certificate, with 403", RenewSelf, 403, "invalid certificate", Forbidden),
+        ("certificate, decrypt", Decrypt, 500, "invalid certificate", Failure),
+        ("invalid token, with 500", Decrypt, 500, "invalid token", Failure),
+        ("expired JWT", Login, 403, "token is expired", Final),
+        ("permission denied, with 500", Login, 500, "permission denied", Failure),
     ];
     for (name, verb, status, text, expected) in rows {
         let fault = fault_of(*verb, *status, &error(text));
@@ -158,6 +179,9 @@ fn bodies_without_an_error_message_are_classified() {
     let rows: &[(&str, Verb, u16, &str, Expect)] = &[
         ("batch with failed items", Decrypt, 400, batch, Final),
         ("batch with failed items, 500", Decrypt, 500, batch, Final),
+        ("batch with another status", Decrypt, 502, batch, Failure),
+        ("413 from a proxy", Encrypt, 413, "<html>Too Large</html>", Final),
+        ("success of a revocation", Verb::RevokeSelf, 204, "", Final),
         ("key not replicated yet, read", ReadKey, 404, r#"{"errors":[]}"#, Stale),
         ("index not reached", Decrypt, 429, r#"{"errors":[]}"#, Declined),
         ("403 from a proxy", Decrypt, 403, "<html>Forbidden</html>", Forbidden),
@@ -212,6 +236,7 @@ fn a_gateway_error_does_not_show_whether_vault_processed_the_request() {
         (502, "", true),
         (503, "", true),
         (504, "", true),
+        (200, "", false),
         (307, "", false),
         (412, "", false),
         (429, "rate limit quota exceeded", false),
@@ -222,5 +247,65 @@ fn a_gateway_error_does_not_show_whether_vault_processed_the_request() {
     for (status, text, maybe_processed) in rows {
         let fault = fault_of(Login, status, &error(text)).unwrap();
         assert_eq!(fault.maybe_processed(), maybe_processed, "{status} {text}");
+    }
+}
+
+#[test]
+fn a_404_means_a_missing_key_only_if_transit_was_asked_for_the_key() {
+    for (verb, text, expected) in [
+        (ReadKey, "", true),
+        (ReadKey, NO_ROUTE, false),
+        (ReadKey, "namespace not found", false),
+        (ReadKey, "unsupported path", false),
+        (Encrypt, "", false),
+    ] {
+        let fault = fault_of(verb, 404, &error(text)).unwrap();
+        assert_eq!(fault == Fault::Stale(VaultRefusal::KeyNotFound), expected, "{verb:?} {text}");
+    }
+}
+
+#[test]
+fn a_version_below_the_minimum_has_its_own_refusal() {
+    let fault = fault_of(Encrypt, 400, &error(BELOW_MINIMUM));
+    assert_eq!(fault, Some(Fault::Refused(VaultRefusal::BelowMinimumEncryption)));
+}
+
+#[test]
+fn the_least_final_of_several_errors_decides() {
+    let fault = |text: &str| fault_of(Encrypt, 500, &error(text)).unwrap();
+    let least_final_first = [
+        LOCKED_NAMESPACE,
+        "not initialized",
+        LEADERSHIP_LOST,
+        WRONG_KEY,
+        "external key",
+        BELOW_MINIMUM,
+    ];
+    for pair in least_final_first.windows(2) {
+        let combined = fault(&pair.join(": "));
+        assert_eq!(discriminant(&combined), discriminant(&fault(pair[0])), "{pair:?}");
+    }
+}
+
+#[test]
+fn only_a_redirect_to_an_api_path_comes_from_a_standby() {
+    let redirect_to = |location: &str| {
+        let headers = HeaderMap::from_iter([(header::LOCATION, location.parse().unwrap())]);
+        let Response { status, body, endpoint, .. } = response(Decrypt, 307, "");
+        Response::new(Decrypt, status, headers, body, endpoint).fault.unwrap()
+    };
+    let target = "https://active:8200".to_owned();
+    assert_eq!(
+        redirect_to("https://active:8200/v1/kms/decrypt/prod-1"),
+        Fault::Redirected { target }
+    );
+    assert!(matches!(redirect_to("https://proxy/login"), Fault::Declined { .. }));
+}
+
+#[test]
+fn a_lagging_standby_is_retried_after_100_ms() {
+    for (status, body) in [(412, r#"{"errors":[]}"#), (412, ""), (429, r#"{"errors":[]}"#)] {
+        let delay = retry_delay(&response(Decrypt, status, body));
+        assert_eq!(delay, Some(Duration::from_millis(100)), "{status} {body}");
     }
 }

@@ -15,6 +15,7 @@ use crate::config::settings::{ClientIdentity, TlsSettings};
 use crate::task::OwnedTask;
 use crate::tls::testing::{Authority, Identity, ValidityPeriod};
 use crate::vault::request::Verb;
+use crate::vault::testing::{BARE_403, response};
 
 const OK_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
 
@@ -280,6 +281,93 @@ async fn a_token_that_is_not_a_valid_header_is_not_sent() {
     assert!(!fault.to_string().contains("cret"));
 }
 
+#[test]
+fn an_invalid_path_or_namespace_is_not_sent() {
+    let invalid_path = Call { path: "/v1/a b".to_owned(), ..call() };
+    let invalid_namespace = Call { namespace: Some("a\nb".to_owned()), ..call() };
+    for call in [invalid_path, invalid_namespace] {
+        let fault = plain_transport(1).0.build_request(&call).unwrap_err();
+        assert!(matches!(fault, Fault::Unsendable(_)), "{fault:?}");
+    }
+}
+
+#[test]
+fn a_forwarding_index_asks_a_standby_to_forward_the_request() {
+    let call = Call { forwarding_index: Some(HeaderValue::from_static("index")), ..call() };
+    let request = plain_transport(1).0.build_request(&call).unwrap();
+    assert_eq!(request.headers()["x-vault-index"], "index");
+    assert_eq!(request.headers()["x-vault-inconsistent"], "forward-active-node");
+}
+
+/// Starts a server without TLS that responds with `status` and `body`.
+async fn responding_server(status: u16, body: &str) -> (u16, OwnedTask) {
+    let response = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    server(move |_, mut stream| {
+        let response = response.clone();
+        async move {
+            read_request(&mut stream).await.unwrap();
+            respond(&mut stream, response.as_bytes()).await;
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_body_may_have_512_kib() {
+    for (length, is_accepted) in [(524_288, true), (524_289, false)] {
+        let (port, _server) = responding_server(200, &"x".repeat(length)).await;
+        assert_eq!(send(&plain_transport(port)).await.is_ok(), is_accepted, "{length}");
+    }
+}
+
+#[tokio::test]
+async fn an_endpoint_connects_to_its_own_ip_address() {
+    let (port, _server) = responding_server(200, "{}").await;
+    let url = format!("http://vault.invalid:{port}").parse().unwrap();
+    let ip = Some(IpAddr::from([127, 0, 0, 1]));
+    let tls = LoadedTls::read(&TlsSettings::default()).unwrap();
+    send(&HttpTransport::new(EndpointName::from_url(&url), url, ip, None, tls)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_seventeenth_idle_connection_is_closed() {
+    const CONNECTIONS: usize = 17;
+    let all_connected = Arc::new(tokio::sync::Barrier::new(CONNECTIONS));
+    let (sender, mut closed) = tokio::sync::mpsc::unbounded_channel();
+    let (port, _server) = server(move |_, mut stream| {
+        let all_connected = Arc::clone(&all_connected);
+        let sender = sender.clone();
+        async move {
+            read_request(&mut stream).await.unwrap();
+            all_connected.wait().await;
+            respond(&mut stream, OK_RESPONSE).await;
+            assert_eq!(read_request(&mut stream).await, None);
+            sender.send(()).unwrap();
+        }
+    })
+    .await;
+
+    let http = plain_transport(port);
+    // `Verb::Read` accepts any body, so no connection is discarded because of its response.
+    let requests = (0..CONNECTIONS).map(|_| http.send(Call { verb: Verb::Read, ..call() }));
+    futures_util::future::try_join_all(requests).await.unwrap();
+    timeout(IDLE_TIMEOUT / 2, closed.recv()).await.unwrap();
+}
+
+#[test]
+fn a_connection_is_discarded_only_if_another_node_may_do_better() {
+    for (verb, status, body, expected) in [
+        (Verb::Decrypt, 200, r#"{"data":{}}"#, false),
+        (Verb::Decrypt, 403, BARE_403, false),
+        (Verb::Decrypt, 307, "", true),
+        (Verb::Health, 403, "<html>", false),
+        (Verb::Health, 503, r#"{"sealed":true}"#, true),
+    ] {
+        let response = response(verb, status, body);
+        assert_eq!(should_reconnect(verb, &response), expected, "{verb:?} {status}");
+    }
+}
+
 // === TLS ===
 
 /// Builds a TLS acceptor that presents the certificate in `identity`. If `client_ca` is set, the
@@ -303,7 +391,10 @@ fn acceptor(identity: Identity, client_ca: Option<&Authority>) -> tokio_rustls::
 }
 
 /// Starts a TLS server that presents `identity`. See [`acceptor`].
-async fn tls_server(identity: Identity, client_ca: Option<&Authority>) -> (u16, OwnedTask) {
+pub(in crate::vault) async fn tls_server(
+    identity: Identity,
+    client_ca: Option<&Authority>,
+) -> (u16, OwnedTask) {
     let acceptor = acceptor(identity, client_ca);
     server(move |_, stream| {
         let acceptor = acceptor.clone();
@@ -520,5 +611,44 @@ fn plain_http_sent_to_a_tls_port_is_recognized() {
         (r#"{"errors":["missing client token"]}"#, false),
     ] {
         assert_eq!(expects_tls(&body.into()), expected, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn plain_http_sent_to_a_tls_port_is_a_tls_fault() {
+    const COMPLAINT: &str = "Client sent an HTTP request to an HTTPS server.";
+    for (status, body, expected) in
+        [(400, COMPLAINT, true), (502, COMPLAINT, false), (400, "Bad Request", false)]
+    {
+        let (port, _server) = responding_server(status, body).await;
+        let result = send(&plain_transport(port)).await;
+        assert_eq!(matches!(result, Err(Fault::Tls(_))), expected, "{status} {body}");
+    }
+}
+
+#[tokio::test]
+async fn the_pool_is_kept_until_the_certificates_are_replaced() {
+    let http = transport_for("https://vault", &TlsSettings::default());
+    let pool_in_use = || {
+        http.0.client();
+        http.0.pool.load_full().unwrap()
+    };
+    let first = pool_in_use();
+    assert!(Arc::ptr_eq(&first, &pool_in_use()));
+    http.0.tls.replace(&LoadedTls::read(&TlsSettings::default()).unwrap());
+    assert!(!Arc::ptr_eq(&first, &pool_in_use()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_handshake_falls_back_only_if_the_peer_closed_the_connection() {
+    for (kind, last_tried) in [
+        (io::ErrorKind::ConnectionReset, "fallback"),
+        (io::ErrorKind::UnexpectedEof, "fallback"),
+        (io::ErrorKind::InvalidData, "preferred"),
+    ] {
+        let preferred = async move { Err(io::Error::new(kind, "preferred").into()) }.boxed();
+        let fallback = async { Err("fallback".into()) }.boxed();
+        let error = connect_with_fallback(preferred, Some(fallback)).await.unwrap_err();
+        assert_eq!(error.to_string(), last_tried, "{kind}");
     }
 }
