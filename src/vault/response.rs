@@ -231,7 +231,6 @@ impl Response {
             (412, true) => self.declined(LAGGING, Some(REPLICATION_LAG_DELAY)),
             (412, false) => self.declined(UNEXPLAINED, Some(REPLICATION_LAG_DELAY)),
             // The server may accept a smaller batch.
-            (413, true) => self.bad_request(verb),
             (413, false) => Fault::Refused(VaultRefusal::BadRequest(TOO_LARGE.to_owned())),
             // An OpenBao standby sends 429 if it has not reached the index in `X-Vault-Index`.
             // Vault sends 412 in that case.

@@ -19,6 +19,9 @@ use crate::vault::testing::{BARE_403, response};
 
 const OK_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
 
+/// Vault's response to plain HTTP on a TLS port.
+const PLAIN_HTTP_ERROR: &str = "Client sent an HTTP request to an HTTPS server.";
+
 fn call() -> Call {
     let call = Call::new(
         Verb::Decrypt,
@@ -299,9 +302,13 @@ fn a_forwarding_index_asks_a_standby_to_forward_the_request() {
     assert_eq!(request.headers()["x-vault-inconsistent"], "forward-active-node");
 }
 
+fn http_response(status: u16, body: &str) -> String {
+    format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
 /// Starts a server without TLS that responds with `status` and `body`.
 async fn responding_server(status: u16, body: &str) -> (u16, OwnedTask) {
-    let response = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let response = http_response(status, body);
     server(move |_, mut stream| {
         let response = response.clone();
         async move {
@@ -616,14 +623,34 @@ fn plain_http_sent_to_a_tls_port_is_recognized() {
 
 #[tokio::test]
 async fn plain_http_sent_to_a_tls_port_is_a_tls_fault() {
-    const COMPLAINT: &str = "Client sent an HTTP request to an HTTPS server.";
     for (status, body, expected) in
-        [(400, COMPLAINT, true), (502, COMPLAINT, false), (400, "Bad Request", false)]
+        [(400, PLAIN_HTTP_ERROR, true), (502, PLAIN_HTTP_ERROR, false), (400, "Bad Request", false)]
     {
         let (port, _server) = responding_server(status, body).await;
         let result = send(&plain_transport(port)).await;
         assert_eq!(matches!(result, Err(Fault::Tls(_))), expected, "{status} {body}");
     }
+}
+
+/// In this case, `addr` is correct, and a proxy in front of Vault uses the wrong scheme.
+#[tokio::test]
+async fn a_complaint_about_plain_http_that_arrives_over_tls_is_not_a_tls_fault() {
+    let ours = Authority::new("ours");
+    let acceptor = acceptor(ours.issue("127.0.0.1", ValidityPeriod::Current), None);
+    let (port, _server) = server(move |_, stream| {
+        let handshake = acceptor.accept(stream);
+        async move {
+            let mut stream = handshake.await.unwrap();
+            read_request(&mut stream).await.unwrap();
+            respond(&mut stream, http_response(400, PLAIN_HTTP_ERROR).as_bytes()).await;
+        }
+    })
+    .await;
+    let directory = tempfile::tempdir().unwrap();
+    let ca_file = Some(ours.write(directory.path(), "ca.pem"));
+    let tls = TlsSettings { ca_file, ..TlsSettings::default() };
+    let http = transport_for(&format!("https://127.0.0.1:{port}"), &tls);
+    assert_eq!(send(&http).await.unwrap().status, 400);
 }
 
 #[tokio::test]
