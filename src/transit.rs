@@ -289,29 +289,4 @@ impl KeyMetadata {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_only_well_formed_ciphertexts() {
-        let parsed = VaultCiphertext::parse("vault:v12:AAEC").unwrap();
-        assert_eq!((parsed.version(), parsed.payload()), (12, "AAEC"));
-        assert_eq!(parsed.to_vault(), "vault:v12:AAEC");
-        for bad in [
-            "",
-            "vault",
-            "vault:v1",
-            "vault:v1:",
-            "vault:v0:AAEC",
-            "vault:v01:AAEC",
-            "vault:v+1:AAEC",
-            "vault:v99999999999:AAEC",
-            "vault:v1:A",
-            "vault:v1:!!!!",
-            "other:v1:AAEC",
-            "vault:1:AAEC",
-        ] {
-            assert_eq!(VaultCiphertext::parse(bad), None, "{bad}");
-        }
-    }
-}
+mod tests;

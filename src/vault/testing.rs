@@ -215,6 +215,12 @@ pub(crate) fn cluster_with_app_role(
     (cluster, scripted, vault)
 }
 
+/// Records that the endpoints include a clone of the Vault cluster, as clone detection would.
+pub(crate) fn mark_as_cloned(endpoints: &Endpoints) {
+    let cloned = super::endpoints::ClonedCluster { first: endpoint(), second: endpoint() };
+    endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
+}
+
 /// Builds a Decrypt call, as an example of a call that needs a token.
 pub(crate) fn decrypt(deadline: Deadline) -> Call {
     Call::new(Verb::Decrypt, "/v1/transit/decrypt/kube", deadline)

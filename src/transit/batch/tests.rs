@@ -496,3 +496,58 @@ async fn a_full_queue_rejects_new_items() {
     let error = key.encrypt(&test_plaintext(1), Some(1), default_deadline()).await.unwrap_err();
     assert!(error.to_string().contains("8192 calls are already queued"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_result_with_an_error_is_discarded_even_if_it_has_a_plaintext() {
+    let (key, _) = key(|request| match is_batch(request) {
+        true => batch(request, |_| json!({ "plaintext": "AAEC", "error": "internal error" })),
+        false => serve(request, LATEST),
+    });
+    assert_own_plaintexts(&decrypt_all(&key, &ciphertexts(2)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn items_are_retried_only_if_batching_may_have_caused_the_failure() {
+    for (reply, is_retried) in [
+        (Reply::Http(200, "<html>".to_owned()), true),
+        (Reply::Http(400, "<html>".to_owned()), true),
+        (Reply::Http(403, "<html>".to_owned()), true),
+        (Reply::Http(502, "<html>".to_owned()), false),
+        (error_reply(500, "leadership lost"), false),
+        (error_reply(400, "encryption key not found"), false),
+        (error_reply(400, "the key is soft-deleted"), false),
+        (error_reply(404, "no handler for route"), false),
+    ] {
+        let what = format!("{reply:?}");
+        let (key, scripted) = key(move |_| reply.clone());
+        decrypt_all(&key, &ciphertexts(2)).await;
+        assert_eq!(batch_sizes(&scripted, Verb::Decrypt).contains(&0), is_retried, "{what}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_item_that_is_canceled_during_its_batch_is_not_retried() {
+    let (key, scripted) = key(|_| error_reply(500, "internal error"));
+    let sent = ciphertexts(2);
+    key.read(RequiredNode::Any, default_deadline()).await.unwrap_err(); // waits for the token
+    let mut calls = tokio_test::task::spawn(decrypt_all(&key, &sent));
+    assert!(calls.poll().is_pending());
+    while scripted.count(Verb::Decrypt) == 0 {
+        tokio::task::yield_now().await;
+    }
+    drop(calls);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(batch_sizes(&scripted, Verb::Decrypt), [2]);
+}
+
+/// The batch has to wait for the token, which takes longer than the first caller allows.
+#[tokio::test(start_paused = true)]
+async fn a_short_deadline_does_not_fail_the_other_items_of_a_batch() {
+    let (key, _) = key(|request| serve(request, LATEST));
+    let sent = ciphertexts(2);
+    let (_, second) = tokio::join!(
+        key.decrypt(&sent[0], RequiredNode::Any, Deadline::after(Duration::ZERO)),
+        key.decrypt(&sent[1], RequiredNode::Any, default_deadline()),
+    );
+    assert_eq!(second.unwrap(), test_plaintext(1));
+}

@@ -164,3 +164,67 @@ async fn errors_do_not_leak_secrets() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn requests_go_to_the_node_that_the_caller_requires() {
+    let (key, scripted) = key(|_| Reply::Unreachable);
+    let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();
+    for node in [RequiredNode::Any, RequiredNode::Active] {
+        key.decrypt(&ciphertext, node, default_deadline()).await.unwrap_err();
+        assert_eq!(scripted.requests().pop().unwrap().node, node);
+        key.read(node, default_deadline()).await.unwrap_err();
+        assert_eq!(scripted.requests().pop().unwrap().node, node);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_hmac_is_requested_with_its_key_version() {
+    let body = json!({ "data": { "hmac": format!("vault:v3:{}", STANDARD.encode([7; 32])) } });
+    let (key, scripted) = key(move |_| ok(body.to_string()));
+    assert_eq!(key.hmac(b"ping", 3, default_deadline()).await.unwrap().expose(), [7; 32]);
+    assert_eq!(scripted.requests().pop().unwrap().body, r#"{"input":"cGluZw==","key_version":3}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_reads_from_the_active_node_share_one_request() {
+    let (key, scripted) = key(|_| metadata("aes256-gcm96"));
+    let read = || key.read(RequiredNode::Active, default_deadline());
+    tokio::try_join!(read(), read(), read()).unwrap();
+    assert_eq!(scripted.count(Verb::ReadKey), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_active_node_changes_a_known_vault_time() {
+    let (key, _) = key(|request| {
+        let date = match request.node {
+            RequiredNode::Active => "Thu, 01 Jan 1970 00:00:20 GMT",
+            RequiredNode::Any => "Thu, 01 Jan 1970 00:00:50 GMT",
+        };
+        Reply::HttpWithDate(200, r#"{"data":{}}"#.to_owned(), date)
+    });
+    key.key.clock.observe(UnixSeconds(10));
+    for (node, expected) in [(RequiredNode::Any, 10), (RequiredNode::Active, 20)] {
+        key.read(node, default_deadline()).await.unwrap_err();
+        assert_eq!(key.vault_now(), Some(UnixSeconds(expected)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cloned_cluster_is_reported() {
+    let (key, _) = key(|_| Reply::Unreachable);
+    assert!(!key.has_cloned_cluster());
+    assert!(!key.is_clone_suspected().await);
+    testing::mark_as_cloned(&key.key.cluster.endpoints);
+    assert!(key.has_cloned_cluster());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_is_no_problem_while_the_token_is_valid() {
+    let (cluster, _) = testing::cluster(testing::app_role(), |request| match request.verb {
+        Verb::Login => testing::login("t", 90, true),
+        _ => Reply::Unreachable,
+    });
+    testing::wait_seconds(60).await;
+    assert!(cluster.token_state().last_error().is_some());
+    assert_eq!(HttpTransitKey::new(cluster, &kek(None)).known_problem(), None);
+}

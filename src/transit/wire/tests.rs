@@ -71,6 +71,39 @@ fn rejects_invalid_decrypt_responses() {
     }
 }
 
+/// The `data` of a response with an HMAC of `length` bytes.
+fn hmac_data(version: u32, length: usize) -> Value {
+    json!({ "hmac": format!("vault:v{version}:{}", STANDARD.encode(vec![7; length])) })
+}
+
+/// A local key is derived from the HMAC, so a short HMAC would make that key easy to guess.
+#[test]
+fn accepts_only_an_hmac_of_32_bytes() {
+    assert_eq!(hmac(&hmac_data(3, 32), 3).unwrap().expose(), [7; 32]);
+    for length in [0, 1, 31, 33, 64] {
+        assert!(hmac(&hmac_data(3, length), 3).is_err(), "{length}");
+    }
+    assert!(hmac(&json!({}), 3).is_err());
+}
+
+#[test]
+fn rejects_an_hmac_from_another_key_version() {
+    for version in [2, 4, 30] {
+        assert!(hmac(&hmac_data(version, 32), 3).is_err(), "{version}");
+    }
+}
+
+#[test]
+fn soft_deleted_keys_and_hmac_keys_need_no_versions() {
+    assert!(key_metadata(&json!({ "latest_version": 1, "soft_deleted": true })).is_ok());
+    assert!(key_metadata(&json!({ "latest_version": 1, "type": "hmac" })).is_ok());
+}
+
+#[test]
+fn rejects_a_version_without_a_creation_time() {
+    assert!(key_metadata(&json!({ "latest_version": 1, "keys": { "1": null } })).is_err());
+}
+
 #[test]
 fn parses_the_metadata_of_a_symmetric_key() {
     let body = r#"{"data":{"allow_plaintext_backup":false,"auto_rotate_period":3600,

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::secret_id_name;
+use super::{AuthError, HIDDEN_REJECTION, read_secret, secret_id_name};
 use crate::clock::Deadline;
-use crate::config::settings::{AuthSettings, SecretSource};
-use crate::vault::Verb;
+use crate::config::settings::{AuthSettings, ClusterName, SecretSource};
 use crate::vault::testing::{
     self, BARE_403, FakeVault, ROLE_ID, Reply, SECRET_ID, WRONG_SECRET, app_role,
     cluster_with_app_role, decrypt, default_deadline, ok, wait_seconds,
 };
+use crate::vault::{CallError, CallErrorKind, EndpointName, VaultRefusal, Verb};
 
 #[tokio::test(start_paused = true)]
 async fn an_approle_login_sends_only_the_role_id_and_secret_id() {
@@ -236,7 +236,41 @@ async fn changing_the_secret_id_file_ends_the_delay_after_a_rejected_login() {
 fn a_name_that_is_unsafe_to_print_is_ignored() {
     let read = |name: &str| secret_id_name(&serde_json::json!({ "metadata": { "name": name } }));
     assert_eq!(read("2027-01_a.b").as_deref(), Some("2027-01_a.b"));
+    assert!(read(&"a".repeat(63)).is_some());
     for name in ["", "a b", "a\n", "a\"", "\u{1b}[2J", &"a".repeat(64)] {
         assert_eq!(read(name), None, "{name:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_userpass_login_has_the_username_in_its_path() {
+    let settings = userpass_with(SecretSource::Inline("p".into()));
+    let (cluster, scripted) = testing::cluster(settings, |_| testing::login("t", 60, true));
+    cluster.ready(default_deadline()).await.unwrap();
+    assert_eq!(scripted.requests()[0].path, "/v1/auth/userpass/login/kms");
+    assert_eq!(scripted.requests()[0].body, r#"{"password":"p"}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secret_file_is_limited_to_64_kib() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (size, is_accepted) in [(65_536, true), (65_537, false)] {
+        std::fs::write(&file, "a".repeat(size)).unwrap();
+        assert_eq!(read_secret(file.path()).await.is_ok(), is_accepted, "{size}");
+    }
+}
+
+#[test]
+fn a_hidden_rejection_counts_as_a_wrong_secret_if_the_auth_method_has_a_lockout() {
+    for (method, has_lockout) in [("appRole", true), ("userpass", true), ("cert", false)] {
+        let kind = CallErrorKind::Refused {
+            refusal: VaultRefusal::BadRequest(HIDDEN_REJECTION.to_owned()),
+            endpoint: EndpointName::from_url(&http::Uri::from_static("https://b0:8200")),
+        };
+        let cluster = ClusterName::try_new("bao").unwrap();
+        let rejection = CallError { cluster, kind, attempts: Vec::new() };
+        let auth = testing::login_with(method, method, []);
+        let error = AuthError::from_login_error(&auth, rejection);
+        assert_eq!(matches!(error, AuthError::WrongSecret { .. }), has_lockout, "{method}");
     }
 }

@@ -202,3 +202,47 @@ async fn no_secret_appears_in_errors_or_debug() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn retries_with_a_new_token_are_limited_by_their_number_and_by_the_deadline() {
+    // With enough time, there are five retries with backoff, and one after the token lookup.
+    for (timeout_millis, requests) in [(40, 1), (100, 2), (60_000, 7)] {
+        let (cluster, scripted) = testing::cluster(app_role(), |request| match request.verb {
+            Verb::Login => testing::login("t", 3_600, true),
+            Verb::LookupSelf => testing::lookup(3_600, true),
+            _ => Reply::Http(403, BARE_403.to_owned()),
+        });
+        let deadline = Deadline::after(Duration::from_millis(timeout_millis));
+        cluster.call(decrypt(deadline)).await.unwrap_err();
+        assert_eq!(scripted.count(Verb::Decrypt), requests, "{timeout_millis} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_not_repeated_if_the_token_lookup_outlasts_its_deadline() {
+    let (cluster, scripted) = testing::cluster(app_role(), |request| match request.verb {
+        Verb::Login => testing::login("t", 3_600, true),
+        Verb::Decrypt => Reply::Http(403, BARE_403.to_owned()),
+        _ => Reply::Never,
+    });
+    wait_seconds(10).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    assert_eq!(scripted.count(Verb::Decrypt), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_denied_transit_request_is_kept_and_its_payload_is_removed() {
+    let denied = || Reply::Http(403, POLICY_403.to_owned());
+    for (verb, reply, kept_body) in [
+        (Verb::Encrypt, denied(), Some("{}".into())),
+        (Verb::Encrypt, Reply::Unreachable, None),
+        (Verb::CapabilitiesSelf, denied(), None),
+    ] {
+        let (cluster, _) = testing::cluster_with_root_token(move |_| reply.clone());
+        let body = Some(r#"{"plaintext":"AAEC"}"#.into());
+        let call = Call { body, ..Call::new(verb, "/v1/path", default_deadline()) };
+        cluster.call(call).await.unwrap_err();
+        let kept = cluster.tokens.denied_request.load_full();
+        assert_eq!(kept.and_then(|call| call.body.clone()), kept_body, "{verb:?}");
+    }
+}

@@ -3,15 +3,87 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 mod early_logins;
+mod logins;
+mod probes;
+mod reloads;
 mod renewal;
+mod revalidation;
+mod secret_id_lookup;
+mod state;
+
+use secrecy::ExposeSecret as _;
+use serde_json::json;
+use tempfile::NamedTempFile;
 
 use super::*;
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::vault::testing::{
-    self, BARE_403, FakeVault, POLICY_403, Reply, app_role, cluster_with_app_role, decrypt,
-    default_deadline, ok, static_token, wait_seconds,
+    self, BARE_403, FakeVault, POLICY_403, ReceivedRequest, Reply, ScriptedVault, app_role,
+    cluster_with_app_role, decrypt, default_deadline, ok, static_token, wait_seconds,
 };
-use crate::vault::{CallErrorKind, Verb};
+use crate::vault::{CallErrorKind, Cluster, Verb};
+
+/// The response to the lookup of a secret ID that has no use limit.
+const UNLIMITED: &str = r#"{"data":{"secret_id_num_uses":0}}"#;
+
+/// The response to the lookup of a secret ID that has a use limit.
+const LIMITED: &str = r#"{"data":{"secret_id_num_uses":2}}"#;
+
+/// The response to the lookup of a secret ID that expires, but has no use limit.
+const EXPIRING: &str =
+    r#"{"data":{"secret_id_num_uses":0,"expiration_time":"2999-01-01T00:00:00Z"}}"#;
+
+/// A proxy's error page, which does not show whether the token is invalid.
+fn ambiguous_403() -> Reply {
+    Reply::Http(403, "<html>Forbidden</html>".to_owned())
+}
+
+/// Vault's response to a request that the policy denies.
+fn denied() -> Reply {
+    Reply::Http(403, POLICY_403.to_owned())
+}
+
+/// Vault's response to an invalid token.
+fn token_rejected() -> Reply {
+    Reply::Http(403, BARE_403.to_owned())
+}
+
+fn served() -> Reply {
+    ok(r#"{"data":{}}"#)
+}
+
+/// A token that a login has just returned, with a TTL of one hour.
+fn new_token() -> Token {
+    Token {
+        value: Arc::new("t".into()),
+        lease: Lease::parse(&json!({ "lease_duration": 3_600 })),
+        issued_at: Some(Instant::now()),
+        is_accepted: true,
+    }
+}
+
+fn state_with(token: &Token) -> TokenState {
+    TokenState { token: Some(token.clone()), ..TokenState::default() }
+}
+
+fn token_in_use(cluster: &Cluster) -> String {
+    cluster.token_state().token().unwrap().value.expose_secret().to_owned()
+}
+
+/// Creates a token manager without background tasks. Vault responds to every request with `reply`.
+fn idle_manager(reply: Reply) -> (TokenManager, Arc<ScriptedVault>) {
+    let (cluster, scripted) = testing::cluster(app_role(), move |_| reply.clone());
+    let Client { settings, failover } = cluster.tokens.client.clone();
+    (TokenManager::new(settings, failover, Arc::clone(&cluster.endpoints)), scripted)
+}
+
+/// Writes `secret` to a temporary file. Returns the file, and the setting that refers to it.
+fn secret_file(secret: &str) -> (NamedTempFile, SecretSource) {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, secret).unwrap();
+    let source = SecretSource::File(file.path().to_owned());
+    (file, source)
+}
 
 #[tokio::test(start_paused = true)]
 async fn a_renewable_token_is_renewed_at_two_thirds_of_its_ttl() {
@@ -205,7 +277,8 @@ async fn a_static_token_is_renewed_and_its_revocation_is_explained() {
 
 /// A login response with a token that is valid for ten requests.
 fn limited_login() -> Reply {
-    let auth = r#"{"client_token":"t","lease_duration":3600,"renewable":true,"num_uses":10}"#;
+    let auth = r#"{"client_token":"t","lease_duration":3600,"renewable":true,"num_uses":10,
+        "metadata":{"role_name":"kms"}}"#;
     ok(format!(r#"{{"auth":{auth}}}"#))
 }
 

@@ -1,23 +1,11 @@
 //! Logins before the token expires: after a policy denies a request, and when a proxy in front of
 //! Vault hides why the token is rejected.
 
-use secrecy::ExposeSecret as _;
-
 use super::*;
-use crate::vault::Cluster;
-use crate::vault::testing::{ReceivedRequest, ScriptedVault};
-
-/// The response to the lookup of a secret ID that has no use limit.
-const UNLIMITED: &str = r#"{"data":{"secret_id_num_uses":0}}"#;
 
 /// Vault locks a role after this many failed logins. It resets the count after 15 minutes without a
 /// failed login.
 const LOCKOUT_THRESHOLD: usize = 5;
-
-/// A proxy's error page, which does not show whether the token is invalid.
-fn ambiguous_403() -> Reply {
-    Reply::Http(403, "<html>Forbidden</html>".to_owned())
-}
 
 /// Creates a Vault client that has logged in and received `secret_id_lookup` as the response to its
 /// secret ID lookup. `script` serves all later requests.
@@ -75,8 +63,7 @@ async fn an_ambiguous_403_consumes_at_most_one_use_of_the_secret_id() {
 
 #[tokio::test(start_paused = true)]
 async fn a_denial_causes_logins_only_if_the_secret_id_has_unlimited_uses() {
-    let denied = || Reply::Http(403, POLICY_403.to_owned());
-    let limited = ok(r#"{"data":{"secret_id_num_uses":2}}"#);
+    let limited = ok(LIMITED);
     for (secret_id, logs_in) in [(ok(UNLIMITED), true), (limited, false), (denied(), false)] {
         let script = move |request: &ReceivedRequest| match request.verb {
             Verb::Login => testing::login("no better", 86_400, true),
@@ -150,4 +137,180 @@ async fn an_ineffective_early_login_is_tried_again_in_the_next_incident() {
     is_blocked.store(true, Ordering::Relaxed);
     failing_calls(&cluster, 2).await;
     assert_eq!(scripted.count(Verb::Login), 3);
+}
+
+/// A script for a Vault that accepts logins, and denies everything else.
+fn deny_every_token(request: &ReceivedRequest) -> Reply {
+    match request.verb {
+        Verb::Login => testing::login("no better", 86_400, true),
+        _ => denied(),
+    }
+}
+
+/// Looks up the current token, as after a rejected renewal.
+async fn revalidate(cluster: &Cluster) {
+    cluster.tokens.revalidate(cluster.token_state().token().unwrap()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_from_a_corrected_role_takes_over() {
+    let script = |request: &ReceivedRequest| match request.token.as_deref() {
+        None => testing::login("second", 86_400, true),
+        Some("first") => denied(),
+        Some(_) => served(),
+    };
+    let (cluster, _) = cluster_after_first_login(ok(UNLIMITED), script).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    wait_seconds(10).await;
+    assert_eq!(token_in_use(&cluster), "second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn logins_after_a_denial_back_off_and_end_after_twenty_minutes() {
+    let start = Instant::now();
+    let (sender, login_times) = std::sync::mpsc::channel();
+    let script = move |request: &ReceivedRequest| {
+        if request.verb == Verb::Login {
+            sender.send(start.elapsed().as_secs()).unwrap();
+        }
+        deny_every_token(request)
+    };
+    let (cluster, _) = cluster_after_first_login(ok(UNLIMITED), script).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    wait_seconds(1_800).await;
+    assert_eq!(login_times.try_iter().collect::<Vec<_>>(), [10, 30, 70, 150, 310, 610, 910]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_does_not_help_is_revoked() {
+    let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), deny_every_token).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    wait_seconds(10).await;
+    let last = scripted.requests().pop().unwrap();
+    assert_eq!((last.verb, last.token.as_deref()), (Verb::RevokeSelf, Some("no better")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_request_is_forgotten_once_it_is_allowed() {
+    let start = Instant::now();
+    let script =
+        move |_: &ReceivedRequest| if start.elapsed().as_secs() < 5 { denied() } else { served() };
+    let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), script).await;
+    cluster.call(decrypt(default_deadline())).await.unwrap_err();
+    wait_seconds(60).await;
+    assert_eq!(scripted.count(Verb::Decrypt), 2, "the call, and one replay");
+    assert_eq!(scripted.count(Verb::Login), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denial_causes_no_login_after_the_secret_id_was_destroyed() {
+    let script = |request: &ReceivedRequest| match request.verb {
+        Verb::LookupSecretId => Reply::Http(204, String::new()),
+        _ => deny_every_token(request),
+    };
+    let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), script).await;
+    wait_seconds(300).await;
+    failing_calls(&cluster, 1).await;
+    assert_eq!(scripted.count(Verb::Login), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_password_stops_the_logins_after_a_denial_until_a_reload() {
+    let start = Instant::now();
+    let password = SecretSource::Inline("p".into());
+    let auth = testing::login_with("userpass", "userpass", [("password", password)]);
+    let (cluster, scripted) = testing::cluster(auth, move |request| match request.verb {
+        Verb::Login if start.elapsed() > REPLICATION_LAG => {
+            Reply::FromActive(400, testing::error("invalid username or password"))
+        }
+        _ => deny_every_token(request),
+    });
+    failing_calls(&cluster, 25).await;
+    assert_eq!(scripted.count(Verb::Login), 2);
+    assert!(!cluster.token_state().needs_restart);
+
+    cluster.reload_credentials(&[], default_deadline()).await;
+    wait_seconds(10).await;
+    assert_eq!(scripted.count(Verb::Login), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_is_advised_only_while_a_denial_cannot_cause_a_login() {
+    let script = |request: &ReceivedRequest| match request.verb {
+        Verb::LookupSecretId => ok(UNLIMITED),
+        _ => deny_every_token(request),
+    };
+    let (cluster, _) = cluster_after_first_login(denied(), script).await;
+    wait_seconds(10).await;
+    assert!(!cluster.token_state().needs_restart);
+    failing_calls(&cluster, 1).await;
+    assert!(cluster.token_state().needs_restart);
+    // The second lookup shows that the secret ID has unlimited uses.
+    failing_calls(&cluster, 5).await;
+    assert!(!cluster.token_state().needs_restart);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forbidden_lookup_causes_a_login_immediately_even_if_the_secret_id_is_untested() {
+    let script = |request: &ReceivedRequest| match (request.verb, request.token.as_deref()) {
+        (Verb::Login, _) => testing::login("second", 86_400, true),
+        (Verb::LookupSecretId, _) => Reply::Unreachable,
+        (_, Some("first")) => ambiguous_403(),
+        _ => served(),
+    };
+    let (cluster, _) = cluster_after_first_login(Reply::Unreachable, script).await;
+    wait_seconds(8).await; // until the initial backoff has passed
+    let _ = cluster.call(decrypt(default_deadline())).await;
+    wait_seconds(1).await;
+    assert_eq!(token_in_use(&cluster), "second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_token_is_discarded_after_a_rejection_but_not_during_an_outage() {
+    for (reply, expected) in
+        [(Reply::Unreachable, "second"), (ambiguous_403(), "first"), (token_rejected(), "first")]
+    {
+        let start = Instant::now();
+        let script = move |request: &ReceivedRequest| match request.token.as_deref() {
+            None => testing::login("second", 86_400, true),
+            Some("first") => ambiguous_403(),
+            Some(_) if start.elapsed().as_secs() < 30 => reply.clone(),
+            Some(_) => served(),
+        };
+        let (cluster, _) = cluster_after_first_login(ok(LIMITED), script).await;
+        revalidate(&cluster).await;
+        wait_seconds(60).await;
+        assert_eq!(token_in_use(&cluster), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn logins_with_an_unlimited_secret_id_continue_unless_they_are_rejected() {
+    for (reply, early_logins) in [
+        (testing::login("no better", 86_400, true), 5),
+        (Reply::Unreachable, 5),
+        (ambiguous_403(), 3),
+    ] {
+        let script = move |request: &ReceivedRequest| match request.verb {
+            Verb::Login => reply.clone(),
+            _ => ambiguous_403(),
+        };
+        let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), script).await;
+        revalidate(&cluster).await;
+        wait_seconds(500).await;
+        assert_eq!(scripted.count(Verb::Login) - 1, early_logins);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recently_rejected_logins_still_count_when_the_lookup_becomes_forbidden() {
+    let script = |request: &ReceivedRequest| match request.verb {
+        Verb::Decrypt => denied(),
+        _ => ambiguous_403(),
+    };
+    let (cluster, scripted) = cluster_after_first_login(ok(UNLIMITED), script).await;
+    failing_calls(&cluster, 2).await;
+    revalidate(&cluster).await;
+    wait_seconds(600).await;
+    assert_eq!(scripted.count(Verb::Login) - 1, 3);
 }

@@ -1,4 +1,4 @@
-//! Renewals when a login cannot replace the token.
+//! Renewals that fail or are shortened, and renewals when a login cannot replace the token.
 
 use std::sync::atomic::AtomicBool;
 
@@ -184,4 +184,93 @@ async fn the_next_login_is_still_tested_after_a_long_outage() {
     let tests = scripted.count(Verb::LookupSecretId);
     wait_seconds(600).await;
     assert!(scripted.count(Verb::LookupSecretId) > tests);
+}
+
+/// Creates a client whose token has a TTL of 90 seconds, and waits for the first renewal. Vault
+/// responds to every renewal with `reply`.
+async fn cluster_after_renewal(
+    auth: AuthSettings,
+    reply: Reply,
+) -> (Arc<Cluster>, Arc<ScriptedVault>) {
+    let (cluster, scripted) = testing::cluster(auth, move |request| match request.verb {
+        Verb::Login => testing::login("t", 90, true),
+        Verb::RenewSelf => reply.clone(),
+        _ => testing::lookup(90, true),
+    });
+    wait_seconds(60).await;
+    (cluster, scripted)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_stays_renewable_only_if_a_renewal_restores_nine_tenths_of_its_ttl() {
+    for (reply, is_renewable) in [
+        (testing::login("t", 81, true), true),
+        (testing::login("t", 80, true), false),
+        (testing::login("t", 90, false), false),
+        (ok(r#"{"auth":{}}"#), false),
+    ] {
+        let (cluster, _) = cluster_after_renewal(app_role(), reply.clone()).await;
+        assert_eq!(cluster.token_state().lease().unwrap().renewable, is_renewable, "{reply:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cause_of_a_failed_renewal_decides_whether_a_lookup_and_a_login_follow() {
+    for (reply, lookups, logins) in
+        [(token_rejected(), 1, 2), (ambiguous_403(), 1, 1), (Reply::Unreachable, 0, 1)]
+    {
+        let (_cluster, scripted) = cluster_after_renewal(app_role(), reply.clone()).await;
+        assert_eq!(scripted.count(Verb::LookupSelf), lookups, "{reply:?}");
+        assert_eq!(scripted.count(Verb::Login), logins, "{reply:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_renewals_trigger_a_login_after_five_sixths_of_the_ttl() {
+    let (_cluster, scripted) = cluster_after_renewal(app_role(), Reply::Unreachable).await;
+    wait_seconds(14).await;
+    assert_eq!(scripted.count(Verb::Login), 1);
+    wait_seconds(2).await;
+    assert_eq!(scripted.count(Verb::Login), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_is_repeated_within_thirty_seconds() {
+    let (cluster, scripted, vault) = cluster_with_app_role(3_600, true);
+    cluster.ready(default_deadline()).await.unwrap();
+    vault.is_down.store(true, Ordering::Relaxed);
+    wait_seconds(2_400 + 29).await;
+    assert_eq!(scripted.count(Verb::RenewSelf), 1);
+    wait_seconds(1).await;
+    assert_eq!(scripted.count(Verb::RenewSelf), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_token_is_not_renewed() {
+    let (cluster, scripted, vault) = cluster_with_app_role(90, true);
+    cluster.ready(default_deadline()).await.unwrap();
+    vault.is_down.store(true, Ordering::Relaxed);
+    wait_seconds(90).await;
+    let renewals = scripted.count(Verb::RenewSelf);
+    wait_seconds(60).await;
+    assert_eq!(scripted.count(Verb::RenewSelf), renewals);
+}
+
+/// The expiry alert fires when a small fraction of the reported TTL remains.
+#[tokio::test(start_paused = true)]
+async fn a_token_at_its_max_ttl_is_reported_unless_a_login_will_replace_it() {
+    let (_file, source) = secret_file("t");
+    for (auth, renewed_ttl, reported_ttl, has_problem) in [
+        (app_role(), 85, 90, false),
+        (app_role(), 30, 30, false),
+        (static_token("t"), 85, 90, false),
+        (static_token("t"), 30, 90, true),
+        (AuthSettings::Token(source), 30, 90, false),
+    ] {
+        let (cluster, _) =
+            cluster_after_renewal(auth, testing::login("t", renewed_ttl, true)).await;
+        let state = cluster.token_state();
+        assert_eq!(state.reported_ttl, Some(Duration::from_secs(reported_ttl)), "{state:?}");
+        assert_eq!(state.login_problem().is_some(), has_problem, "{state:?}");
+    }
 }

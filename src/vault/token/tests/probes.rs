@@ -1,0 +1,126 @@
+//! Which endpoints are probed with the token, how often, and with what effect.
+
+use super::*;
+use crate::vault::{Fault, Transport, VaultRefusal};
+
+// Responses to health checks.
+const ACTIVE: &str = r#"{"initialized":true,"sealed":false,"cluster_id":"a"}"#;
+const STANDBY: &str = r#"{"initialized":true,"sealed":false,"standby":true,"cluster_id":"a"}"#;
+const OTHER_CLUSTER: &str = r#"{"initialized":true,"sealed":false,"cluster_id":"b"}"#;
+const UNKNOWN_CLUSTER: &str = r#"{"initialized":true,"sealed":false,"standby":true}"#;
+const SEALED: &str = r#"{"initialized":true,"sealed":true}"#;
+
+/// A token manager that only probes. Its first endpoint is an active node that always works.
+struct Harness {
+    tokens: Arc<TokenManager>,
+    /// The seconds at which the first endpoint was probed.
+    probe_times: std::sync::mpsc::Receiver<u64>,
+}
+
+impl Harness {
+    /// The second endpoint responds to health checks with `health`. `fault` maps the elapsed
+    /// seconds to the fault in its response to a probe.
+    async fn start(health: &'static str, fault: fn(u64) -> Option<Fault>) -> Self {
+        let start = Instant::now();
+        let (sender, probe_times) = std::sync::mpsc::channel();
+        let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+            let is_first = url.port_u16() == Some(1);
+            let sender = sender.clone();
+            Transport::new(tower::service_fn(move |call: Call| {
+                let mut response = testing::response(call.verb, 200, r#"{"data":{}}"#);
+                match (call.verb, is_first) {
+                    (Verb::Health, true) => response.body = ACTIVE.parse().unwrap(),
+                    (Verb::Health, false) => response.body = health.parse().unwrap(),
+                    (_, true) => sender.send(start.elapsed().as_secs()).unwrap(),
+                    (_, false) => response.fault = fault(start.elapsed().as_secs()),
+                }
+                std::future::ready(Ok(response))
+            }))
+        });
+        let mut settings = (*testing::settings(app_role())).clone();
+        let urls = ["https://127.0.0.1:1", "https://127.0.0.1:2"];
+        settings.addresses = urls.map(http::Uri::from_static).into();
+        let (endpoints, _) = Endpoints::start(&settings, make_transport);
+        wait_seconds(0).await; // for the first health checks
+
+        let (manager, _) = idle_manager(Reply::Unreachable);
+        let tokens = Arc::new(TokenManager { endpoints, ..manager });
+        tokens.state.send_replace(state_with(&Token { issued_at: None, ..new_token() }));
+        Self { tokens, probe_times }
+    }
+
+    /// Runs the probes for `seconds`, and returns when they were sent.
+    async fn run(&self, seconds: u64) -> Vec<u64> {
+        tokio::select! {
+            () = Arc::clone(&self.tokens).probe_endpoints() => {}
+            () = wait_seconds(seconds) => {}
+        }
+        self.probe_times.try_iter().collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_back_off_to_five_minutes() {
+    let harness = Harness::start(STANDBY, |_| None).await;
+    assert_eq!(harness.run(1_000).await, [0, 5, 15, 35, 75, 155, 315, 615, 915]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_endpoint_restarts_the_backoff_and_caps_it_at_45_seconds() {
+    let harness = Harness::start(STANDBY, |now| (now > 30).then_some(Fault::TokenRejected)).await;
+    assert_eq!(harness.run(210).await, [0, 5, 15, 35, 40, 50, 70, 110, 155, 200]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_token_is_probed_once_it_has_had_time_to_replicate() {
+    let harness = Harness::start(STANDBY, |_| None).await;
+    let log_in = async {
+        wait_seconds(20).await;
+        harness.tokens.state.send_replace(state_with(&new_token()));
+    };
+    let (probe_times, ()) = tokio::join!(harness.run(30), log_in);
+    assert_eq!(probe_times, [0, 5, 15, 23]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_need_two_healthy_endpoints_of_the_same_cluster() {
+    for (health, probes) in [(STANDBY, 1), (UNKNOWN_CLUSTER, 1), (OTHER_CLUSTER, 0), (SEALED, 0)] {
+        let harness = Harness::start(health, |_| None).await;
+        assert_eq!(harness.run(1).await.len(), probes, "{health}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_with_a_clone_is_not_probed() {
+    let harness = Harness::start(ACTIVE, |_| None).await;
+    testing::mark_as_cloned(&harness.tokens.endpoints);
+    assert!(harness.run(10).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_is_unverified_or_has_a_use_limit_is_not_used_for_probes() {
+    for state in [
+        state_with(&Token { is_accepted: false, ..new_token() }),
+        TokenState { use_limit_warning: Some("limited".to_owned()), ..state_with(&new_token()) },
+    ] {
+        let harness = Harness::start(STANDBY, |_| None).await;
+        harness.tokens.state.send_replace(state);
+        assert!(harness.run(10).await.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_circuit_of_an_endpoint_that_rejects_the_token_is_open_until_it_accepts_it() {
+    let fault = |now| match now {
+        0 => Some(Fault::TokenRejected),
+        1 => Some(Fault::Connection("connection reset".to_owned())),
+        // A policy applies only to a token that Vault has accepted.
+        _ => Some(Fault::Refused(VaultRefusal::PolicyDenied)),
+    };
+    let harness = Harness::start(STANDBY, fault).await;
+    for is_open in [true, true, false] {
+        harness.run(1).await;
+        let health = harness.tokens.endpoints.current()[1].health.state();
+        assert_eq!(health.is_circuit_open(), is_open);
+    }
+}
