@@ -194,13 +194,13 @@ pub(super) fn remedy_for_invalid_token(auth: &AuthSettings) -> &'static str {
     }
 }
 
-/// Returns the API path for looking up the secret ID of `auth`. Returns `None` if `auth` has no
-/// secret ID, or if the name of the AppRole is unknown.
+/// Returns the API path for looking up the secret ID of `auth`. Returns `None` if `auth` is a
+/// token, or if the name of the AppRole is unknown.
 pub(super) fn secret_id_lookup_path(auth: &AuthSettings, role: Option<&str>) -> Option<String> {
     let AuthSettings::Login(login) = auth else { return None };
     let mount = encode_path(&login.mount);
     let role = encode_segment(role?);
-    has_secret_id(auth).then(|| format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
+    Some(format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
 }
 
 /// Returns the name of a secret ID, given the `data` of its lookup. A name that is unsafe to print

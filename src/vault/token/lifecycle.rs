@@ -104,12 +104,10 @@ impl TokenManager {
 // === impl TokenManager: renewals ===
 
 impl TokenManager {
-    /// Renews each accepted token until it is replaced or discarded.
+    /// Renews each token that has a lease, until it is replaced or discarded.
     async fn renewal_loop(&self) {
-        let has_accepted_token =
-            |state: &TokenState| state.token.as_ref().is_some_and(|token| token.is_accepted);
         loop {
-            let state = self.wait_for(has_accepted_token).await;
+            let state = self.wait_for(|state| state.token.is_some()).await;
             let Some(token) = state.token else { continue };
             let renewals = async {
                 self.keep_renewing(&token).await;

@@ -13,7 +13,7 @@ use super::login::Login;
 use super::{NextLogin, Token, TokenManager};
 use crate::clock::Deadline;
 use crate::vault::Call;
-use crate::vault::auth_method::{self, AuthError};
+use crate::vault::auth_method::AuthError;
 
 /// The delay before a request is repeated with a token that may not have reached the standbys.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -100,7 +100,7 @@ impl TokenManager {
     /// single-use secret ID is meant for the next start, and the token already has the same role.
     async fn must_preserve_secret_id(&self, current: &Login) -> bool {
         let (credentials, digest) = self.credentials().await;
-        if !auth_method::has_secret_id(self.auth()) || !current.has_role_id_of(digest) {
+        if !current.has_role_id_of(digest) {
             return false;
         }
         let result = self.test_next_login(current, credentials, digest, &NextLogin::Unknown).await;
