@@ -274,3 +274,10 @@ async fn a_token_at_its_max_ttl_is_reported_unless_a_login_will_replace_it() {
         assert_eq!(state.login_problem().is_some(), has_problem, "{state:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_configured_token_that_cannot_be_renewed_stays_reported() {
+    let (cluster, _) = testing::cluster(static_token("t"), |_| testing::lookup(3_600, false));
+    wait_seconds(600).await;
+    assert!(cluster.token_state().login_problem().is_some());
+}
