@@ -12,6 +12,10 @@ use crate::text::shorten;
 /// The path of a setting is truncated after this many characters.
 const MAX_KEY_PATH_CHARS: usize = 200;
 
+/// The length of the shortest Vault token, without its prefix. Every key in the schema is much
+/// shorter, so a misspelled key does not reach this length.
+const MIN_CREDENTIAL_LEN: usize = 24;
+
 /// An error or a warning about a configuration. Only errors make the configuration invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -104,11 +108,23 @@ impl fmt::Display for Problem {
 
 /// Truncates `path` at the first character that no valid key contains. An unknown key is arbitrary
 /// text, and can include a secret: without a space after the colon, YAML reads `{token:SECRET}` as
-/// one key.
+/// one key. It also reads `{SECRET}` as a key, so parts that look like a credential are hidden.
 fn printable_key_path(path: &str) -> String {
     let is_valid = |c: &char| c.is_alphanumeric() || "._-[]".contains(*c);
     let valid_chars = path.chars().take_while(is_valid).count();
-    shorten(path.to_owned(), valid_chars.min(MAX_KEY_PATH_CHARS))
+    let valid_path = shorten(path.to_owned(), valid_chars);
+    let parts = valid_path.split('.').map(|part| {
+        if looks_like_credential(part.trim_end_matches('…')) { "[hidden]" } else { part }
+    });
+    shorten(parts.collect::<Vec<_>>().join("."), MAX_KEY_PATH_CHARS)
+}
+
+/// Whether `text` looks like a UUID, or like the random part of a token. The rules of
+/// [`crate::text::redact`] would also hide keys in camel case, and cluster names with digits.
+fn looks_like_credential(text: &str) -> bool {
+    let is_hex = text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    let is_mixed_case = text.contains(char::is_uppercase) && text.contains(char::is_lowercase);
+    text.len() >= MIN_CREDENTIAL_LEN && (is_hex || is_mixed_case)
 }
 
 // === impl Location ===

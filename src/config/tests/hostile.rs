@@ -76,3 +76,34 @@ fn a_secret_that_becomes_part_of_a_key_is_not_printed() {
         assert!(!errors.contains(SECRET), "{errors}");
     }
 }
+
+#[test]
+fn a_secret_that_is_written_as_a_key_is_not_printed() {
+    for (prefix, secret) in [
+        ("hvs.", "CAESIJlU02LQZq-x7_Kd9fGh4KHGh2cy5zSFhVcjVWYg"),
+        ("s.", "sHXUrxVbSyYpkUPdRoZqwpxx"),
+        ("", "6a174c20-f6de-a53c-74d2-6018fcceff64"),
+    ] {
+        for line in ["auth: {KEY}", "auth: {appRole: {KEY, KEY}}", "auth: {KEY text}", "KEY:"] {
+            let mistake = line.replace("KEY", &format!("{prefix}{secret}"));
+            let errors = Case::yaml(&format!("{MINIMAL}{mistake}\n")).errors();
+            assert!(!errors.contains(secret), "{errors}");
+            assert!(errors.contains("[hidden]: unknown key"), "{errors}");
+            assert!(errors.contains("vkp.yaml:4:"), "{errors}");
+        }
+    }
+}
+
+#[test]
+fn a_misspelled_key_is_not_mistaken_for_a_secret() {
+    for (line, path) in [
+        ("rotation: {activationDelaySeconds: 1}", "rotation.activationDelaySeconds"),
+        ("rotation.activationDelay: 1s", "rotation.activationDelay"),
+        ("VAULT_KMS_PROXY_LOG_LEVEL: info", "VAULT_KMS_PROXY_LOG_LEVEL"),
+        ("clusters: {b: {transitPaht: kms}}", "clusters.b.transitPaht"),
+        ("clusters: {vault-production-us-east1: {adr: v}}", "vault-production-us-east1.adr"),
+    ] {
+        let errors = Case::yaml(&format!("{MINIMAL}{line}\n")).errors();
+        assert!(errors.contains(&format!("{path}: unknown key")), "{errors}");
+    }
+}
