@@ -20,6 +20,7 @@ use crate::server::socket_activation::InheritedSockets;
 use crate::server::{connection, socket, socket_activation};
 use crate::task::OwnedTask;
 use crate::telemetry::Telemetry;
+use crate::vault::Cluster;
 
 mod admin;
 mod findings;
@@ -33,6 +34,8 @@ mod shared;
 mod snapshot;
 mod state;
 pub mod statusz;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 use notify::notify;
@@ -110,7 +113,8 @@ pub async fn run(
         watch,
         shared: Arc::clone(&shared),
         state_file: Arc::clone(&state_file),
-        telemetry: telemetry.clone(),
+        logs: telemetry.logs.clone(),
+        connect: Box::new(Cluster::connect),
     };
     // The reloader needs its own thread, because reading files can block.
     tasks.push(OwnedTask::spawn_on_thread(reloader.run()));
@@ -170,13 +174,15 @@ fn spawn_admin(
     inherited: Option<&TcpListener>,
     shared: Arc<SharedState>,
 ) -> OwnedTask {
-    let inherited = inherited
-        .filter(|listener| listener.local_addr().is_ok_and(|bound| bound == address))
-        .and_then(|listener| listener.try_clone().ok());
+    let inherited = inherited.and_then(|listener| clone_if_bound_to(listener, address));
     OwnedTask::spawn_restartable("admin", move || {
         let listener = inherited.as_ref().and_then(|listener| listener.try_clone().ok());
         admin::serve(address, listener, Arc::clone(&shared))
     })
+}
+
+fn clone_if_bound_to(listener: &TcpListener, address: SocketAddr) -> Option<TcpListener> {
+    if listener.local_addr().ok()? == address { listener.try_clone().ok() } else { None }
 }
 
 /// Spawns the task that saves each change to the state file.

@@ -29,6 +29,8 @@ pub mod grpc_code;
 pub mod middleware;
 pub mod socket;
 pub mod socket_activation;
+#[cfg(test)]
+mod tests;
 pub mod v1;
 pub mod v2;
 

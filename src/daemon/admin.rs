@@ -14,7 +14,7 @@
 //! cannot slow down calls from kube-apiserver. Each connection serves one request.
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 enum ClientOrigin {
     Loopback,
     Remote,
+}
+
+impl ClientOrigin {
+    fn of(client: IpAddr) -> Self {
+        // On a `[::]` listener, an IPv4 client has an IPv4-mapped address, which counts as loopback
+        // only in its canonical form.
+        if client.to_canonical().is_loopback() { Self::Loopback } else { Self::Remote }
+    }
 }
 
 /// Serves the admin endpoints on `address` until the task is dropped. `inherited` is the listener
@@ -125,10 +133,10 @@ async fn accept(
                     drop(connections.pop_front()); // closes the oldest connection
                 }
 
-                // On a `[::]` listener, an IPv4 client has an IPv4-mapped address, which counts as
-                // loopback only in its canonical form.
-                let is_loopback = client.ip().to_canonical().is_loopback();
-                let router = if is_loopback { &loopback_router } else { &remote_router };
+                let router = match ClientOrigin::of(client.ip()) {
+                    ClientOrigin::Loopback => &loopback_router,
+                    ClientOrigin::Remote => &remote_router,
+                };
                 let connection = serve_connection(stream, router.clone(), header_timeout);
                 let task = tokio::spawn(tokio::time::timeout(connection_timeout, connection));
                 connections.push_back(AbortOnDropHandle::new(task));

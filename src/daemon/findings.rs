@@ -207,4 +207,25 @@ mod tests {
         assert_eq!(findings.len(), 1);
         assert_eq!(findings[0].to_string(), "[-] configuration: ca.pem: no such file");
     }
+
+    #[test]
+    fn the_socket_is_reported_as_unused_after_ten_minutes() {
+        assert_eq!(unused_socket_finding(599), None);
+        assert_eq!(unused_socket_finding(600).unwrap().level, Level::Warning);
+    }
+
+    #[test]
+    fn a_problem_with_the_state_file_takes_precedence_over_a_stale_scan() {
+        let (_, mut diagnostics) = SharedState::default().generation_and_diagnostics();
+        for (state_file, is_stale, expected) in [
+            (None, false, None),
+            (None, true, Some(Level::Warning)),
+            (Some(Level::Ok), true, Some(Level::Warning)),
+            (Some(Level::Error), true, Some(Level::Error)),
+        ] {
+            diagnostics.state_dir = state_file.map(|level| Finding::new("stateDir", level, "text"));
+            let finding = state_dir_finding(&diagnostics, &CachedScan { report: None, is_stale });
+            assert_eq!(finding.map(|finding| finding.level), expected);
+        }
+    }
 }

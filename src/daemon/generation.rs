@@ -15,7 +15,7 @@ use futures_util::future;
 use super::state::StoredState;
 use crate::clock::{Deadline, node_timestamp_after};
 use crate::config::redacted::RedactedConfig;
-use crate::config::settings::{ClusterName, KekName, Settings};
+use crate::config::settings::{ClusterName, ClusterSettings, KekName, Settings};
 use crate::keyring::kek::{Kek, LastCopyError};
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
@@ -30,6 +30,9 @@ const MIN_IDLE_BEFORE_REMOVAL: Duration = Duration::from_secs(600);
 /// The client for each Vault cluster, along with the contents of the TLS files that the client was
 /// built from.
 type Clusters = BTreeMap<ClusterName, (Arc<Cluster>, LoadedTls)>;
+
+/// Creates the client for a Vault cluster. This is [`Cluster::connect`], except in unit tests.
+pub(super) type Connect = dyn Fn(Arc<ClusterSettings>, &LoadedTls) -> Arc<Cluster> + Send + Sync;
 
 /// The Vault clients and KEKs built from one version of the configuration.
 pub(super) struct Generation {
@@ -87,8 +90,9 @@ impl Generation {
         redacted: RedactedConfig,
         running: Option<&Self>,
         stored_state: &StoredState,
+        connect: &Connect,
     ) -> Result<Self, BuildError> {
-        let clusters = build_clusters(settings, running)?;
+        let clusters = build_clusters(settings, running, connect)?;
 
         let rotation = &settings.keyring.rotation;
         let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
@@ -324,6 +328,7 @@ impl Generation {
 fn build_clusters(
     settings: &Settings,
     running: Option<&Generation>,
+    connect: &Connect,
 ) -> Result<Clusters, BuildError> {
     let mut clusters = BTreeMap::new();
     for cluster_settings in &settings.clusters {
@@ -337,7 +342,7 @@ fn build_clusters(
             .filter(|(cluster, files)| cluster.settings == *cluster_settings && *files == tls);
         let cluster = match unchanged {
             Some(unchanged) => unchanged.clone(),
-            None => (Cluster::connect(Arc::clone(cluster_settings), &tls), tls),
+            None => (connect(Arc::clone(cluster_settings), &tls), tls),
         };
         clusters.insert(name.clone(), cluster);
     }

@@ -59,3 +59,18 @@ fn status_line(shared: &SharedState) -> String {
 pub(super) fn is_systemd_service() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A line break would start another assignment in the notification.
+    #[test]
+    fn the_status_is_one_short_line() {
+        let shared = SharedState::default();
+        shared.report_start_error("\nREADY=1".repeat(100));
+        let status = status_line(&shared);
+        assert!(!status.contains('\n'), "{status}");
+        assert_eq!(status.chars().count(), MAX_STATUS_CHARS + 1);
+    }
+}

@@ -82,4 +82,11 @@ mod tests {
         let dumpable = rustix::process::dumpable_behavior().unwrap();
         assert_eq!(dumpable, DumpableBehavior::NotDumpable);
     }
+
+    #[test]
+    fn hardening_makes_new_files_private() {
+        harden();
+        let private = Mode::from_raw_mode(0o077);
+        assert_eq!(rustix::process::umask(private), private);
+    }
 }

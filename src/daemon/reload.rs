@@ -17,7 +17,7 @@ use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
 use tokio::signal::unix::Signal;
 
-use super::generation::{Generation, ReadinessError};
+use super::generation::{Connect, Generation, ReadinessError};
 use super::notify::notify;
 use super::shared::{LastReload, SharedState};
 use super::state::StateFile;
@@ -31,7 +31,7 @@ use crate::keyring::kek::LastCopyError;
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{KeyLoss, KeyringError};
 use crate::task::{catch_panic, report_panic};
-use crate::telemetry::Telemetry;
+use crate::telemetry::logs::LogControl;
 use crate::telemetry::metrics::{self, Metric};
 
 /// The delay between attempts to build the first generation.
@@ -52,7 +52,8 @@ pub(super) struct Reloader {
     /// The persisted version history of the KEKs that this control plane node has used.
     pub(super) state_file: Arc<StateFile>,
     /// Used to apply new log settings.
-    pub(super) telemetry: Telemetry,
+    pub(super) logs: LogControl,
+    pub(super) connect: Box<Connect>,
 }
 
 // === impl Reloader ===
@@ -84,11 +85,12 @@ impl Reloader {
 
     /// Builds the first generation. If that fails, for example because a file is missing, keeps
     /// retrying until either a retry or a reload succeeds.
-    async fn build_first(&mut self) {
+    pub(super) async fn build_first(&mut self) {
         while self.shared.generation().is_none() {
             let redacted = self.shared.started_with.clone();
             let stored_state = self.state_file.contents.lock().clone();
-            match Generation::build(1, &self.settings, redacted, None, &stored_state) {
+            match Generation::build(1, &self.settings, redacted, None, &stored_state, &self.connect)
+            {
                 Ok(generation) => {
                     self.activate(generation, &self.settings);
                     tracing::info!(generation = 1, "The configuration is in effect.");
@@ -110,7 +112,7 @@ impl Reloader {
     }
 
     /// Performs one reload, and reports the result to systemd, the admin endpoints and the log.
-    async fn reload(&mut self) {
+    pub(super) async fn reload(&mut self) {
         self.shared.diagnostics.lock().is_reloading = true;
         // systemd requires a timestamp with this notification.
         if let Ok(now) = NotifyState::monotonic_usec_now() {
@@ -173,6 +175,7 @@ impl Reloader {
             redacted.clone(),
             running.as_deref(),
             &stored_state,
+            &self.connect,
         )
         .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
         if let Some(running) = &running {
@@ -191,7 +194,7 @@ impl Reloader {
         }
 
         // This cannot fail, because `load` has already validated the filter.
-        self.telemetry.logs.apply(&settings.log).map_err(|error| {
+        self.logs.apply(&settings.log).map_err(|error| {
             reject(setting_problem(&new, "log.level", error, "correct the filter"))
         })?;
 

@@ -60,3 +60,20 @@ impl ScanReader {
         self.cached.lock().is_stale = !matches!(result, Ok(Ok(())));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_copy_is_stale_while_an_earlier_read_hangs() {
+        let directory = tempfile::tempdir().unwrap();
+        let reader = ScanReader::new(directory.path().to_owned());
+        let hanging_read = reader.read_permit.acquire().await.unwrap();
+        tokio::time::timeout(2 * READ_TIMEOUT, reader.refresh()).await.unwrap();
+        assert!(reader.cached().is_stale);
+        drop(hanging_read);
+        reader.refresh().await;
+        assert!(!reader.cached().is_stale);
+    }
+}

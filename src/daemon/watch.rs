@@ -136,4 +136,23 @@ mod tests {
         link_to("..3");
         assert!(!detects_change(&watch).await, "another directory with the same content");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn contents_that_do_not_settle_are_not_reported() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "a: 1").unwrap();
+        let watch = FileWatch::start(file.path().to_owned());
+        std::fs::write(&file, "a:").unwrap();
+        let detection = tokio::spawn(async move { detects_change(&watch).await });
+        tokio::time::sleep(POLL_INTERVAL + SETTLE_TIME / 2).await;
+        std::fs::write(&file, "a: 1").unwrap();
+        assert!(!detection.await.unwrap());
+    }
+
+    #[test]
+    fn only_the_start_of_an_oversized_file_is_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(MAX_BYTES + 1).unwrap();
+        assert_eq!(hash_file(file.path()), Some(Sha256::digest(vec![0; 2 << 20]).into()));
+    }
 }

@@ -181,6 +181,8 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
+    use crate::server::socket::bind;
+    use crate::server::socket::tests::temp_socket;
 
     #[tokio::test]
     async fn connections_are_limited_per_process() {
@@ -215,5 +217,20 @@ mod tests {
         assert_eq!(reported.get(max_age), Some(KeyId::from("kube:v2:00".to_owned())));
         tokio::time::advance(Duration::from_millis(1)).await;
         assert_eq!(reported.get(max_age), None);
+    }
+
+    #[tokio::test]
+    async fn only_processes_with_open_connections_are_tracked() {
+        let (_directory, _, settings) = temp_socket();
+        let socket = bind(&settings).await.unwrap();
+        let open_connection = ConnectionSlot::default();
+        let slots =
+            [(Some(-1), ConnectionSlot::default()), (Some(-2), Arc::clone(&open_connection))];
+        let mut acceptor = Acceptor { socket, slots_by_pid: slots.into() };
+        let (stream, _peer) = UnixStream::pair().unwrap();
+        let _slot = acceptor.reserve_slot(&stream).unwrap();
+        let mut pids: Vec<_> = acceptor.slots_by_pid.into_keys().collect();
+        pids.sort_unstable();
+        assert_eq!(pids, [Some(-2), Some(std::process::id().cast_signed())]);
     }
 }

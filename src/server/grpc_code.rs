@@ -92,4 +92,11 @@ mod tests {
             "KEK `kube`: key `transit/kube`: cluster default: no endpoint could serve the request"
         );
     }
+
+    #[test]
+    fn a_long_message_is_truncated() {
+        let status =
+            Status::from(KeyringError::InvalidPlaintext("x".repeat(2 * MAX_MESSAGE_CHARS)));
+        assert_eq!(status.message().chars().count(), MAX_MESSAGE_CHARS + 1);
+    }
 }

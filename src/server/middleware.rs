@@ -91,4 +91,17 @@ mod tests {
         response.headers_mut().insert("grpc-message", "no%20response".parse().unwrap());
         assert_eq!(grpc_status(&response), (Code::Unavailable, "no response".to_owned()));
     }
+
+    #[test]
+    fn every_method_has_its_own_labels() {
+        for (package, api, names) in [
+            ("v1beta1", "v1", ["Version", "Encrypt", "Decrypt"]),
+            ("v2", "v2", ["Status", "Encrypt", "Decrypt"]),
+        ] {
+            for name in names {
+                let path = format!("/{package}.KeyManagementService/{name}");
+                assert_eq!(Method::from_path(&path), Method { api, name });
+            }
+        }
+    }
 }

@@ -183,4 +183,4 @@ impl Drop for BoundSocket {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -35,20 +35,26 @@ pub fn take() -> Result<InheritedSockets, BindError> {
     let mut passed = ListenFd::from_env();
     let mut inherited = InheritedSockets::default();
     for index in 0..passed.len() {
-        let is_duplicate = match passed.take_tcp_listener(index) {
-            Ok(listener) => std::mem::replace(&mut inherited.admin, listener).is_some(),
+        match passed.take_tcp_listener(index) {
+            Ok(listener) => set_once(&mut inherited.admin, listener)?,
             Err(_) => {
                 let listener = passed.take_unix_listener(index).map_err(unusable)?;
-                std::mem::replace(&mut inherited.kms, listener).is_some()
+                set_once(&mut inherited.kms, listener)?;
             }
-        };
-        if is_duplicate {
-            return Err(unusable(
-                "systemd passed more than one; keep a single ListenStream= in each socket unit",
-            ));
         }
     }
     Ok(inherited)
+}
+
+/// Stores `listener` in `slot`, unless `slot` already holds a socket.
+fn set_once<T>(slot: &mut Option<T>, listener: Option<T>) -> Result<(), BindError> {
+    if slot.is_some() {
+        return Err(unusable(
+            "systemd passed more than one; keep a single ListenStream= in each socket unit",
+        ));
+    }
+    *slot = listener;
+    Ok(())
 }
 
 /// Converts the listener from systemd into a [`BoundSocket`], which is used instead of the socket
@@ -86,4 +92,40 @@ pub fn into_bound(
 
 fn unusable(reason: impl fmt::Display) -> BindError {
     BindError(format!("the inherited socket cannot be used: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::linux::net::SocketAddrExt as _;
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::net::SocketAddr;
+
+    use super::*;
+    use crate::server::socket::tests::temp_socket;
+
+    #[test]
+    fn rejects_a_second_socket_of_the_same_kind() {
+        let mut slot = None;
+        set_once(&mut slot, Some("first")).unwrap();
+        set_once(&mut slot, Some("second")).unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn rejects_a_socket_that_every_user_can_connect_to() {
+        for (mode, is_accepted) in [(0o600, true), (0o775, true), (0o602, false)] {
+            let (_directory, path, settings) = temp_socket();
+            let listener = StdListener::bind(&path).unwrap();
+            std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
+            assert_eq!(into_bound(listener, &settings).is_ok(), is_accepted, "{mode:o}");
+            assert!(path.exists(), "the file belongs to systemd");
+        }
+    }
+
+    /// An abstract socket has no permissions, so every user could connect to it.
+    #[tokio::test]
+    async fn rejects_an_abstract_socket() {
+        let (_directory, path, settings) = temp_socket();
+        let address = SocketAddr::from_abstract_name(path.to_str().unwrap()).unwrap();
+        into_bound(StdListener::bind_addr(&address).unwrap(), &settings).unwrap_err();
+    }
 }

@@ -7,7 +7,7 @@
 
 mod failed_calls;
 #[cfg(test)]
-pub(super) mod testing;
+pub(crate) mod testing;
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -189,3 +189,58 @@ async fn statusz_returns_the_status_as_json() {
     let status: DaemonStatus = serde_json::from_str(json).unwrap();
     assert_eq!(status, admin.shared.status());
 }
+
+#[test]
+fn only_loopback_addresses_count_as_loopback_clients() {
+    for (address, origin) in [
+        ("127.0.0.1", ClientOrigin::Loopback),
+        ("::1", ClientOrigin::Loopback),
+        ("::ffff:127.0.0.1", ClientOrigin::Loopback),
+        ("192.0.2.1", ClientOrigin::Remote),
+        ("::ffff:192.0.2.1", ClientOrigin::Remote),
+    ] {
+        assert_eq!(ClientOrigin::of(address.parse().unwrap()), origin, "{address}");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_has_a_limited_lifetime() {
+    let admin = Admin::start_with_timeouts(Duration::from_secs(60), Duration::from_millis(1)).await;
+    assert_eq!(admin.send("GET /livez HT").await, "");
+}
+
+#[tokio::test]
+async fn a_connection_serves_one_request() {
+    let admin = Admin::start().await;
+    let response = admin.get("/livez").await;
+    assert!(response.contains("connection: close\r\n"), "{response}");
+}
+
+#[tokio::test]
+async fn closed_connections_do_not_count_toward_the_limit() {
+    let minute = Duration::from_secs(60);
+    let admin = Admin::start_with_timeouts(minute, minute).await;
+    let mut oldest = TcpStream::connect(admin.address).await.unwrap();
+    for _ in 0..MAX_CONNECTIONS {
+        admin.get("/livez").await;
+    }
+    oldest.write_all(b"GET /livez HTTP/1.1\r\n\r\n").await.unwrap();
+    assert!(read_to_end(&mut oldest).await.starts_with("HTTP/1.1 200"));
+}
+
+#[tokio::test]
+async fn serves_the_listener_from_systemd() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let shared = Arc::new(SharedState::default());
+    let task = crate::daemon::spawn_admin(address, Some(&listener), Arc::clone(&shared));
+    let admin = Admin { address, shared, task };
+    assert!(admin.get("/livez").await.starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn ignores_a_listener_from_systemd_that_has_another_address() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let configured = "127.0.0.1:1".parse().unwrap();
+    assert!(crate::daemon::clone_if_bound_to(&listener, configured).is_none());
+}

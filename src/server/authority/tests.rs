@@ -155,6 +155,25 @@ fn passes_truncated_input_through() {
     }
 }
 
+#[test]
+fn rewrites_only_plain_headers_frames_of_a_valid_length() {
+    for (kind, flags, length, is_rewritten) in [
+        (HEADERS, 0x4, 16_384, true),
+        (HEADERS, 0x4, 16_385, false),
+        (HEADERS, 0x4, 65_540, false),
+        (HEADERS, 0x8, 4, false),  // PADDED
+        (HEADERS, 0x20, 4, false), // PRIORITY
+        (0, 0, 4, false),          // DATA
+    ] {
+        // HPACK for `:authority: /a`, filled up with `:method: POST`.
+        let mut block = b"\x41\x02/a".to_vec();
+        block.resize(length, 0x83);
+        let input = [PREFACE, &frame(kind, flags, 1, &block)].concat();
+        let output = read_all(&input, &[usize::MAX], BUFFER_SIZE);
+        assert_eq!(output != input, is_rewritten, "{kind} {flags} {length}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 

@@ -145,4 +145,16 @@ mod tests {
         });
         EnforceDeadline::new(service).oneshot(Request::new(Body::empty())).await.unwrap();
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_margin_takes_at_most_half_of_a_short_timeout() {
+        let service = tower::service_fn(|request: Request<Body>| async move {
+            let deadline = request_deadline(request.extensions());
+            assert_eq!(deadline.remaining(), Duration::from_millis(10));
+            Ok::<_, Infallible>(Response::new(Body::empty()))
+        });
+        let mut request = Request::new(Body::empty());
+        request.headers_mut().insert("grpc-timeout", "20m".parse().unwrap());
+        EnforceDeadline::new(service).oneshot(request).await.unwrap();
+    }
 }

@@ -12,7 +12,7 @@ use super::*;
 
 /// Returns a temporary directory that only its owner can write to, a socket path in that directory,
 /// and the settings for that path.
-fn temp_socket() -> (tempfile::TempDir, PathBuf, SocketSettings) {
+pub(in crate::server) fn temp_socket() -> (tempfile::TempDir, PathBuf, SocketSettings) {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let path = dir.path().join("kms.sock");
@@ -205,4 +205,52 @@ fn a_symlink_at_the_socket_path_is_not_followed() {
     std::os::unix::fs::symlink(victim.path(), &socket).unwrap();
     set_owner_and_mode(&socket, None, None, 0o660).unwrap_err();
     assert_eq!(victim.path().metadata().unwrap().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn a_link_to_another_socket_is_rejected() {
+    let (directory, victim, _) = temp_socket();
+    let _listener = StdListener::bind(&victim).unwrap();
+    let symlink = directory.path().join("symlink");
+    std::os::unix::fs::symlink(&victim, &symlink).unwrap();
+    set_owner_and_mode(&symlink, None, None, 0o666).unwrap_err();
+    let hard_link = directory.path().join("hard-link");
+    fs::hard_link(&victim, &hard_link).unwrap();
+    set_owner_and_mode(&hard_link, None, None, 0o666).unwrap_err();
+}
+
+#[test]
+fn the_mode_of_a_regular_file_is_not_changed() {
+    let victim = tempfile::NamedTempFile::new().unwrap();
+    set_owner_and_mode(victim.path(), None, None, 0o666).unwrap_err();
+    assert_eq!(mode(victim.path()), 0o600);
+}
+
+#[tokio::test]
+async fn does_not_remove_a_datagram_socket_that_is_in_use() {
+    let (_dir, path, settings) = temp_socket();
+    let _other = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    assert!(bind_error(&settings).await.starts_with("cannot connect to"));
+}
+
+#[test]
+fn resolves_names_and_numeric_ids() {
+    let database = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&database, "root:x:0:\nkms:x:7:\n").unwrap();
+    for (name, id) in [("kms", 7), ("12", 12)] {
+        let resolved = resolve_id("group", Some(name), database.path().to_str().unwrap());
+        assert_eq!(resolved.unwrap(), Some(id));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn sets_only_the_owner_or_only_the_group() {
+    for (user, group) in [(Some(7), None), (None, Some(7))] {
+        let (_dir, path, settings) = temp_socket();
+        let _bound = bind(&settings).await.unwrap();
+        set_owner_and_mode(&path, user, group, 0o660).unwrap();
+        let metadata = path.metadata().unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (user.unwrap_or(0), group.unwrap_or(0)));
+    }
 }

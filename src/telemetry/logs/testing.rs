@@ -5,6 +5,15 @@ use std::sync::{Arc, Mutex};
 
 use tracing::subscriber::DefaultGuard;
 
+use super::LogControl;
+use crate::config::settings::LogSettings;
+
+/// Returns a [`LogControl`] that is not connected to a subscriber.
+pub(crate) fn detached_control(settings: &LogSettings) -> LogControl {
+    let (_, control) = super::layer(settings, io::sink()).unwrap();
+    control
+}
+
 /// The lines that the current thread has logged, without timestamps or targets.
 #[derive(Clone, Default)]
 pub(crate) struct CapturedLogs(Arc<Mutex<Vec<String>>>);
