@@ -138,6 +138,10 @@ enum RecoveryFrom {
     /// Like `Fault`, but measured from the end of a fault that takes several seconds, such as a
     /// rolling restart.
     Injected,
+    /// Like `Fault`, but measured from the moment when a node reports to the lab that it is the new
+    /// leader. Standbys serve calls during the election, but a KMS v2 Encrypt is slower, because it
+    /// tries to reach the leader first. The length of the election does not depend on the daemon.
+    Election,
     /// From the undo until calls are as fast as before, for faults that slow everything down.
     Undo,
     /// From the moment when a node responds to direct requests again until the first successful

@@ -26,7 +26,7 @@ const HANGING_NODE_ALLOWANCE: Duration = Duration::from_millis(500);
 const ELECTION_ALLOWANCE: Duration = Duration::from_millis(2_500);
 
 /// The limit for the return to normal latency.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(2);
 
 /// The limit for the first response after an outage.
 const FIRST_RESPONSE_LIMIT: Duration = Duration::from_millis(1500);
@@ -55,8 +55,8 @@ pub struct Outcome {
 pub(super) struct Times {
     pub(super) fault: Instant,
     pub(super) undo: Instant,
-    /// When a node responded again, with [`RecoveryFrom::Return`]. In other rows, when the fault
-    /// was injected completely.
+    /// When a node responded again, with [`RecoveryFrom::Return`], or became the leader, with
+    /// [`RecoveryFrom::Election`]. In other rows, when the fault was injected completely.
     pub(super) returned: Instant,
     pub(super) end: Instant,
 }
@@ -86,7 +86,7 @@ impl Outcome {
         let after = |from| timeline::recovery(&stats.calls, from, times.end, normal);
         let recovery = match row.recovery {
             RecoveryFrom::Fault => after(times.fault),
-            RecoveryFrom::Injected => after(times.returned),
+            RecoveryFrom::Injected | RecoveryFrom::Election => after(times.returned),
             RecoveryFrom::Undo => after(times.undo),
             RecoveryFrom::Return => {
                 let successful = stats.calls.iter().filter(|call| call.succeeded);
@@ -156,7 +156,7 @@ impl Outcome {
         let mut limit = |what: &str, latency: Duration, limit: Duration| {
             if latency > limit {
                 exceeded_limits
-                    .push(format!("{what} took {latency:.0?}; the limit is {limit:.0?}"));
+                    .push(format!("{what} took {latency:.2?}; the limit is {limit:.2?}"));
             }
         };
         if self.row.hanging > 0 {
@@ -171,6 +171,12 @@ impl Outcome {
         match self.row.recovery {
             RecoveryFrom::Return => {
                 limit("the first response", self.recovery, FIRST_RESPONSE_LIMIT)
+            }
+            RecoveryFrom::Election => {
+                // The recovery time excludes the election, but calls must not wait for its end. A
+                // dead leader may delay them no longer than a hanging one.
+                limit("the slowest call", self.worst, self.normal + HANGING_NODE_ALLOWANCE);
+                limit("the return to normal latency", self.recovery, RECOVERY_LIMIT);
             }
             RecoveryFrom::Fault | RecoveryFrom::Injected | RecoveryFrom::Undo => {
                 limit("the return to normal latency", self.recovery, RECOVERY_LIMIT);
@@ -229,5 +235,56 @@ impl fmt::Display for Outcome {
             ms(self.worst),
             if self.recovery == Duration::MAX { "never".to_owned() } else { ms(self.recovery) },
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CallTiming;
+    use crate::chaos::rows;
+
+    const MS: Duration = Duration::from_millis(1);
+    const ELECTION: Duration = Duration::from_millis(2_500);
+
+    /// Returns the exceeded limits if the leader is killed, and the calls that start in the next
+    /// `slow_period` take `slow_latency`.
+    fn kill_leader(slow_latency: Duration, slow_period: Duration) -> Vec<String> {
+        let row = rows::nodes().into_iter().find(|row| row.name == "kill -9 of the leader");
+        let mut started_at = Instant::now();
+        let fault = started_at + 2_000 * MS;
+        let times = Times {
+            fault,
+            returned: fault + ELECTION,
+            undo: fault + 8_000 * MS,
+            end: fault + 10_000 * MS,
+        };
+        let mut stats = CallStats::default();
+        while started_at < times.end {
+            let is_slow = (fault..fault + slow_period).contains(&started_at);
+            let latency = if is_slow { slow_latency } else { 5 * MS };
+            stats.calls.push(CallTiming { started_at, latency, succeeded: true });
+            started_at += latency;
+        }
+        let load = Load { per_call: 1.0, per_second: 100.0 };
+        Outcome::new(&row.unwrap(), stats, times, load, true, Vec::new()).exceeded_limits()
+    }
+
+    #[test]
+    fn the_election_does_not_count_as_recovery_time() {
+        let exceeded = kill_leader(100 * MS, ELECTION + 2_000 * MS);
+        assert!(exceeded.is_empty(), "{exceeded:?}");
+    }
+
+    #[test]
+    fn a_slow_recovery_after_the_election_exceeds_the_limit() {
+        let exceeded = kill_leader(100 * MS, ELECTION + 2_100 * MS);
+        assert_eq!(exceeded, ["the return to normal latency took 2.10s; the limit is 2.00s"]);
+    }
+
+    #[test]
+    fn a_call_that_waits_for_the_election_exceeds_the_limit() {
+        let exceeded = kill_leader(ELECTION, ELECTION);
+        assert_eq!(exceeded, ["the slowest call took 2.50s; the limit is 505.00ms"]);
     }
 }

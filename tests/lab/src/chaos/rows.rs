@@ -15,6 +15,7 @@ pub(super) fn nodes() -> Vec<Row> {
     let row = |name, victim, inject| Row::new(name, Group::Nodes, victim, inject);
     vec![
         Row {
+            recovery: RecoveryFrom::Election,
             with_vault: WithVault::Outage,
             ..row("kill -9 of the leader", Victim::Leader, |stage| {
                 Box::pin(async {
@@ -279,12 +280,15 @@ pub(super) fn load_balancer() -> Vec<Row> {
                 },
             )
         },
-        row("leader killed, sys/health blocked", Route::NoHealth, Victim::Leader, |stage| {
-            Box::pin(async {
-                stage.victim()?.kill();
-                Ok(())
+        Row {
+            recovery: RecoveryFrom::Election,
+            ..row("leader killed, sys/health blocked", Route::NoHealth, Victim::Leader, |stage| {
+                Box::pin(async {
+                    stage.victim()?.kill();
+                    Ok(())
+                })
             })
-        }),
+        },
     ]
 }
 

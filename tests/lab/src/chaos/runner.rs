@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::outcome::{Load, Times};
+use super::outcome::{Load, RECOVERY_LIMIT, Times};
 use super::{DEADLINE, KEY, Outcome, Phases, RecoveryFrom, Row, Setup, Stage};
 use crate::{Callers, Context, Result, eventually};
 
@@ -14,6 +14,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout of one request to a returning node.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a fault lasts after an election, at least. This exceeds the recovery limit, so that a
+/// daemon cannot pass by recovering only when the old leader returns.
+const MIN_FAULT_AFTER_ELECTION: Duration = RECOVERY_LIMIT.saturating_add(Duration::from_secs(1));
 
 /// Runs a row: calls, the fault, the undo, and calls after it.
 ///
@@ -47,11 +51,14 @@ pub async fn run(row: &Row, setup: &Arc<Setup>, phases: Phases) -> Result<Outcom
 async fn inject_and_undo(row: &Row, stage: &Stage) -> Result<(Instant, Instant, Instant, f64)> {
     let before = stage.vault_requests().await?;
     let fault = Instant::now();
-    let injected = (row.inject)(stage).await;
+    let injected = inject(row, stage).await;
     let complete = Instant::now();
     let hold = async {
         if injected.is_ok() {
             sleep_until(fault + stage.phases().fault).await;
+            if row.recovery == RecoveryFrom::Election {
+                sleep_until(complete + MIN_FAULT_AFTER_ELECTION).await;
+            }
         }
         // Undo the fault even if it was only partly injected.
         let requests = stage.vault_requests().await;
@@ -68,6 +75,16 @@ async fn inject_and_undo(row: &Row, stage: &Stage) -> Result<(Instant, Instant, 
     injected?;
     let (undo, per_second) = undone?;
     Ok((fault, undo, returned?, per_second))
+}
+
+/// Injects the fault. With [`RecoveryFrom::Election`], also waits for the new leader, and fails if
+/// none is elected.
+async fn inject(row: &Row, stage: &Stage) -> Result {
+    (row.inject)(stage).await?;
+    if row.recovery == RecoveryFrom::Election {
+        stage.cluster().leader().await.context("cannot measure the recovery")?;
+    }
+    Ok(())
 }
 
 /// Waits for the first successful Transit request that is sent directly to a node.
