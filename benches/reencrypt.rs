@@ -9,21 +9,15 @@
 //!
 //! | Part | What it measures |
 //! |---|---|
-//! | `idle` | The bytes that an idle run reads from etcd, compared with the `scan` command |
+//! | `idle` | The CPU time and peak memory of an idle run, which requires GNU `time` |
 //! | `rotation` | The time to re-encrypt all Secrets after a key rotation, compared with kubectl |
-//!
-//! `idle` counts every byte that etcd sends to the command, including HTTP/2 framing. It does not
-//! count what kube-apiserver reads from etcd to serve the command's requests.
 //!
 //! In `rotation`, only the ratios are meaningful, because all processes share one machine. The
 //! benchmark fails if a command fails or leaves a Secret on an old key version, but never because
 //! of a measured value.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -34,11 +28,8 @@ use indicatif::HumanCount;
 use lab::network::{self, Environment};
 use lab::{Context, Result, Testbed, fail, install};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tokio_util::io::InspectReader;
 
 /// The Transit key that [`Testbed`] creates.
 const TRANSIT_KEY: &str = "kube";
@@ -63,8 +54,8 @@ struct Options {
     #[arg(long, value_name = "PART")]
     only: Option<Part>,
     /// Measure this build of vault-kms-proxy instead of the one that Cargo built.
-    #[arg(long, value_name = "PATH")]
-    binary: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    daemon: Option<PathBuf>,
     /// Passed by `cargo bench`.
     #[arg(long = "bench", hide = true)]
     _bench: bool,
@@ -73,17 +64,10 @@ struct Options {
 /// A part of the benchmark, for `--only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// The bytes that an idle run reads from etcd.
+    /// The CPU time and peak memory of an idle run.
     Idle,
     /// The time to re-encrypt all Secrets after a key rotation.
     Rotation,
-}
-
-/// A TCP relay in front of etcd that counts the bytes etcd sends. It stops when dropped.
-struct CountingRelay {
-    address: SocketAddr,
-    bytes_from_etcd: Arc<AtomicU64>,
-    _task: JoinSet<()>,
 }
 
 #[tokio::main]
@@ -116,7 +100,7 @@ async fn run(options: &Options) -> Result {
     println!("Created {count} Secrets and {count} ConfigMaps in {creation_time:.1?}.");
 
     if options.includes(Part::Idle) {
-        measure_idle_run(&testbed).await?;
+        measure_idle_runs(&testbed).await?;
     }
     if let Some(kubectl) = kubectl {
         measure_rotations(&testbed, &kubectl, options.objects).await?;
@@ -142,25 +126,29 @@ async fn create_objects(testbed: &Testbed, count: usize) -> Result {
     Ok(())
 }
 
-/// Prints the bytes that an idle run and a full scan read from etcd.
-async fn measure_idle_run(testbed: &Testbed) -> Result {
-    let relay = CountingRelay::start(testbed.etcd.endpoint()).await?;
-    // The first run scans all of etcd and saves the result in the state directory. The second run
-    // is the idle one, and builds on that result.
-    let first_run = relay.bytes_read_by(reencrypt_command(testbed)).await?;
-    let idle_run = relay.bytes_read_by(reencrypt_command(testbed)).await?;
-    let full_scan = relay.bytes_read_by(subcommand(testbed, "scan")).await?;
-
-    println!("\n{:<32}{:>14}{:>16}", "Read from etcd", "bytes", "ratio to scan");
-    for (name, bytes) in [
-        ("scan", full_scan),
-        ("reencrypt, first run", first_run),
-        ("reencrypt, idle run", idle_run),
-    ] {
-        let ratio = bytes as f64 / full_scan as f64;
-        println!("{name:<32}{:>14}{ratio:>16.5}", HumanCount(bytes).to_string());
+/// Prints the CPU time and the peak memory of idle runs.
+async fn measure_idle_runs(testbed: &Testbed) -> Result {
+    // The first run scans all of etcd, as the timer does once a day, and saves the result in the
+    // state directory. The second run builds on that result.
+    println!();
+    for name in ["Idle run that reads all of etcd", "Idle run that reads only Secrets"] {
+        let usage = measure_resource_usage(reencrypt_command(testbed).as_std()).await?;
+        println!("{name}: {usage}");
     }
     Ok(())
+}
+
+/// Runs a command under GNU `time`, and returns a description of the resources that it used.
+async fn measure_resource_usage(command: &std::process::Command) -> Result<String> {
+    let report = tempfile::NamedTempFile::new()?;
+    let mut timed = Command::new("/usr/bin/time");
+    timed.arg("--format=%U s user CPU, %S s system CPU, %M KiB peak memory");
+    timed.arg("--output").arg(report.path());
+    timed.arg(command.get_program()).args(command.get_args());
+    timed.env_clear().kill_on_drop(true);
+    timed.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    run_to_success(timed).await?;
+    Ok(std::fs::read_to_string(report.path())?.trim().to_owned())
 }
 
 /// Prints how long kubectl and `reencrypt` take to re-encrypt all Secrets.
@@ -258,18 +246,11 @@ fn find_kubectl() -> Result<PathBuf> {
     Ok(root.join("usr/bin/kubectl"))
 }
 
-/// Returns the vault-kms-proxy subcommand `name`, set up to use kube-apiserver's
-/// EncryptionConfiguration.
-fn subcommand(testbed: &Testbed, name: &str) -> Command {
-    let mut command = testbed.command(name);
-    command.arg("--file").arg(testbed.kubernetes.encryption_file(0));
-    command
-}
-
 /// Returns a `reencrypt` command with a short `--request-timeout`. After a key change, `reencrypt`
 /// waits that long (one minute by default) for kube-apiserver's in-flight writes to reach etcd.
 fn reencrypt_command(testbed: &Testbed) -> Command {
-    let mut command = subcommand(testbed, "reencrypt");
+    let mut command = testbed.command("reencrypt");
+    command.arg("--file").arg(testbed.kubernetes.encryption_file(0));
     command.arg("--request-timeout=1s");
     command
 }
@@ -304,58 +285,9 @@ impl Options {
 
     /// The absolute path of the binary to measure.
     fn binary(&self) -> Result<PathBuf> {
-        match &self.binary {
+        match &self.daemon {
             Some(path) => path.canonicalize().context(path.display()),
             None => Ok(env!("CARGO_BIN_EXE_vault-kms-proxy").into()),
         }
-    }
-}
-
-// === impl CountingRelay ===
-
-impl CountingRelay {
-    /// Starts a relay to the etcd at `endpoint`, such as `http://127.0.0.1:2379`.
-    async fn start(endpoint: &str) -> Result<Self> {
-        let etcd = endpoint.trim_start_matches("http://").parse()?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = listener.local_addr()?;
-        let bytes_from_etcd = Arc::new(AtomicU64::new(0));
-        let mut task = JoinSet::new();
-        task.spawn(Self::accept(listener, etcd, Arc::clone(&bytes_from_etcd)));
-        Ok(Self { address, bytes_from_etcd, _task: task })
-    }
-
-    /// Runs a command through the relay, and returns the number of bytes that etcd sent to it.
-    async fn bytes_read_by(&self, mut command: Command) -> Result<u64> {
-        command.env("ETCDCTL_ENDPOINTS", format!("http://{}", self.address));
-        let before = self.bytes_from_etcd.load(Ordering::SeqCst);
-        run_to_success(command).await?;
-        Ok(self.bytes_from_etcd.load(Ordering::SeqCst) - before)
-    }
-
-    /// Accepts connections. Connection errors are ignored, because the command under test reports
-    /// them.
-    async fn accept(listener: TcpListener, etcd: SocketAddr, bytes_from_etcd: Arc<AtomicU64>) {
-        let mut connections = JoinSet::new();
-        while let Ok((client, _)) = listener.accept().await {
-            connections.spawn(Self::forward(client, etcd, Arc::clone(&bytes_from_etcd)));
-        }
-    }
-
-    /// Forwards one connection. Bytes are counted before they are forwarded, so the count is
-    /// complete when the command exits.
-    async fn forward(
-        mut client: TcpStream,
-        etcd: SocketAddr,
-        bytes_from_etcd: Arc<AtomicU64>,
-    ) -> Result {
-        let server = TcpStream::connect(etcd).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        let mut counted = InspectReader::new(server, |bytes| {
-            bytes_from_etcd.fetch_add(bytes.len() as u64, Ordering::SeqCst);
-        });
-        tokio::io::copy_bidirectional(&mut client, &mut counted).await?;
-        Ok(())
     }
 }

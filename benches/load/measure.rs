@@ -13,7 +13,7 @@ use crate::resource_usage::{ResourceUsage, UsageMeter};
 use crate::target::{CallError, Ciphertext, Method, Target};
 
 /// The number of time slices into which the measurement of each target is divided.
-pub(crate) const SLICES: u32 = 4;
+const SLICES: u32 = 4;
 
 /// The number of warm-up calls, divided among the callers. Each caller makes at least two.
 const WARM_UP_CALLS: usize = 500;
@@ -58,7 +58,7 @@ pub(crate) async fn measure_interleaved(
     targets: &[Target],
     method: Method,
     callers: usize,
-    seconds: f64,
+    seconds: u32,
     meter: &UsageMeter<'_>,
 ) -> Result<Vec<Measurements>> {
     for target in targets {
@@ -66,7 +66,7 @@ pub(crate) async fn measure_interleaved(
     }
 
     let mut results: Vec<_> = targets.iter().map(|_| Measurements::new()).collect();
-    let slice = Duration::from_secs_f64(seconds) / SLICES;
+    let slice = Duration::from_secs(seconds.into()) / SLICES;
     for turn in 0..SLICES {
         let mut order: Vec<usize> = (0..targets.len()).collect();
         // Alternate the order, because work left over from the previous measurement slows down
@@ -86,7 +86,7 @@ pub(crate) async fn measure_interleaved(
 
 /// Opens connections and fills caches. Failed calls are ignored, but an invalid response is an
 /// error.
-pub(crate) async fn warm_up(target: &Target, method: Method, callers: usize) -> Result {
+async fn warm_up(target: &Target, method: Method, callers: usize) -> Result {
     let mut tasks = JoinSet::new();
     let rounds = (WARM_UP_CALLS / callers).max(2);
     for index in 0..callers {
@@ -160,7 +160,7 @@ impl Caller {
 // === impl Measurements ===
 
 impl Measurements {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         Self {
             latencies: Histogram::new(3).expect("three digits are a valid precision"),
             elapsed: Duration::ZERO,
@@ -171,7 +171,7 @@ impl Measurements {
     }
 
     /// Runs `callers` concurrent callers for `duration`, and records their results.
-    pub(crate) async fn run_slice(
+    async fn run_slice(
         &mut self,
         target: &Target,
         method: Method,
@@ -210,7 +210,7 @@ impl Measurements {
     }
 
     /// Records the latency of a successful call.
-    pub(crate) fn record(&mut self, latency: Duration) -> Result {
+    fn record(&mut self, latency: Duration) -> Result {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         Ok(self.latencies.record(micros.max(1))?)
     }

@@ -3,6 +3,8 @@
 
 use lab::{Cluster, Context, Daemon, Result};
 
+const VAULT_REQUESTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";
+
 /// Reads the resource usage of the daemons, the OpenBao nodes and this process.
 pub(crate) struct UsageMeter<'a> {
     /// The daemons to measure. Only one of them is under load at a time.
@@ -21,9 +23,6 @@ pub(crate) struct ResourceUsage {
     pub(crate) openbao_cpu: f64,
     /// The number of requests from the daemons to OpenBao.
     pub(crate) requests: f64,
-    /// The number of KMS calls batched into those requests. Identical calls that the daemon merged
-    /// count once.
-    pub(crate) batched_calls: f64,
 }
 
 // === impl UsageMeter ===
@@ -37,11 +36,8 @@ impl UsageMeter<'_> {
         let mut usage =
             ResourceUsage { load_generator_cpu, openbao_cpu, ..ResourceUsage::default() };
         for daemon in self.daemons {
-            let metrics = daemon.metrics().await?;
-            let sum = |name| lab::sum_metric(&metrics, name, "");
             usage.daemon_cpu += cpu_seconds(daemon.pid())?;
-            usage.requests += sum("vault_kms_proxy_batch_size_count");
-            usage.batched_calls += sum("vault_kms_proxy_batch_size_sum");
+            usage.requests += daemon.metric(VAULT_REQUESTS, "").await?;
         }
         Ok(usage)
     }
@@ -56,7 +52,6 @@ impl ResourceUsage {
         self.daemon_cpu += after.daemon_cpu - before.daemon_cpu;
         self.openbao_cpu += after.openbao_cpu - before.openbao_cpu;
         self.requests += after.requests - before.requests;
-        self.batched_calls += after.batched_calls - before.batched_calls;
     }
 
     /// The average utilization of all cores over `seconds`, from 0 to 1.
@@ -67,7 +62,7 @@ impl ResourceUsage {
 }
 
 /// User and system time of a process in seconds, including its finished threads.
-fn cpu_seconds(pid: u32) -> Result<f64> {
+pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context(pid)?;
     // The process name may contain spaces, so split only the text after its closing parenthesis.
     let (_, fields) = stat.rsplit_once(')').context("/proc/PID/stat has no process name")?;
@@ -80,4 +75,9 @@ fn cpu_seconds(pid: u32) -> Result<f64> {
     };
     // `utime` and `stime` are fields 14 and 15 in proc_pid_stat(5); index 0 here is field 3.
     Ok((ticks(11)? + ticks(12)?) / rustix::param::clock_ticks_per_second() as f64)
+}
+
+/// The highest resident memory of `daemon` since it started, in MiB.
+pub(crate) fn peak_memory_mib(daemon: &Daemon) -> Result<f64> {
+    Ok(daemon.resource_usage()?.peak_kib as f64 / 1_024.0)
 }

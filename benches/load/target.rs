@@ -1,5 +1,4 @@
-//! The targets that the benchmark compares: OpenBao itself, the daemon, and optionally another
-//! plugin.
+//! The targets that the benchmark compares: OpenBao itself, and the daemon.
 //!
 //! Each target has a list of numbered *objects*. An object is a 32-byte plaintext, like a data
 //! encryption key, together with its ciphertext.
@@ -11,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use lab::kms::{APISERVER_TIMEOUT, V1, V2};
 use lab::proto::v2;
-use lab::{Cluster, Context, Error, Kms, Result, fail};
+use lab::{Cluster, Daemon, Error, Result};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -21,9 +20,6 @@ pub(crate) const KEY_NAME: &str = "kube";
 /// The timeout of a request that is sent directly to OpenBao. It equals kube-apiserver's deadline,
 /// which the KMS clients send as `grpc-timeout`.
 const DIRECT_TIMEOUT: Duration = APISERVER_TIMEOUT;
-
-/// The number of plaintexts per Transit batch request while the benchmark is being set up.
-const SETUP_BATCH_SIZE: usize = 200;
 
 /// The minimum size of a valid ciphertext: the nonce, the plaintext and the tag.
 const MIN_CIPHERTEXT_BYTES: usize = 12 + 32 + 16;
@@ -77,149 +73,62 @@ pub(crate) enum CallError {
 }
 
 /// The plaintext of object `number`.
-pub(crate) fn plaintext(number: usize) -> [u8; 32] {
+fn plaintext(number: usize) -> [u8; 32] {
     let mut plaintext = [7; 32];
     plaintext[..8].copy_from_slice(&(number as u64).to_be_bytes());
     plaintext
 }
 
-/// Creates targets that use the same Transit ciphertexts and credentials.
-pub(crate) struct TargetFactory {
-    address: Arc<str>,
-    /// An OpenBao token with the daemon's policy, including the `hmac` access that outage
-    /// protection requires.
-    pub(crate) token: Arc<str>,
-    ca_pem: Vec<u8>,
-    transit_ciphertexts: Vec<String>,
+// === impl Method ===
+
+impl Method {
+    pub(crate) const ALL: [Self; 2] = [Self::Decrypt, Self::Encrypt];
 }
 
-// === impl TargetFactory ===
+// === impl Target ===
 
-impl TargetFactory {
-    /// Creates a token, and encrypts `count` objects on the active OpenBao node.
-    pub(crate) async fn prepare(cluster: &Cluster, count: usize) -> Result<Self> {
+impl Target {
+    /// Returns a target that calls the active OpenBao node.
+    pub(crate) async fn direct(
+        name: &'static str,
+        cluster: &Cluster,
+        objects: usize,
+    ) -> Result<Self> {
         // Ignore the error, which only means that a crypto provider is already installed.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
         // Use the daemon's policy. A root token would make the comparison unfair, because OpenBao
         // does only half as much work per request for a root token.
         let admin = cluster.admin();
-        let hmac_rule =
-            format!("path \"transit/hmac/{KEY_NAME}\" {{ capabilities = [\"update\"] }}");
-        admin.write_policy("direct", &(lab::policy_for(&[KEY_NAME]) + &hmac_rule)).await?;
+        admin.write_policy("direct", &lab::policy_for(&[KEY_NAME])).await?;
         let token = admin.create_token(json!({ "policies": ["direct"] })).await?;
-        let address = cluster.leader().await?.address();
 
-        let mut transit_ciphertexts = Vec::with_capacity(count);
-        while transit_ciphertexts.len() < count {
-            let numbers =
-                transit_ciphertexts.len()..count.min(transit_ciphertexts.len() + SETUP_BATCH_SIZE);
-            let items =
-                numbers.map(|number| json!({ "plaintext": STANDARD.encode(plaintext(number)) }));
-            let body = json!({ "batch_input": items.collect::<Vec<_>>() });
-            let response = admin.write(&format!("transit/encrypt/{KEY_NAME}"), body).await?;
-            let results = response["data"]["batch_results"].as_array().context("no results")?;
-            for result in results {
-                let ciphertext = result["ciphertext"].as_str().context("no ciphertext")?;
-                transit_ciphertexts.push(ciphertext.to_owned());
-            }
-        }
-
-        let ca_pem = std::fs::read(cluster.ca_file())?;
-        Ok(Self { address: address.into(), token: token.into(), ca_pem, transit_ciphertexts })
-    }
-
-    /// Returns a target that calls OpenBao directly, with a new HTTP client.
-    pub(crate) fn direct_target(&self) -> Result<Target> {
-        let ca = reqwest::Certificate::from_pem(&self.ca_pem)?;
-        let client = Client::Direct(DirectClient {
+        let ca = reqwest::Certificate::from_pem(cluster.ca().pem().as_bytes())?;
+        let client = DirectClient {
             http: reqwest::Client::builder().tls_certs_only([ca]).http1_only().build()?,
-            address: Arc::clone(&self.address),
-            token: Arc::clone(&self.token),
-        });
-        let ciphertexts =
-            self.transit_ciphertexts.iter().cloned().map(Ciphertext::Transit).collect();
-        Ok(Target { name: "direct", client, ciphertexts })
+            address: cluster.leader().await?.address().into(),
+            token: token.into(),
+        };
+        Self::new(name, Client::Direct(client), objects).await
     }
 
-    /// Returns a target that calls the daemon with KMS v1.
-    pub(crate) fn v1_target(&self, kms: Kms) -> Target {
-        let ciphertexts =
-            self.daemon_ciphertexts().map(|text| Ciphertext::V1(text.into_bytes())).collect();
-        Target { name: "proxy v1", client: Client::V1(kms.v1()), ciphertexts }
+    /// Returns a target that calls `daemon` with KMS v1.
+    pub(crate) async fn v1(name: &'static str, daemon: &Daemon, objects: usize) -> Result<Self> {
+        Self::new(name, Client::V1(daemon.kms().with_apiserver_deadline().v1()), objects).await
     }
 
-    /// Returns a target that calls the daemon with KMS v2.
-    pub(crate) async fn v2_target(&self, kms: Kms) -> Result<Target> {
-        let template = kms.v2().encrypt(&plaintext(0), "bench").await?;
-        let ciphertexts = self.daemon_ciphertexts().map(|text| {
-            Ciphertext::V2(v2::EncryptResponse {
-                ciphertext: text.into_bytes(),
-                ..template.clone()
-            })
-        });
-        Ok(Target {
-            name: "proxy v2",
-            client: Client::V2(kms.v2()),
-            ciphertexts: ciphertexts.collect(),
-        })
+    /// Returns a target that calls `daemon` with KMS v2.
+    pub(crate) async fn v2(name: &'static str, daemon: &Daemon, objects: usize) -> Result<Self> {
+        Self::new(name, Client::V2(daemon.kms().with_apiserver_deadline().v2()), objects).await
     }
 
-    /// The Transit ciphertexts in the daemon's format, in which the key name replaces the `vault`
-    /// prefix.
-    fn daemon_ciphertexts(&self) -> impl Iterator<Item = String> {
-        self.transit_ciphertexts
-            .iter()
-            .map(|text| text.replacen("vault:", &format!("{KEY_NAME}:"), 1))
-    }
-}
-
-// === impl Method ===
-
-impl Method {
-    /// Parses one item of `--verbs`.
-    pub(crate) fn parse(name: &str) -> Result<Self> {
-        match name {
-            "encrypt" => Ok(Self::Encrypt),
-            "decrypt" => Ok(Self::Decrypt),
-            _ => fail!("--verbs {name}: unknown method; use decrypt or encrypt"),
-        }
-    }
-}
-
-// === impl Target ===
-
-impl Target {
-    /// Returns one target for each KMS version that the `--baseline` plugin supports. The v1 target
-    /// gets `v1_objects` newly encrypted objects, and the v2 target gets `v2_objects`.
-    pub(crate) async fn for_baseline(
-        kms: &Kms,
-        v1_objects: usize,
-        v2_objects: usize,
-    ) -> Result<Vec<Self>> {
-        let mut targets = Vec::new();
-        if kms.v1().version().await.is_ok() {
-            let target =
-                Self { name: "base v1", client: Client::V1(kms.v1()), ciphertexts: [].into() };
-            targets.push(target.with_new_objects(v1_objects).await?);
-        }
-        if kms.v2().status().await.is_ok() {
-            let target =
-                Self { name: "base v2", client: Client::V2(kms.v2()), ciphertexts: [].into() };
-            targets.push(target.with_new_objects(v2_objects).await?);
-        }
-        if targets.is_empty() {
-            fail!("the baseline supports neither KMS v1 nor KMS v2");
-        }
-        Ok(targets)
-    }
-
-    /// Encrypts `count` objects with this target, and returns the target with those ciphertexts.
-    pub(crate) async fn with_new_objects(self, count: usize) -> Result<Self> {
-        const CONCURRENCY: usize = 64;
+    /// Encrypts `count` objects with `client`, and returns a target with those ciphertexts.
+    async fn new(name: &'static str, client: Client, count: usize) -> Result<Self> {
+        const CONCURRENCY: usize = 16;
+        let empty = Self { name, client, ciphertexts: [].into() };
         let mut tasks = JoinSet::new();
         for first in 0..CONCURRENCY {
-            let target = self.clone();
+            let target = empty.clone();
             tasks.spawn(async move {
                 let mut encrypted = Vec::new();
                 for number in (first..count).step_by(CONCURRENCY) {
@@ -235,22 +144,12 @@ impl Target {
         }
         objects.sort_by_key(|(number, _)| *number);
         let ciphertexts = objects.into_iter().map(|(_, ciphertext)| ciphertext).collect();
-        Ok(Self { ciphertexts, ..self })
+        Ok(Self { ciphertexts, ..empty })
     }
 
     /// The number of stored objects.
     pub(crate) fn object_count(&self) -> usize {
         self.ciphertexts.len()
-    }
-
-    /// Whether this target uses KMS v1.
-    pub(crate) fn is_v1(&self) -> bool {
-        matches!(self.client, Client::V1(_))
-    }
-
-    /// Whether this target calls OpenBao directly.
-    pub(crate) fn is_direct(&self) -> bool {
-        matches!(self.client, Client::Direct(_))
     }
 
     /// Encrypts the plaintext of object `number`.

@@ -139,8 +139,8 @@ enum RecoveryFrom {
     /// rolling restart.
     Injected,
     /// Like `Fault`, but measured from the moment when a node reports to the lab that it is the new
-    /// leader. Standbys serve calls during the election, but a KMS v2 Encrypt is slower, because it
-    /// tries to reach the leader first. The length of the election does not depend on the daemon.
+    /// leader. Standbys serve calls during the election, but calls stay slower until it ends, and
+    /// its length does not depend on the daemon.
     Election,
     /// From the undo until calls are as fast as before, for faults that slow everything down.
     Undo,

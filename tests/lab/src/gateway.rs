@@ -22,6 +22,7 @@ const HEALTH_CHECK: Duration = Duration::from_millis(500);
 pub struct Gateway {
     server: HttpServer,
     filter: Arc<Mutex<Filter>>,
+    health_requests: Arc<AtomicUsize>,
     _health_checks: JoinSet<()>,
 }
 
@@ -46,6 +47,7 @@ struct Route {
     next: Arc<AtomicUsize>,
     follows_leader: bool,
     filter: Arc<Mutex<Filter>>,
+    health_requests: Arc<AtomicUsize>,
 }
 
 // === impl Gateway ===
@@ -77,17 +79,23 @@ impl Gateway {
             });
         }
         let filter = Arc::clone(&route.filter);
+        let health_requests = Arc::clone(&route.health_requests);
         let tls = authority.server()?.server_config()?;
         let server = HttpServer::start(Some(tls), move |request| {
             let route = route.clone();
             async move { route.forward(request).await.map_err(|_| Hangup) }
         });
-        Ok(Self { server: server.await?, filter, _health_checks: health_checks })
+        Ok(Self { server: server.await?, filter, health_requests, _health_checks: health_checks })
     }
 
     /// The base URL.
     pub fn address(&self) -> String {
         format!("https://{}", self.server.address())
+    }
+
+    /// The number of `sys/health` requests that clients have sent to the gateway.
+    pub fn health_requests(&self) -> usize {
+        self.health_requests.load(Ordering::Relaxed)
     }
 
     /// Sets how subsequent requests are modified.
@@ -112,15 +120,20 @@ impl Route {
             next: Arc::default(),
             follows_leader: false,
             filter: Arc::default(),
+            health_requests: Arc::default(),
         })
     }
 
     async fn forward(&self, request: Request<Bytes>) -> Result<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+        let is_health = path.starts_with("/v1/sys/health");
+        if is_health {
+            self.health_requests.fetch_add(1, Ordering::Relaxed);
+        }
         let filter = *self.filter.lock().unwrap_or_else(PoisonError::into_inner);
         let body = match filter {
-            Filter::NoHealth if path.starts_with("/v1/sys/health") => {
+            Filter::NoHealth if is_health => {
                 return build_response(403, &HeaderMap::new(), "<html>Forbidden</html>");
             }
             Filter::Corrupt if path.contains("/encrypt/") => corrupted(&body)?,

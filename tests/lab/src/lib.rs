@@ -16,6 +16,7 @@
 //! | a KMS client | [`Kms`] |
 //! | concurrent callers | [`Callers`] |
 //! | fault injection under load | [`chaos`] |
+//! | the length of HashiCorp Vault's leader elections | [`elections`] |
 //! | a control plane with modeled kube-apiservers | [`ControlPlane`] |
 //! | sequences of faults that could lose Secrets | [`sequences`] |
 //! | sequences of operator commands that could do harm | [`robustness`] |
@@ -42,6 +43,7 @@ mod control_plane;
 mod daemon;
 pub mod demo;
 mod dev;
+pub mod elections;
 mod error;
 mod etcd;
 mod fake;

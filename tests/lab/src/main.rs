@@ -69,7 +69,8 @@ enum Command {
     ///
     /// Exits with 0 if no call failed unexpectedly and all latency limits were met: at most 500 ms
     /// of extra latency for a call that hits an unresponsive node, normal latency within 2 s, and a
-    /// first response within 1.5 s after an outage.
+    /// first response within 1.5 s after an outage. If the leader is killed, the 2 s start when a new
+    /// leader has been elected.
     Chaos {
         /// Run only the faults whose name contains this text.
         #[arg(long, value_name = "NAME", default_value = "")]
@@ -83,6 +84,13 @@ enum Command {
         /// Use this daemon binary instead of building one with Cargo.
         #[arg(long, value_name = "FILE")]
         daemon: Option<PathBuf>,
+    },
+    /// Measures how long a three-node HashiCorp Vault cluster serves no requests when it elects a
+    /// leader. The daemon is not involved.
+    Elections {
+        /// How often to repeat each event.
+        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+        runs: u32,
     },
     /// Runs random sequences of writes, restarts, faults and changes to Transit keys, and checks
     /// that no object is lost.
@@ -228,6 +236,7 @@ async fn main() -> ExitCode {
                     if lenient { LatencyPolicy::Report } else { LatencyPolicy::Fail };
                 Box::pin(chaos(&only, seconds, latency_policy, daemon)).await
             }
+            Command::Elections { runs } => Box::pin(lab::elections::run(runs)).await,
             Command::Sequences { minutes, seed, nodes, daemon } => {
                 let cluster = lab::Cluster::builder().nodes(nodes.parse()?);
                 let daemon = find_daemon(daemon).await?;
