@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::kek::{Kek, StoredKek};
 use super::outage::OutageProtection;
-use super::{DecryptHints, EncryptCaller, Encrypted, Keyring, KeyringError};
+use super::{DecryptHints, DecryptPurpose, EncryptCaller, Encrypted, Keyring, KeyringError};
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::*;
 use crate::secret::Plaintext;
@@ -51,15 +51,24 @@ pub(super) struct FakeVault {
     pub(super) is_leaderless: bool,
     /// Simulates two nodes that both claim to be active.
     pub(super) is_clone_suspected: bool,
+    /// Simulates a confirmed clone of the Vault cluster.
+    pub(super) has_cloned_cluster: bool,
+    pub(super) cluster_id: Option<&'static str>,
     /// Makes every Vault node unavailable.
     pub(super) is_down: bool,
+    /// Makes only this operation unavailable, such as `hmac`.
+    pub(super) unavailable_operation: Option<&'static str>,
     pub(super) latency: Duration,
+    /// Replaces `latency` for requests that require the active node.
+    pub(super) active_node_latency: Option<Duration>,
     pub(super) metadata_error: Option<VaultRefusal>,
     pub(super) encrypt_error: Option<VaultRefusal>,
     pub(super) decrypt_error: Option<VaultRefusal>,
     pub(super) hmac_error: Option<VaultRefusal>,
-    /// Makes only `transit/hmac` unavailable.
-    pub(super) is_hmac_down: bool,
+    /// A version that Vault lists, but that no longer exists in the HSM.
+    pub(super) version_missing_from_hsm: Option<u32>,
+    /// Whether decryption rejects a ciphertext that the key did not produce.
+    pub(super) is_authenticated: bool,
     /// The token's policy capabilities on the key's encrypt path.
     pub(super) capabilities: Vec<&'static str>,
     /// Makes decryption return the wrong plaintext.
@@ -211,6 +220,12 @@ impl Harness {
         self.keyring.decrypt(ciphertext, &DecryptHints::default(), call_deadline()).await
     }
 
+    /// Decrypts in the way that an operator command does.
+    pub(super) async fn verify(&self, ciphertext: &[u8]) -> Result<Plaintext, KeyringError> {
+        let hints = DecryptHints { purpose: DecryptPurpose::Verify, ..DecryptHints::default() };
+        self.keyring.decrypt(ciphertext, &hints, call_deadline()).await
+    }
+
     /// Returns the `healthz` value of Status, or its RPC error.
     pub(super) fn healthz(&self) -> String {
         match self.keyring.status() {
@@ -258,13 +273,18 @@ impl FakeTransit {
             standby: None,
             is_leaderless: false,
             is_clone_suspected: false,
+            has_cloned_cluster: false,
+            cluster_id: None,
             is_down: false,
+            unavailable_operation: None,
             latency: Duration::ZERO,
+            active_node_latency: None,
             metadata_error: None,
             encrypt_error: None,
             decrypt_error: None,
             hmac_error: None,
-            is_hmac_down: false,
+            version_missing_from_hsm: None,
+            is_authenticated: true,
             capabilities: vec!["update"],
             corrupts_plaintext: false,
             request_count: 0,
@@ -296,7 +316,7 @@ impl FakeTransit {
         deadline: Deadline,
         handler: impl FnOnce(&mut FakeVault) -> Result<R, VaultRefusal> + Send,
     ) -> Result<R, TransitError> {
-        let latency = self.vault.lock().unwrap().latency;
+        let latency = self.vault.lock().unwrap().latency_at(node);
         let latency_result =
             tokio::time::timeout_at(deadline.instant(), tokio::time::sleep(latency)).await;
         let mut vault = self.vault.lock().unwrap();
@@ -308,7 +328,10 @@ impl FakeTransit {
         };
         let cause = if latency_result.is_err() {
             unavailable(CallErrorKind::Deadline)
-        } else if vault.is_down || vault.is_leaderless && node == RequiredNode::Active {
+        } else if vault.is_down
+            || vault.unavailable_operation == Some(operation)
+            || vault.is_leaderless && node == RequiredNode::Active
+        {
             unavailable(CallErrorKind::Unavailable)
         } else {
             match handler(&mut vault) {
@@ -321,6 +344,10 @@ impl FakeTransit {
 }
 
 impl FakeVault {
+    fn latency_at(&self, node: RequiredNode) -> Duration {
+        self.active_node_latency.filter(|_| node == RequiredNode::Active).unwrap_or(self.latency)
+    }
+
     fn key_at(&self, node: RequiredNode) -> Result<&KeyMetadata, VaultRefusal> {
         let standby = self.standby.as_ref().filter(|_| node == RequiredNode::Any);
         standby.or(self.key.as_ref()).ok_or(VaultRefusal::KeyNotFound)
@@ -373,7 +400,12 @@ impl TransitKey for FakeTransit {
                 return Err(VaultRefusal::TooOld);
             }
             let payload = STANDARD.decode(ciphertext.payload()).unwrap();
-            if payload[0] != vault.key_material {
+            let is_wrong_key = vault.is_authenticated && payload[0] != vault.key_material;
+            let is_missing = vault.version_missing_from_hsm == Some(ciphertext.version());
+            if key.is_external() && (is_wrong_key || is_missing) {
+                return Err(VaultRefusal::BadRequest("the HSM reported an error".into()));
+            }
+            if is_wrong_key {
                 return Err(VaultRefusal::WrongKey);
             }
             let mut plaintext = payload[NONCE_LEN..payload.len() - TAG_LEN].to_vec();
@@ -383,14 +415,6 @@ impl TransitKey for FakeTransit {
     }
 
     fn hmac(&self, input: &[u8], version: u32, deadline: Deadline) -> TransitFuture<'_, Plaintext> {
-        if self.vault.lock().unwrap().is_hmac_down {
-            let error = TransitError {
-                mount: String::new(),
-                key: String::new(),
-                cause: TransitCause::QueueFull(1),
-            };
-            return Box::pin(async { Err(error) });
-        }
         let input = input.to_vec();
         Box::pin(self.respond("hmac", RequiredNode::Any, deadline, move |vault| {
             if let Some(refusal) = vault.hmac_error.clone() {
@@ -414,6 +438,14 @@ impl TransitKey for FakeTransit {
         Box::pin(self.respond("capabilities", RequiredNode::Any, deadline, |vault| {
             Ok(vault.capabilities.iter().map(|capability| (*capability).to_owned()).collect())
         }))
+    }
+
+    fn cluster_id(&self) -> Option<String> {
+        self.vault.lock().unwrap().cluster_id.map(str::to_owned)
+    }
+
+    fn has_cloned_cluster(&self) -> bool {
+        self.vault.lock().unwrap().has_cloned_cluster
     }
 
     fn is_clone_suspected(&self) -> BoxFuture<'_, bool> {

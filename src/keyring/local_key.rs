@@ -354,4 +354,30 @@ mod tests {
         let other = LocalKey::new(dek_seed());
         assert!(other.open(&LocalCiphertext::parse(FROZEN).unwrap()).is_none());
     }
+
+    #[test]
+    fn parses_only_well_formed_ciphertexts() {
+        for (tag, fingerprint, sealed_len, is_valid) in [
+            ("local2", "0123456789abcdef", 49, true),
+            ("local2", "0123456789abcdef", 48, false),
+            ("local3", "0123456789abcdef", 49, false),
+            ("local2", "0123456789abcde", 49, false),
+            ("local2", "0123456789abcdef0", 49, false),
+            ("local2", "0123456789abcdeF", 49, false),
+        ] {
+            let sealed = STANDARD.encode(vec![0; sealed_len]);
+            let text = format!("kube:v1:{tag}:AAEC:{fingerprint}:{sealed}");
+            assert_eq!(LocalCiphertext::parse(&text).is_some(), is_valid, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_tag_is_not_local() {
+        assert!(!is_local("local3:AAEC"));
+    }
+
+    #[test]
+    fn does_not_produce_a_ciphertext_that_it_would_not_decrypt() {
+        assert_eq!(key().seal(&kek(), &wrapped(), &Plaintext::new(Vec::new())), None);
+    }
 }

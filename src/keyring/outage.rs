@@ -656,25 +656,4 @@ impl LocalKeyEntry {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::UnixSeconds;
-
-    #[test]
-    fn wrapped_copy_from_another_node_does_not_replace_ours() {
-        let our_copy = VaultCiphertext::parse("vault:v1:AAEC").unwrap();
-        let their_copy = VaultCiphertext::parse("vault:v1:AAED").unwrap();
-        let key = LocalKey::derive(&Plaintext::new(vec![1; 32]));
-        let version = KeyVersion { number: 1, created: UnixSeconds(7) };
-        let settings = OutageSettings {
-            max_age: DENIAL_GRACE_PERIOD,
-            test_interval: RETEST_INTERVAL,
-            state_key_file: "/nowhere/state-key".into(),
-        };
-
-        let mut keys = LocalKeys::new(Some(OutageProtection::new(&settings)), String::new());
-        keys.insert(&key, &our_copy, Some(version));
-        keys.insert(&key, &their_copy, None);
-        assert_eq!(keys.get(version).unwrap().wrapped, our_copy);
-    }
-}
+mod tests;

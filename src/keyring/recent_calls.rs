@@ -142,4 +142,21 @@ mod tests {
         );
         assert_eq!(calls.finding(false), None);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_at_least_three_failures_that_are_half_of_the_calls() {
+        for (failures, successes, is_reported) in [(2, 0, false), (3, 3, true), (3, 4, false)] {
+            let calls = RecentCalls::default();
+            record_calls(&calls, failures, Some(&outage_error()));
+            record_calls(&calls, successes, None);
+            assert_eq!(calls.finding(false).is_some(), is_reported, "{failures} {successes}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn does_not_report_failures_that_another_error_explains() {
+        let calls = RecentCalls::default();
+        record_calls(&calls, MAX_CALLS, Some(&outage_error()));
+        assert_eq!(calls.finding(true), None);
+    }
 }

@@ -198,4 +198,13 @@ mod tests {
             assert!(select_version(&key, None, None, is_due).unwrap_err().contains(expected));
         }
     }
+
+    #[test]
+    fn a_key_in_an_hsm_has_no_scheduled_switch() {
+        let mut key = KeyMetadata { auto_rotate_period: 100, ..key_with_ages(&[0]) };
+        let active = KeyVersion { number: 1, created: NOW };
+        assert_eq!(scheduled_switch(&key, active, DELAY), Some(UnixSeconds(NOW.0 + 160)));
+        key.key_type = "external-key".into();
+        assert_eq!(scheduled_switch(&key, active, DELAY), None);
+    }
 }

@@ -88,3 +88,26 @@ fn read_reason(path: &Path) -> Option<String> {
     let (bytes, _) = file::read(path, MAX_REASON_LEN).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_a_key_of_the_wrong_length() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
+        for (length, is_lost) in [(0, true), (31, true), (32, false), (33, true), (64, true)] {
+            std::fs::write(&path, vec![7; length]).unwrap();
+            assert_eq!(matches!(StateKey::read(&path), StateKey::Lost(_)), is_lost, "{length}");
+        }
+    }
+
+    #[test]
+    fn reports_the_recorded_reason_for_a_missing_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
+        std::fs::write(lost_reason_file(&path), "no TPM").unwrap();
+        assert_eq!(StateKey::read(&path), StateKey::Lost("no TPM".into()));
+    }
+}

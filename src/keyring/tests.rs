@@ -12,9 +12,11 @@ use crate::keyring::fake::{Harness, key_with_version_count};
 use crate::telemetry::findings::{Finding, Level};
 
 mod archived_versions;
+mod background_tasks;
 mod decrypt;
 mod encrypt;
 mod intervals;
+mod key_identity;
 mod key_loss;
 mod last_copy;
 mod outage;
@@ -43,6 +45,32 @@ fn recreate_key(harness: &Harness) {
     recreated.versions.insert(1, UnixSeconds(1_900_000_000));
     harness.fake_vault(0).key = Some(recreated);
     harness.fake_vault(0).key_material = 99;
+}
+
+/// Simulates restoring Vault from a backup that was taken before the last rotation.
+fn lose_latest_version(harness: &Harness) {
+    let mut vault = harness.fake_vault(0);
+    let key = vault.key.as_mut().unwrap();
+    key.versions.pop_last();
+    key.latest_version -= 1;
+}
+
+/// Archives the versions before `first` by raising `min_decryption_version`.
+fn archive_versions_before(harness: &Harness, first: u32) {
+    let mut vault = harness.fake_vault(0);
+    let key = vault.key.as_mut().unwrap();
+    key.versions.retain(|number, _| *number >= first);
+    key.min_decryption_version = first;
+}
+
+fn set_key_type(harness: &Harness, key_type: &str) {
+    harness.fake_vault(0).key.as_mut().unwrap().key_type = key_type.to_owned();
+}
+
+/// Rotates the Transit key, and waits until the new version has passed a self-test.
+async fn rotate_and_wait(harness: &Harness) {
+    harness.fakes[0].rotate();
+    harness.wait_seconds(150).await;
 }
 
 /// Starts a daemon with outage protection but no state key, and waits until it has derived its local

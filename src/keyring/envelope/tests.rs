@@ -113,7 +113,7 @@ fn rejects_bao_kms_provider_ciphertexts() {
 
 #[test]
 fn rejects_unknown_formats() {
-    let cases: [&[u8]; 12] = [
+    let cases: [&[u8]; 13] = [
         b"",
         b"\x00\xff",
         b" kube:v1:AAEC",
@@ -123,6 +123,7 @@ fn rejects_unknown_formats() {
         b"kube\xff",
         b"kube:1:AAEC",
         b"kube:v:AAEC",
+        b"kube:v+1:AAEC",
         b"kube:v1:\xff",
         b"no/name:v1:AAEC",
         b"k8s:enc:kms:v1:",

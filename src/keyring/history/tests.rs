@@ -289,3 +289,163 @@ async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
     encrypt_with_v2(&mut history);
     assert_eq!(observe_until_confirmed(&mut history, &[(1, 30)]).await, Outcome::Replaced);
 }
+
+/// Builds a record in which every field that [`History::restore`] merges is set.
+fn full_record() -> KeyRecord {
+    KeyRecord {
+        versions: key(&[(1, 10), (2, 20)]).versions,
+        active: Some(2),
+        last_success: Some(UnixSeconds(30 * DAY)),
+        fault: Some(KeyFault::Replaced),
+        needed: [1].into(),
+        vault_needed: Some(UnixSeconds(25 * DAY)),
+        cluster_id: Some("original".into()),
+        canaries: [(2, "vault:v2:AAEC".into())].into(),
+    }
+}
+
+#[test]
+fn a_restart_preserves_the_whole_record() {
+    assert_eq!(after_restart(full_record()).to_record(), full_record());
+}
+
+#[test]
+fn an_empty_state_file_that_is_read_late_erases_nothing() {
+    let mut history = after_restart(full_record());
+    history.restore(KeyRecord::default());
+    assert_eq!(history.to_record(), full_record());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_metadata_marks_only_recorded_versions_as_needed() {
+    let mut history = history_with(&[&[(1, 10)]]);
+    history.mark_needed(1, true);
+    history.mark_needed(9, true);
+    assert_eq!(history.record.needed, [1].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_needed_version_is_forgotten_once_it_is_listed_or_lost() {
+    let mut history = history_with(&[&[(1, 10), (2, 20), (3, 30)]]);
+    for number in 1..=3 {
+        history.mark_needed(number, true);
+    }
+    observe_until_confirmed(&mut history, &[(2, 20)]).await;
+    assert_eq!(history.record.needed, [1].into());
+}
+
+#[test]
+fn retiring_one_version_leaves_the_others_needed() {
+    let mut history = after_restart(full_record());
+    history.retire(|version| version.number == 2);
+    assert_eq!(history.record.needed, [1].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_different_loss_needs_its_own_confirmation() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    observe_active(&mut history, &[(1, 10)]);
+    tokio::time::advance(CONFIRMATION_DELAY).await;
+    assert_eq!(observe_active(&mut history, &[]), Outcome::Suspected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_lost_versions_are_removed_from_the_list_of_a_standby() {
+    let mut history = history_with(&[&[(2, 20), (3, 35)]]);
+    history.record.fault = Some(KeyFault::VersionLost {
+        version: 3,
+        created: UnixSeconds(30 * DAY),
+        noticed: UnixSeconds(40 * DAY),
+    });
+    for (case, version, is_kept) in [
+        ("older than the lost version", (1, 10), true),
+        ("the lost version", (3, 30), false),
+        ("recorded after the restore", (3, 35), true),
+        ("may predate the restore", (4, 40), false),
+        ("created after the restore", (4, 41), true),
+    ] {
+        let mut listed = key(&[version]);
+        history.remove_lost_versions(&mut listed);
+        assert_eq!(!listed.versions.is_empty(), is_kept, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lagging_standby_does_not_bring_back_an_older_version() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
+    assert_eq!(active_version(&mut history), Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_list_of_a_standby_is_accepted_after_ten_minutes() {
+    let mut history = history_with(&[&[(1, 10)]]);
+    for (seconds, is_accepted) in [(0, false), (599, false), (1, true)] {
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
+        assert_eq!(history.was_last_list_accepted(), is_accepted, "{seconds}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_suggests_a_loss_is_not_accepted() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    observe_active(&mut history, &[(1, 10)]);
+    assert!(!history.was_last_list_accepted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn recognizes_the_lists_that_could_change_the_active_version() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    for (active, list, could_change) in [
+        (None, &[(1, 10)][..], false),
+        (None, &[(1, 10), (2, 20)], true),
+        (Some(1), &[(1, 10), (2, 20)], true),
+        (Some(2), &[(1, 10), (2, 20)], false),
+        (Some(2), &[(1, 10), (2, 25)], true),
+    ] {
+        history.record.active = active;
+        assert_eq!(history.could_change_active(&key(list)), could_change, "{active:?} {list:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_metadata_does_not_keep_a_forbidden_version() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    history.record.active = Some(1);
+    history.forbid_versions_below(2);
+    let selected = history.select_active(None, Duration::ZERO, UnixSeconds(0), true);
+    assert_eq!(selected.unwrap().number, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_looser_limit_does_not_allow_a_forbidden_version_again() {
+    let mut history = history_with(&[&[(2, 20), (3, 30), (4, 40)]]);
+    for (oldest, newest) in [(3, 3), (2, 4)] {
+        history.forbid_versions_below(oldest);
+        history.forbid_versions_above(newest);
+        let key = history.metadata.as_ref().unwrap();
+        assert_eq!([2, 3, 4].map(|number| key.may_encrypt(number)), [false, true, false]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_version_from_before_a_restart_applies_only_until_the_first_fetch() {
+    let mut history = after_restart(full_record());
+    assert_eq!(history.version_before_first_fetch(None).unwrap().number, 2);
+    assert_eq!(history.version_before_first_fetch(Some(1)).unwrap().number, 1);
+    observe_active(&mut history, &[(1, 10), (2, 20)]);
+    assert_eq!(history.version_before_first_fetch(None), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_using_a_new_version_records_the_list_of_a_standby() {
+    let listed = key(&[(1, 10), (2, 20)]);
+    for (number, outcome) in [(1, Outcome::Healthy), (2, Outcome::Suspected)] {
+        let mut history = History::default();
+        history.observe_untrusted(Some(listed.clone()));
+        history.restore(history_with(&[&[(1, 10)]]).to_record());
+        history.record_success(Some(KeyVersion { number, created: listed.versions[&number] }));
+        assert_eq!(observe_active(&mut history, &[(1, 10)]), outcome);
+    }
+}

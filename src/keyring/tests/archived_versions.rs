@@ -1,15 +1,11 @@
 //! Tests for key versions that Vault no longer decrypts because they were archived or trimmed.
 
-use super::{HOUR, problem_text, start_protected, start_with_state_key};
+use super::{
+    HOUR, archive_versions_before, problem_text, rotate_and_wait, start_protected,
+    start_with_state_key,
+};
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
-
-/// Archives the versions before `first` by raising `min_decryption_version`.
-fn archive_versions_before(harness: &Harness, first: u32) {
-    let mut vault = harness.fake_vault(0);
-    let key = vault.key.as_mut().unwrap();
-    key.versions.retain(|number, _| *number >= first);
-    key.min_decryption_version = first;
-}
+use crate::transit::VaultRefusal;
 
 /// Version 1 is trimmed and version 2 is archived.
 #[tokio::test(start_paused = true)]
@@ -95,4 +91,45 @@ async fn reports_writes_with_an_archived_version() {
         reported.contains("needs v1: ") && reported.contains("remain readable for another"),
         "{reported}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn decrypt_distinguishes_a_trimmed_version_from_an_archived_one() {
+    let harness = Harness::start(&["kube"], |_| ());
+    harness.fake_vault(0).key = Some(key_with_version_count(3));
+    archive_versions_before(&harness, 3);
+    harness.fake_vault(0).key.as_mut().unwrap().min_available_version = 2;
+    harness.wait_seconds(1).await;
+    for (ciphertext, refusal) in
+        [(b"kube:v1:AAEC", VaultRefusal::Trimmed), (b"kube:v2:AAEC", VaultRefusal::TooOld)]
+    {
+        assert_eq!(harness.decrypt(ciphertext).await.unwrap_err().refusal(), Some(&refusal));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_a_version_that_was_needed_before_the_daemon_saw_it_archived() {
+    for is_down in [false, true] {
+        let harness = Harness::start_and_wait(&["kube"]).await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        rotate_and_wait(&harness).await;
+        harness.fake_vault(0).is_down = is_down;
+        harness.wait_seconds(30).await;
+        archive_versions_before(&harness, 2);
+        harness.decrypt(&encrypted.ciphertext).await.unwrap_err();
+        harness.fake_vault(0).is_down = false;
+        harness.wait_seconds(30).await;
+        assert_eq!(harness.keyring.primary().lost_key_ids(), [encrypted.key_id.as_str()]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_local_key_of_an_archived_version_is_not_retested_like_a_lost_one() {
+    let harness = start_protected().await;
+    rotate_and_wait(&harness).await;
+    archive_versions_before(&harness, 2);
+    harness.wait_seconds(60).await;
+    harness.fake_vault(0).decrypt_count = 0;
+    harness.wait_seconds(54).await;
+    assert_eq!(harness.fake_vault(0).decrypt_count, 2, "one test for each local key");
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::V2;
+use super::{V2, recreate_key, set_key_type};
 use crate::config::settings::WriteFormat;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed};
+use crate::keyring::local_key::LocalKey;
 use crate::keyring::{EncryptCaller, KEK_ANNOTATION, KeyringError};
 use crate::secret::Plaintext;
 use crate::transit::VaultRefusal;
@@ -104,6 +105,7 @@ async fn v1_works_without_read_access_unless_it_could_create_the_key() {
         (vec!["update"], true),
         (vec!["create", "update"], false),
         (vec!["root"], false),
+        (vec!["root", "update"], false),
         (vec!["deny"], false),
     ] {
         let harness = Harness::start(&["kube"], |_| ());
@@ -128,4 +130,112 @@ async fn v1_without_read_access_does_not_wait_for_metadata() {
     let started = Instant::now();
     harness.encrypt(EncryptCaller::V1).await.unwrap();
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejects_a_plaintext_that_looks_like_a_local_key() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    let plaintext = LocalKey::derive(&dek_seed()).to_plaintext();
+    let error = harness.keyring.encrypt(&plaintext, V2, call_deadline()).await.unwrap_err();
+    assert!(matches!(error, KeyringError::LocalKey), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn accepts_the_longest_ciphertext_that_decrypt_accepts() {
+    let harness = Harness::start_and_wait(&["abc"]).await;
+    let plaintext = Plaintext::new(vec![1; 49_118]);
+    let encrypted =
+        harness.keyring.encrypt(&plaintext, EncryptCaller::V1, call_deadline()).await.unwrap();
+    assert_eq!(encrypted.ciphertext.len(), 65_535);
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), plaintext);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_during_verification_fails_the_call_but_not_status() {
+    for operation in ["read", "decrypt"] {
+        let harness = Harness::start_and_wait(&["kube"]).await;
+        harness.fake_vault(0).unavailable_operation = Some(operation);
+        assert!(harness.encrypt_v2().await.unwrap_err().is_outage(), "{operation}");
+        assert_eq!(harness.healthz(), "ok");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_verification_fails_status_immediately() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied);
+    harness.encrypt_v2().await.unwrap_err();
+    assert_ne!(harness.healthz(), "ok");
+}
+
+#[tokio::test(start_paused = true)]
+async fn verification_waits_a_limited_time_for_the_active_node() {
+    // The wait is four times the latency, at least 250 ms, and at most half of the remaining time.
+    for (latency_ms, wait_ms) in [(10, 250), (100, 400), (600, 1_200)] {
+        let harness = Harness::start_and_wait(&["kube"]).await;
+        harness.fake_vault(0).latency = Duration::from_millis(latency_ms);
+        harness.fake_vault(0).active_node_latency = Some(Duration::from_secs(60));
+        let started = Instant::now();
+        harness.encrypt_v2().await.unwrap();
+        assert_eq!(started.elapsed(), Duration::from_millis(2 * latency_ms + wait_ms));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_response_from_the_active_node_counts_unless_it_is_an_outage() {
+    for (is_leaderless, total_ms) in [(false, 550), (true, 600)] {
+        let harness = Harness::start_and_wait(&["kube"]).await;
+        harness.fake_vault(0).latency = Duration::from_millis(100);
+        harness.fake_vault(0).active_node_latency = Some(Duration::from_millis(450));
+        harness.fake_vault(0).is_leaderless = is_leaderless;
+        let started = Instant::now();
+        harness.encrypt_v2().await.unwrap();
+        assert_eq!(started.elapsed(), Duration::from_millis(total_ms));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unlisted_version_fails_verification_only_on_the_active_node() {
+    for is_leaderless in [false, true] {
+        let harness = Harness::start_and_wait(&["kube"]).await;
+        harness.fake_vault(0).key.as_mut().unwrap().versions.clear();
+        harness.fake_vault(0).is_leaderless = is_leaderless;
+        assert_eq!(harness.encrypt_v2().await.is_ok(), is_leaderless);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_call_waits_for_vault_to_start() {
+    let harness = Harness::start(&["kube"], |_| ());
+    harness.fake_vault(0).is_down = true;
+    let start_vault = async {
+        harness.wait_seconds(2).await;
+        harness.fake_vault(0).is_down = false;
+    };
+    let (result, ()) = tokio::join!(harness.encrypt_v2(), start_vault);
+    result.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn does_not_wait_for_the_metadata_of_a_missing_or_replaced_key() {
+    let missing = Harness::start(&["kube"], |_| ());
+    missing.fake_vault(0).key = None;
+    let replaced = Harness::start_and_wait(&["kube"]).await;
+    recreate_key(&replaced);
+    replaced.wait_seconds(30).await;
+    for harness in [missing, replaced] {
+        let started = Instant::now();
+        harness.encrypt_v2().await.unwrap_err();
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn v1_without_read_access_does_not_use_a_key_that_is_known_to_be_unusable() {
+    let harness = Harness::start(&["kube"], |_| ());
+    set_key_type(&harness, "aes256-cbc");
+    harness.wait_seconds(1).await;
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+    harness.wait_seconds(30).await;
+    harness.encrypt(EncryptCaller::V1).await.unwrap_err();
 }

@@ -125,3 +125,12 @@ async fn backs_off_while_a_suspected_loss_cannot_be_confirmed() {
     let requests = harness.fakes[0].request_count() - count_before;
     assert!(requests < 40, "{requests} requests");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_clone_does_not_hide_a_deleted_key() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fake_vault(0).has_cloned_cluster = true;
+    harness.fake_vault(0).key = None;
+    harness.wait_seconds(30).await;
+    assert!(harness.keyring.primary().is_replaced());
+}

@@ -1,9 +1,16 @@
 //! Tests for outage protection: when local keys may encrypt and decrypt. Both terms are explained
 //! in [`crate::keyring::outage`].
 
-use super::{HOUR, V2, outage_finding_text, recreate_key, start_protected};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{
+    HOUR, V2, outage_finding_text, recreate_key, rotate_and_wait, set_key_type, start_protected,
+};
 use crate::config::settings::KekName;
-use crate::keyring::fake::{Harness, call_deadline, dek_seed};
+use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
 use crate::keyring::{EncryptCaller, Encrypted, KeyringError, local_key};
 use crate::secret::Plaintext;
 use crate::transit::{TransitKey as _, VaultRefusal};
@@ -134,13 +141,13 @@ async fn local_key_keeps_decrypting_while_a_loss_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn status_is_unhealthy_while_a_local_key_is_missing() {
     let harness = start_protected().await;
-    harness.fake_vault(0).is_hmac_down = true;
+    harness.fake_vault(0).unavailable_operation = Some("hmac");
     let harness = harness.restart();
     harness.wait_seconds(5).await;
     harness.encrypt_v2().await.unwrap_err();
     assert!(harness.healthz().contains("not been able to derive it since the restart"));
 
-    harness.fake_vault(0).is_hmac_down = false;
+    harness.fake_vault(0).unavailable_operation = None;
     harness.wait_seconds(30).await;
     assert_eq!(harness.healthz(), "ok");
     assert!(is_local(&harness.encrypt_v2().await.unwrap()));
@@ -236,4 +243,147 @@ async fn explains_why_an_expired_local_key_was_erased() {
             "no local key: it was erased because Vault has not confirmed it within outage.maxAge";
         assert!(text.contains(reason), "{text}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn encrypt_uses_the_encrypter_that_status_reported() {
+    let protected = start_protected().await;
+    let unprotected = Harness::start_and_wait(&["kube"]).await;
+    for reporter in [&protected, &unprotected] {
+        let key_id = reporter.keyring.status().unwrap().key_id;
+        let caller = EncryptCaller::V2 { reported: Some(key_id.clone()) };
+        assert_eq!(protected.encrypt(caller).await.unwrap().key_id, key_id);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_do_not_wait_once_the_local_keys_are_derived() {
+    let harness = start_protected().await;
+    let started = Instant::now();
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.decrypt(&encrypted.ciphertext).await.unwrap();
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_v1_without_read_access_falls_back_to_vault_for_a_missing_local_key() {
+    for (capabilities, falls_back) in [(vec!["update"], true), (vec!["create", "update"], false)] {
+        let harness = start_protected().await.restart();
+        harness.fake_vault(0).unavailable_operation = Some("hmac");
+        harness.wait_seconds(1).await;
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+        harness.fake_vault(0).capabilities = capabilities;
+        // The next attempt to derive the key is rejected too, and removes the placeholder. The
+        // latency lets the calls arrive before that.
+        harness.fake_vault(0).latency = Duration::from_millis(100);
+        harness.keyring.refresh(call_deadline()).await;
+        harness.encrypt_v2().await.unwrap_err();
+        assert_eq!(harness.encrypt(EncryptCaller::V1).await.is_ok(), falls_back);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn v1_without_read_access_does_not_fall_back_to_a_replaced_key() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+    recreate_key(&harness);
+    harness.wait_seconds(60).await;
+    harness.encrypt(EncryptCaller::V1).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn falls_back_to_vault_if_derivation_is_denied_after_a_restart() {
+    let harness = start_protected().await.restart();
+    harness.fake_vault(0).hmac_error = Some(VaultRefusal::PolicyDenied);
+    assert!(!is_local(&harness.encrypt_v2().await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_verification_requires_the_active_node_to_unwrap_the_local_key() {
+    let protected = start_protected().await;
+    let encrypted = protected.encrypt_v2().await.unwrap();
+    for harness in [protected, Harness::start_and_wait(&["kube"]).await] {
+        harness.fake_vault(0).standby = Some(key_with_version_count(1));
+        harness.fake_vault(0).key = None;
+        harness.decrypt(&encrypted.ciphertext).await.unwrap();
+        harness.verify(&encrypted.ciphertext).await.unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_local_key_of_an_old_version_is_neither_derived_nor_cached_by_verification() {
+    let harness = start_protected().await;
+    let mut ciphertexts = Vec::new();
+    for _ in 0..2 {
+        ciphertexts.push(harness.encrypt_v2().await.unwrap().ciphertext);
+        rotate_and_wait(&harness).await;
+    }
+    let other = harness.other_daemon();
+    other.wait_seconds(1).await;
+    other.verify(&ciphertexts[0]).await.unwrap();
+    other.fake_vault(0).is_down = true;
+    other.decrypt(&ciphertexts[0]).await.unwrap_err();
+    other.decrypt(&ciphertexts[1]).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_local_key_is_derived_without_an_active_node() {
+    let harness = start_protected().await.restart();
+    harness.fake_vault(0).is_leaderless = true;
+    assert!(is_local(&harness.encrypt_v2().await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_local_key_is_derived_from_a_version_that_cannot_be_checked() {
+    let changes: [fn(&Harness); 3] = [
+        recreate_key,
+        |harness| harness.fake_vault(0).is_down = true,
+        |harness| harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied),
+    ];
+    for change in changes {
+        let harness = start_protected().await.restart();
+        harness.fake_vault(0).unavailable_operation = Some("hmac");
+        harness.wait_seconds(1).await;
+        harness.fake_vault(0).batches.clear();
+        change(&harness);
+        harness.wait_seconds(30).await;
+        assert!(harness.fake_vault(0).batches.iter().all(|(operation, _)| *operation != "hmac"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_keys_are_derived_from_the_pinned_version_onward() {
+    for (minimum, count) in [(0, 4), (2, 3)] {
+        let outage = start_protected().await.settings.outage;
+        let harness = Harness::start(&["kube"], |settings| {
+            settings.outage = outage;
+            Arc::make_mut(&mut settings.keks[0]).pinned_version = Some(1);
+        });
+        harness.fake_vault(0).key = Some(key_with_version_count(4));
+        harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = minimum;
+        harness.wait_seconds(1).await;
+        let stored = serde_json::to_value(harness.keyring.primary().to_stored()).unwrap();
+        assert_eq!(stored["sealed_keys"].as_array().unwrap().len(), count);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_local_key_of_another_node_does_not_count_as_a_self_test() {
+    let writer = start_protected().await;
+    let encrypted = writer.encrypt_v2().await.unwrap();
+    set_key_type(&writer, "aes256-cbc");
+    let reader = writer.other_daemon();
+    reader.decrypt(&encrypted.ciphertext).await.unwrap();
+    reader.wait_seconds(60).await;
+    assert_eq!(reader.keyring.primary().time_since_last_success(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn decrypt_does_not_wait_for_local_keys_while_protection_is_disabled() {
+    let encrypted = start_protected().await.encrypt_v2().await.unwrap();
+    let harness = Harness::start(&["kube"], |_| ());
+    harness.fake_vault(0).active_node_latency = Some(Duration::from_secs(60));
+    let started = Instant::now();
+    harness.decrypt(&encrypted.ciphertext).await.unwrap();
+    assert_eq!(started.elapsed(), Duration::ZERO);
 }

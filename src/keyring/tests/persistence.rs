@@ -7,13 +7,14 @@ use std::time::Duration;
 use serde::Deserialize as _;
 
 use super::{
-    HOUR, outage_finding_text, problem_text, start_protected, start_with_state_key,
-    start_with_state_key_file,
+    HOUR, archive_versions_before, lose_latest_version, outage_finding_text, problem_text,
+    rotate_and_wait, start_protected, start_with_state_key, start_with_state_key_file,
 };
-use crate::clock::node_time;
+use crate::clock::{UnixSeconds, node_time};
 use crate::keyring::fake::{Harness, dek_seed};
 use crate::keyring::kek::StoredKek;
 use crate::keyring::{kek, state_key};
+use crate::transit::VaultRefusal;
 
 /// Starts a new process with `stored` as the entry for the KEK in `state.json`.
 async fn restart_with(harness: &Harness, stored: &serde_json::Value) -> Harness {
@@ -351,4 +352,58 @@ async fn objects_that_predate_outage_protection_require_vault() {
         "{}",
         outage_finding_text(&harness)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_state_key_is_not_replaced_while_a_local_key_is_in_doubt() {
+    type Change = fn(&Harness);
+    let changes: [(&str, Change); 5] = [
+        ("no metadata", |harness| {
+            harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied)
+        }),
+        ("denied", |harness| {
+            harness.fake_vault(0).decrypt_error = Some(VaultRefusal::PolicyDenied)
+        }),
+        ("unconfirmed", |harness| harness.fake_vault(0).unavailable_operation = Some("decrypt")),
+        ("lost", lose_latest_version),
+        ("archived", |harness| archive_versions_before(harness, 2)),
+    ];
+    for (case, change) in changes {
+        let (harness, _state_key) = start_with_state_key().await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        rotate_and_wait(&harness).await;
+        assert!(harness.keyring.primary().can_replace_state_key());
+        change(&harness);
+        harness.wait_seconds(60).await;
+        harness.decrypt(&encrypted.ciphertext).await.unwrap();
+        assert!(!harness.keyring.primary().can_replace_state_key(), "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_state_key_is_not_replaced_before_the_first_fetch() {
+    let (harness, _state_key) = start_with_state_key().await;
+    assert!(!harness.restart().keyring.primary().can_replace_state_key());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_in_the_current_format_is_not_recorded_as_requiring_vault() {
+    for harness in [start_protected().await, Harness::start_and_wait(&["kube"]).await] {
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        harness.decrypt(&encrypted.ciphertext).await.unwrap();
+        assert_eq!(harness.keyring.primary().to_stored().record.vault_needed, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_later_scan_shows_that_no_object_requires_vault() {
+    let harness = start_protected().await;
+    let kek = harness.keyring.primary();
+    let mut stored = StoredKek::default();
+    stored.record.vault_needed = Some(UnixSeconds(100));
+    kek.restore(stored);
+    for (scan_time, is_cleared) in [(100, false), (101, true)] {
+        kek.record_clean_scan(UnixSeconds(scan_time));
+        assert_eq!(kek.to_stored().record.vault_needed.is_none(), is_cleared);
+    }
 }

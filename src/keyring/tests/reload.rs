@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{V2, start_protected};
 use crate::clock::Deadline;
 use crate::config::settings::{KekSettings, KeyringSettings};
 use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
 use crate::keyring::{EncryptCaller, Keyring, KeyringError};
-use crate::transit::VaultRefusal;
+use crate::telemetry::findings::Level;
+use crate::transit::{KeyMetadata, VaultRefusal};
 
 #[tokio::test(start_paused = true)]
 async fn encrypt_uses_the_reported_key_across_a_reload() {
@@ -115,4 +118,47 @@ async fn different_transit_key_does_not_inherit_local_keys() {
     let reloaded = harness.reload(settings);
     let encrypted = reloaded.encrypt_v2().await.unwrap();
     assert_eq!(reloaded.other_daemon().decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_primary_kek_must_be_able_to_encrypt() {
+    for (name, is_ready) in [("primary", false), ("old", true)] {
+        let harness = Harness::start(&["primary", "old"], |_| ());
+        for index in 0..2 {
+            harness.fake_vault(index).encrypt_error = Some(VaultRefusal::PolicyDenied);
+        }
+        let results =
+            harness.keyring.wait_until_ready(|kek| kek.as_str() == name, call_deadline()).await;
+        assert_eq!(results.len(), 1);
+        assert_eq!(results[0].1.is_ok(), is_ready, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kek_that_only_decrypts_may_be_an_rsa_key() {
+    for (key_type, soft_deleted, is_ready) in
+        [("rsa-2048", false, true), ("rsa-2048", true, false), ("aes256-cbc", false, false)]
+    {
+        let harness = Harness::start(&["primary", "old"], |_| ());
+        harness.fake_vault(1).key = Some(KeyMetadata {
+            key_type: key_type.into(),
+            soft_deleted,
+            ..key_with_version_count(1)
+        });
+        let (kek, result) =
+            harness.keyring.wait_until_ready(|_| true, call_deadline()).await.remove(1);
+        assert_eq!(result.is_ok(), is_ready, "{key_type}");
+        assert_eq!(kek.finding().level, if is_ready { Level::Ok } else { Level::Error });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_conclusive_readiness_check_is_not_retried() {
+    for key in [Some(key_with_version_count(1)), None] {
+        let harness = Harness::start(&["kube"], |_| ());
+        harness.fake_vault(0).key = key;
+        let started = Instant::now();
+        harness.keyring.wait_until_ready(|_| true, call_deadline()).await;
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
 }

@@ -1,6 +1,9 @@
 //! Tests for activating a new key version.
 
-use super::{problem_text, start_with_state_key};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{archive_versions_before, problem_text, rotate_and_wait, start_with_state_key};
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::Harness;
 
@@ -99,4 +102,64 @@ async fn a_suspected_clone_only_delays_a_new_version() {
             daemon.encrypt_v2().await.unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_confirmed_clone_holds_back_a_version_that_is_already_due() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fakes[0].rotate();
+    harness.wait_seconds(25).await;
+    // Stale metadata keeps version 1 active beyond the activation delay.
+    harness.fake_vault(0).is_down = true;
+    harness.wait_seconds(60).await;
+    harness.fake_vault(0).is_down = false;
+    harness.fake_vault(0).has_cloned_cluster = true;
+    harness.wait_seconds(30).await;
+    assert_eq!(harness.status_version(), "v1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pinned_version_overrides_the_delay_and_a_clone_until_it_is_unpinned() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fakes[0].rotate();
+    harness.wait_seconds(25).await;
+    let mut settings = harness.settings.clone();
+    Arc::make_mut(&mut settings.keks[0]).pinned_version = Some(2);
+    harness.fake_vault(0).has_cloned_cluster = true;
+    let pinned = harness.reload(settings);
+    pinned.wait_seconds(1).await;
+    assert_eq!(pinned.status_version(), "v2");
+    assert_eq!(pinned.reload(harness.settings.clone()).status_version(), "v1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_version_is_announced_unless_another_is_pinned() {
+    for (pinned, next) in [(None, Some((2, Duration::from_secs(35)))), (Some(1), None)] {
+        let harness = Harness::start(&["kube"], |settings| {
+            Arc::make_mut(&mut settings.keks[0]).pinned_version = pinned
+        });
+        harness.fakes[0].rotate();
+        harness.wait_seconds(25).await;
+        assert_eq!(harness.keyring.primary().next_version(), next);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_a_standby_has_archived_stops_encrypting() {
+    let (harness, _state_key) = start_with_state_key().await;
+    harness.fakes[0].rotate();
+    archive_versions_before(&harness, 2);
+    harness.fake_vault(0).is_leaderless = true;
+    harness.wait_seconds(30).await;
+    harness.encrypt_v2().await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_fetch_bypasses_a_slow_active_node() {
+    let harness = Harness::start(&["kube"], |_| ());
+    harness.fake_vault(0).active_node_latency = Some(Duration::from_secs(2));
+    harness.wait_seconds(1).await;
+    assert_eq!(harness.status_version(), "v1");
+    rotate_and_wait(&harness).await;
+    assert_eq!(harness.status_version(), "v2");
 }
