@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use lab::{Daemon, ENCRYPTED_RESOURCES, Etcd, Testbed, WAIT_TIMEOUT, install};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::reencrypt::reencrypt;
@@ -30,10 +30,10 @@ async fn objects_survive_the_life_cycle_of_encryption() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = start_with_outage_protection().await?;
         bed.create(OBJECTS).await?;
+        let objects = read_objects(&bed).await?;
 
         roll_out(&bed, "enable --apply").await?;
         assert_eq!(bed.outdated().await?, Vec::<String>::new());
-        let objects = bed.read(OBJECTS).await?;
 
         a_rotation_is_completed(&bed).await?;
         a_snapshot_needs_only_the_new_version(&bed).await?;
@@ -42,12 +42,13 @@ async fn objects_survive_the_life_cycle_of_encryption() -> lab::Result {
         for n in 0..bed.kubernetes.count() {
             bed.kubernetes.restart(n, &[]).await?;
         }
-        assert_eq!(bed.read(OBJECTS).await?, objects);
+        assert_eq!(read_objects(&bed).await?, objects);
         bed.bao.resume()?;
 
         roll_out(&bed, "disable --apply").await?;
         assert!(bed.stored().await?.values().all(|value| !value.starts_with(b"k8s:enc:")));
-        bed.read(OBJECTS).await.map(drop)
+        assert_eq!(read_objects(&bed).await?, objects);
+        Ok(())
     })
     .await
 }
@@ -59,6 +60,15 @@ async fn start_with_outage_protection() -> lab::Result<Testbed> {
     bed.replace_daemon(Daemon::start(DAEMON, config).await?).await?;
     bed.daemon.wait_ready(WAIT_TIMEOUT).await?;
     Ok(bed)
+}
+
+/// Reads all objects, without the counter that the clients increment during a rollout.
+async fn read_objects(bed: &Testbed) -> lab::Result<Vec<Value>> {
+    let mut objects = bed.read(OBJECTS).await?;
+    for object in &mut objects {
+        object["metadata"]["annotations"]["changes"].take();
+    }
+    Ok(objects)
 }
 
 async fn a_rotation_is_completed(bed: &Testbed) -> lab::Result {

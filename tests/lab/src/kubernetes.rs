@@ -344,7 +344,8 @@ impl Kubernetes {
         self.change.fetch_add(1, Ordering::Relaxed);
         for n in 0..self.servers.len() {
             let text = std::fs::read_to_string(self.file(n, "encryption.yaml"))?;
-            let (encryption, _) = text.split_once(CHANGE).context("an unknown file")?;
+            // A file that `enable` has written has no number yet.
+            let encryption = text.split_once(CHANGE).map_or(&*text, |(encryption, _)| encryption);
             self.load(n, encryption).await?;
         }
         Ok(())

@@ -124,6 +124,7 @@ async fn the_decryption_script_decompresses_objects() -> lab::Result {
             let value = bed.etcd.client().get(&key).await?.context("the Secret is missing")?;
             let mut python = Command::new(lab::install::python_with_cryptography()?);
             python.env("VAULT_ADDR", bed.bao.address()).env("VAULT_TOKEN", bed.bao.root_token());
+            python.env("VAULT_CACERT", bed.bao.ca_file());
             let output = decrypt(python, &key, &value).await?;
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             assert!(output.stdout.starts_with(b"k8s\0"), "{name}");
