@@ -122,17 +122,18 @@ impl Reserve {
             file += written;
             in_use <= limit(self.unused_percent) && file <= limit(self.growth_percent)
         };
-        sizes.iter().take(self.max_batch_len(database)).take_while(fits).count()
+        sizes.iter().take(max_batch_len(database)).take_while(fits).count()
     }
+}
 
-    /// Returns how many objects may be written before the database must be measured again.
-    ///
-    /// An object can grow to many times its stored size, if kube-apiserver compressed it (KEP-6264)
-    /// and no longer does. Even then, a batch must use only a quarter of the remaining quota.
-    fn max_batch_len(self, database: DatabaseSize) -> usize {
-        let remaining = database.quota.unwrap_or(DEFAULT_QUOTA).saturating_sub(database.file);
-        (remaining / 4 / self.bytes_written(MAX_OBJECT_SIZE)).max(1) as usize
-    }
+/// Returns how many objects may be written before the database must be measured again.
+///
+/// An object can grow to many times its stored size, if kube-apiserver compressed it (KEP-6264) and
+/// no longer does. Even then, a batch uses at most a quarter of the remaining quota, or half of it
+/// in a rescue, which writes each object twice.
+fn max_batch_len(database: DatabaseSize) -> usize {
+    let remaining = database.quota.unwrap_or(DEFAULT_QUOTA).saturating_sub(database.file);
+    (remaining / 4 / MAX_OBJECT_SIZE).max(1) as usize
 }
 
 #[cfg(test)]
