@@ -41,11 +41,17 @@ kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.metadata.resou
 const KUBEADM: &str =
     "kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration}";
 
-/// Fails if `kubeadm upgrade` would write another manifest.
+/// Fails if `kubeadm upgrade` would write another manifest, apart from the position of the
+/// encryption flags: kubeadm 1.34 sorts additional flags among its own, and 1.36 appends them.
 const SAME_AS_KUBEADM: &str = "mkdir next
 kubectl -n kube-system get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration} >kubeadm.yaml
 KUBEADM_INIT_DRYRUN_DIR=next kubeadm init phase control-plane apiserver --dry-run --config kubeadm.yaml >/dev/null
-diff $(find next -name kube-apiserver.yaml) /etc/kubernetes/manifests/kube-apiserver.yaml";
+flags_last() {
+    grep -v -e --encryption-provider-config $1
+    grep -e --encryption-provider-config $1
+}
+flags_last $(find next -name kube-apiserver.yaml) >next/expected
+flags_last /etc/kubernetes/manifests/kube-apiserver.yaml | diff next/expected -";
 
 /// Fails if the binary or the script refers to a page that the package has not installed.
 const REFERENCED_PAGES_ARE_INSTALLED: &str = "cd /usr/share/doc/vault-kms-proxy
