@@ -139,8 +139,7 @@ impl Editor {
     }
 
     /// Inserts `item` into the list `field` of the mapping at the JSON pointer `parent`. kubeadm
-    /// keeps these lists sorted, so the item goes before the first one for which `sorts_later` is
-    /// true.
+    /// sorts its own items, so the new one goes before the first for which `sorts_later` is true.
     fn insert(
         &mut self,
         parent: &str,
