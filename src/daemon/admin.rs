@@ -91,10 +91,7 @@ pub(super) async fn serve(
             Err(error) => error,
         };
 
-        // `[::]` means all addresses. On a host without IPv6, bind `0.0.0.0` instead.
-        if address.ip() == Ipv6Addr::UNSPECIFIED
-            && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT)
-        {
+        if needs_ipv4_fallback(address, &error) {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
             continue;
         }
@@ -113,6 +110,12 @@ pub(super) async fn serve(
     let address = listener.local_addr().unwrap_or(address);
     tracing::info!(%address, "Serving /livez, /readyz and /metrics.");
     accept(listener, shared, HEADER_TIMEOUT, CONNECTION_TIMEOUT).await;
+}
+
+/// Whether to bind `0.0.0.0` after binding `address` has failed with `error`. `[::]` means all
+/// addresses, even on a host without IPv6.
+fn needs_ipv4_fallback(address: SocketAddr, error: &std::io::Error) -> bool {
+    address.ip() == Ipv6Addr::UNSPECIFIED && Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT)
 }
 
 /// Serves the admin endpoints on `listener` until the task is dropped.

@@ -244,3 +244,15 @@ fn ignores_a_listener_from_systemd_that_has_another_address() {
     let configured = "127.0.0.1:1".parse().unwrap();
     assert!(crate::daemon::clone_if_bound_to(&listener, configured).is_none());
 }
+
+#[test]
+fn only_the_wildcard_address_falls_back_to_ipv4_and_only_without_ipv6() {
+    for (address, error, expected) in [
+        ("[::]:9480", Errno::AFNOSUPPORT, true),
+        ("[::]:9480", Errno::ADDRINUSE, false),
+        ("[::1]:9480", Errno::AFNOSUPPORT, false), // a fallback would expose the port
+    ] {
+        let falls_back = needs_ipv4_fallback(address.parse().unwrap(), &error.into());
+        assert_eq!(falls_back, expected, "{address}: {error}");
+    }
+}

@@ -6,6 +6,8 @@ use super::*;
 use crate::clock::UnixSeconds;
 use crate::daemon::shared::SharedState;
 use crate::daemon::tests::{Node, Setup, wait_for_loss_detection};
+use crate::keyring::Keyring;
+use crate::server::NotServing;
 
 /// The state file entry of a KEK named `kube`.
 const KEK_ENTRY: &str = r#"{"name":"kube","epoch":null,"record":{"versions":{"1":1767225600},"active":1,
@@ -50,6 +52,15 @@ fn a_file_from_another_machine_is_renamed() {
         assert_eq!(kek_names(&stored) == ["kube"], is_used, "{written}");
         assert_eq!(directory.path().join("state.json.unused").exists(), !is_used);
     }
+}
+
+#[test]
+fn a_file_without_a_machine_belongs_to_the_next_machine_that_writes_it() {
+    let directory = directory_with_state("null");
+    let read_on = |machine: &str| StoredState::read(directory.path(), Some(machine.to_owned()));
+    read_on("here").unwrap().write(directory.path()).unwrap();
+    assert_eq!(kek_names(&read_on("here").unwrap()), ["kube"]);
+    assert!(kek_names(&read_on("there").unwrap()).is_empty());
 }
 
 /// systemd mounts a temporary machine ID from tmpfs if it cannot write to `/etc`.
@@ -296,4 +307,21 @@ async fn local_keys_on_tmpfs_are_not_reported_to_survive_a_reboot() {
         let outage = node.shared.status().keks.remove(0).outage.unwrap_or_default();
         assert_eq!(outage.contains("survives a reboot"), survives, "{parent}: {outage}");
     }
+}
+
+/// The writer is restarted only if it panics. If it returned, the state would no longer be saved.
+#[tokio::test(start_paused = true)]
+async fn a_panic_while_saving_reaches_the_writer() {
+    struct PanickingKeyring;
+
+    impl CurrentKeyring for PanickingKeyring {
+        fn current(&self) -> Result<Arc<Keyring>, NotServing> {
+            panic!("a simulated bug");
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let state = StateFile::open(directory.path().to_owned(), true).await;
+    let writer = tokio::spawn(write_changes(Arc::new(state), Arc::new(PanickingKeyring)));
+    assert!(writer.await.unwrap_err().is_panic());
 }
