@@ -108,6 +108,9 @@ pub async fn run_sequence(daemon: &Path, seed: u64) -> Result {
     if !failures.is_empty() {
         for node in NODES {
             println!("kube-apiserver on node-{node}:\n{}", sequence.site.kubernetes.log(node));
+            if let Some(daemon) = &sequence.site.hosts[node].daemon {
+                println!("The daemon on node-{node}:\n{}", daemon.log());
+            }
         }
         fail!("seed {seed}:\n  {}", failures.join("\n  "));
     }
