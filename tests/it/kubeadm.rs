@@ -25,8 +25,9 @@ const READY: &str = "kubectl --server=https://$(hostname):6443 get --raw /readyz
 
 const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 
-/// Runs what the timer runs.
-const TIMER: &str = "systemctl start vault-kms-proxy-reencrypt.service";
+/// Runs the timer's service from the beginning. `systemctl start` would join a run that the real
+/// timer has already begun, and report a result that predates the test's last change.
+const TIMER: &str = "systemctl restart vault-kms-proxy-reencrypt.service";
 
 const SECRET: &str = "kubectl create secret generic before --from-literal=password=hunter2";
 
