@@ -244,7 +244,7 @@ pub async fn run_rows(
         violations.push(format!("only {effective} of {targeted} faults affected a request"));
     }
     if !violations.is_empty() {
-        fail!("callers saw errors that are not allowed:\n{}", violations.join("\n"));
+        fail!("the fault tests found these problems:\n{}", violations.join("\n"));
     }
     Ok(())
 }

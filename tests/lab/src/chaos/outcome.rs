@@ -245,17 +245,20 @@ mod tests {
     use crate::chaos::rows;
 
     const MS: Duration = Duration::from_millis(1);
-    const ELECTION: Duration = Duration::from_millis(2_500);
+    const ROWS: [&str; 2] = ["kill -9 of the leader", "the leader is sealed"];
 
-    /// Returns the exceeded limits if the leader is killed, and the calls that start in the next
-    /// `slow_period` take `slow_latency`.
-    fn kill_leader(slow_latency: Duration, slow_period: Duration) -> Vec<String> {
-        let row = rows::nodes().into_iter().find(|row| row.name == "kill -9 of the leader");
+    /// How long Vault takes to elect a new leader, or to seal the old one.
+    const HANDOVER: Duration = Duration::from_millis(2_500);
+
+    /// Returns the limits that the row `name` exceeds if the calls that start within `slow_period`
+    /// of the fault take `slow_latency`.
+    fn exceeded_limits(name: &str, slow_latency: Duration, slow_period: Duration) -> Vec<String> {
+        let row = rows::nodes().into_iter().find(|row| row.name == name);
         let mut started_at = Instant::now();
         let fault = started_at + 2_000 * MS;
         let times = Times {
             fault,
-            returned: fault + ELECTION,
+            returned: fault + HANDOVER,
             undo: fault + 8_000 * MS,
             end: fault + 10_000 * MS,
         };
@@ -271,20 +274,27 @@ mod tests {
     }
 
     #[test]
-    fn the_election_does_not_count_as_recovery_time() {
-        let exceeded = kill_leader(100 * MS, ELECTION + 2_000 * MS);
-        assert!(exceeded.is_empty(), "{exceeded:?}");
+    fn the_handover_does_not_count_as_recovery_time() {
+        for row in ROWS {
+            let exceeded = exceeded_limits(row, 100 * MS, HANDOVER + 2_000 * MS);
+            assert!(exceeded.is_empty(), "{row}: {exceeded:?}");
+        }
     }
 
     #[test]
-    fn a_slow_recovery_after_the_election_exceeds_the_limit() {
-        let exceeded = kill_leader(100 * MS, ELECTION + 2_100 * MS);
-        assert_eq!(exceeded, ["the return to normal latency took 2.10s; the limit is 2.00s"]);
+    fn a_slow_recovery_after_the_handover_exceeds_the_limit() {
+        for row in ROWS {
+            let exceeded = exceeded_limits(row, 100 * MS, HANDOVER + 2_100 * MS);
+            let expected = "the return to normal latency took 2.10s; the limit is 2.00s";
+            assert_eq!(exceeded, [expected], "{row}");
+        }
     }
 
     #[test]
-    fn a_call_that_waits_for_the_election_exceeds_the_limit() {
-        let exceeded = kill_leader(ELECTION, ELECTION);
-        assert_eq!(exceeded, ["the slowest call took 2.50s; the limit is 505.00ms"]);
+    fn a_call_that_waits_for_the_handover_exceeds_the_limit() {
+        for row in ROWS {
+            let exceeded = exceeded_limits(row, HANDOVER, HANDOVER);
+            assert_eq!(exceeded, ["the slowest call took 2.50s; the limit is 505.00ms"], "{row}");
+        }
     }
 }

@@ -43,6 +43,10 @@ pub(super) fn nodes() -> Vec<Row> {
             })
         },
         Row {
+            // OpenBao hangs until it has finished sealing, which can take two seconds. Until then,
+            // v2 Encrypt waits 250 ms for it, as it does for a frozen leader.
+            hanging: 1,
+            recovery: RecoveryFrom::Injected,
             with_vault: WithVault::Outage,
             ..row("the leader is sealed", Victim::Leader, |stage| {
                 Box::pin(async { stage.victim()?.seal().await })
