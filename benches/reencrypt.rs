@@ -1,6 +1,6 @@
 //! Measures the cost of re-encryption in a cluster with many objects.
 //!
-//! `cargo bench --bench reencrypt` starts kube-apiserver, etcd, OpenBao and the daemon in a network
+//! `cargo bench --bench reencrypt` starts kube-apiserver, etcd, Vault and the daemon in a network
 //! namespace. It creates Secrets, which are encrypted with KMS v2, and an equal number of
 //! ConfigMaps, which are unencrypted. Add `-- --help` to list the options.
 //!

@@ -74,6 +74,7 @@ const PROTECTED: &str = "Daemon with outage protection";
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let options = Options::parse();
+    lab::require_openbao("standbys that encrypt")?;
     raise_open_file_limit();
     let binary = match &options.daemon {
         Some(binary) => binary.clone(),

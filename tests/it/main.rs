@@ -2,8 +2,9 @@
 //! are linked only once. The tests run in parallel in one process, so no test may change the
 //! environment, the current directory or the resource limits of the process.
 //!
-//! A test that needs more than Rust, a C compiler and pip is marked `#[ignore]` with the reason.
-//! `.ci/run` runs those tests in separate phases, which docs/development/testing.md describes.
+//! A test that is slow, or needs more than Rust, a C compiler and pip, is marked `#[ignore]` with
+//! the reason. `.ci/run` runs those tests in separate phases, which docs/development/testing.md
+//! describes.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not recognise the helpers as test code")]
 

@@ -15,7 +15,7 @@ async fn the_demo_succeeds() -> lab::Result {
     lab::with_kubernetes(async || {
         let kube_apiserver = install::kube_apiserver()?.context("there is no kube-apiserver")?;
         let mode = Mode::Real { kube_apiserver };
-        Box::pin(demo::run(Path::new(DAEMON), &mode, install::bao)).await
+        Box::pin(demo::run(Path::new(DAEMON), &mode)).await
     })
     .await
 }

@@ -59,6 +59,7 @@ async fn usage_errors_exit_with_64_and_help_has_examples() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube", "old"]).await?;
@@ -174,6 +175,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
 
 /// With the new key, encrypting and decrypting a test value works. Only the daemon knows the old one.
 #[tokio::test]
+#[ignore = "slow"]
 async fn check_online_includes_the_findings_of_the_daemon() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -239,6 +241,7 @@ async fn check_fails_if_the_daemon_lacks_a_shell_variable() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_failed_login_fails_the_check() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;

@@ -1,6 +1,7 @@
 //! `status` and `check` with `--output json`. `apiserver::reencrypt::audit` covers `scan`.
 
 use std::fs::File;
+use std::process::Stdio;
 
 use lab::{Context as _, Daemon, DevNode, WAIT_TIMEOUT, free_port};
 use serde_json::{Value, json};
@@ -98,7 +99,9 @@ async fn an_error_leaves_standard_output_empty() -> lab::Result {
 async fn a_report_that_cannot_be_written_is_an_error() -> lab::Result {
     let (_bao, daemon) = start().await?;
     let full_disk = File::options().write(true).open("/dev/full")?;
-    let status = daemon.command("check").arg("--output=json").stdout(full_disk).status().await?;
+    let mut command = daemon.command("check");
+    let status =
+        command.arg("--output=json").stdout(full_disk).stderr(Stdio::null()).status().await?;
     assert_eq!(status.code(), Some(1));
     Ok(())
 }

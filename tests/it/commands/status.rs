@@ -129,6 +129,7 @@ async fn status_shows_the_activation_time_right_after_a_rotation() -> lab::Resul
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn status_names_the_vault_node_that_is_down() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;
@@ -167,6 +168,7 @@ async fn status_names_the_vault_node_that_is_down() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn status_reports_a_running_reload_and_waits_for_it() -> lab::Result {
     let (bao, daemon) = healthy_daemon().await?;
     let url = daemon.admin_url().await?;

@@ -9,6 +9,7 @@ mod certificates;
 mod chaos;
 mod connectivity;
 mod failing_address;
+mod failover;
 mod response_classification;
 mod transit_responses;
 mod vault_down;

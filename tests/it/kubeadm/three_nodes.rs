@@ -35,7 +35,8 @@ async fn nodes_that_join_late_or_were_cut_off_read_all_secrets() -> lab::Result 
         two.join(&one).await?;
         tokio::try_join!(install(&one), install(&two))?;
         one.run(&format!("echo '{QUICK_ROTATION}' >>/etc/vault-kms-proxy/vault-plugin.yaml")).await?;
-        let command = encrypt()?;
+        // No client writes meanwhile, so the command need not wait a minute for writes in flight.
+        let command = format!("{} --request-timeout=1s", encrypt()?);
         // On the second node, the command is killed while kube-apiserver restarts.
         let killed = format!(
             "{command} &>log &\nuntil grep 'kubelet is restarting' log; do kill -0 $!; sleep 1; done\nkill $!\n{command}"

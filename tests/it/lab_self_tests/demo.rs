@@ -8,7 +8,8 @@ use lab::demo::{self, Mode};
 use crate::DAEMON;
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_simulated_demo_succeeds() -> lab::Result {
     let mode = Mode::Simulated { reason: "this test needs no kube-apiserver".to_owned() };
-    Box::pin(demo::run(Path::new(DAEMON), &mode, lab::install::bao)).await
+    Box::pin(demo::run(Path::new(DAEMON), &mode)).await
 }

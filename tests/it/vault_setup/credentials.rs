@@ -66,10 +66,11 @@ async fn attack(vault: &Cluster, credential: &Credential) -> lab::Result<Vec<Str
 #[tokio::test]
 #[ignore = "needs HashiCorp Vault"]
 async fn no_token_of_a_persistent_attacker_survives() -> lab::Result {
-    let openbao = Team::start(Tool::Script).await?;
+    // `.ci/run` selects OpenBao, so that the attack runs on both servers.
+    let selected = Team::start(Tool::Script).await?;
     let vault =
         Team::start_with(Tool::Script, Cluster::builder().nodes(1).hashicorp_vault()).await?;
-    let survivors = tokio::try_join!(revoke_under_attack(openbao), revoke_under_attack(vault))?;
+    let survivors = tokio::try_join!(revoke_under_attack(selected), revoke_under_attack(vault))?;
     assert_eq!(survivors, (vec![0; REVOCATIONS], vec![0; REVOCATIONS]));
     Ok(())
 }
@@ -101,6 +102,7 @@ async fn revoke_under_attack(mut team: Team) -> lab::Result<Vec<usize>> {
 /// An attacker wins the race only now and then, and a test cannot delay a login inside Vault. This
 /// test creates the same result: a token that appears after the script has revoked the others.
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn the_token_of_a_slow_login_is_revoked() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let credential = team.create_cluster("prod-1").await?;
@@ -182,12 +184,14 @@ impl Node {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_replacement_fails_no_call() -> lab::Result {
     let node = Node::start(3).await?;
     node.replace_credential_under_load("second").await
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_replacement_fails_no_call_after_a_move_to_another_key() -> lab::Result {
     let mut node = Node::start(1).await?;
     let admin = node.team.vault.admin().transit("kms");
@@ -211,6 +215,7 @@ async fn a_replacement_fails_no_call_after_a_move_to_another_key() -> lab::Resul
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_replacement_fails_no_call_after_a_restore_of_vault() -> lab::Result {
     let mut node = Node::start(1).await?;
     let team = &node.team;

@@ -17,11 +17,12 @@ const SUCCESS: &str = "0";
 /// Runs the script with a CLI that skips the commands that begin with `prefix`, and exits with `code`.
 async fn run_with_fault(mut script: Command, prefix: &str, code: &str) -> lab::Result<Output> {
     let cli = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/vault_setup/failing_cli.sh");
-    script.env("VAULT", cli).env("CLI", lab::install::bao()?);
+    script.env("VAULT", cli).env("CLI", lab::install::server()?);
     script.env("FAIL_ON", prefix).env("FAIL_WITH", code).run().await
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn help_and_invalid_command_lines_change_nothing() -> lab::Result {
     let team = Team::start(Tool::Script).await?;
     let before = team.snapshot().await?;
@@ -51,6 +52,7 @@ async fn help_and_invalid_command_lines_change_nothing() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn the_secret_id_is_only_in_a_private_file() -> lab::Result {
     let team = Team::start(Tool::Script).await?;
     // The trace shows every variable and command line.
@@ -70,6 +72,7 @@ async fn the_secret_id_is_only_in_a_private_file() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn the_setup_explains_a_role_without_cidr_blocks() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let warning = "works from any address";
@@ -79,6 +82,7 @@ async fn the_setup_explains_a_role_without_cidr_blocks() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn the_setup_warns_about_an_exportable_key() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let transit = team.vault.admin().transit("kms");
@@ -93,6 +97,7 @@ async fn the_setup_warns_about_an_exportable_key() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn repeating_the_setup_keeps_what_the_operator_added() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let credential = team.create_cluster("prod-1").await?;
@@ -112,6 +117,7 @@ async fn repeating_the_setup_keeps_what_the_operator_added() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn rotation_is_enabled_only_with_an_activation_delay() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let admin = team.vault.admin().clone();
@@ -134,6 +140,7 @@ async fn rotation_is_enabled_only_with_an_activation_delay() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let credential = team.create_cluster("prod-1").await?;
@@ -160,6 +167,7 @@ async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_deleted_key_is_not_replaced() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     team.create_cluster("prod-1").await?;
@@ -171,6 +179,7 @@ async fn a_deleted_key_is_not_replaced() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn an_interrupted_setup_can_be_repeated() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     for step in
@@ -188,6 +197,7 @@ async fn an_interrupted_setup_can_be_repeated() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_failed_issue_keeps_the_previous_secret_id() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     team.create_cluster("prod-1").await?;
@@ -203,6 +213,7 @@ async fn a_failed_issue_keeps_the_previous_secret_id() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_revocation_verifies_its_result_and_can_be_repeated() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     let credential = team.create_cluster("prod-1").await?;
@@ -226,6 +237,7 @@ async fn a_revocation_verifies_its_result_and_can_be_repeated() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs vault.sh"]
 async fn a_revocation_fails_if_it_cannot_end_the_access() -> lab::Result {
     let mut team = Team::start(Tool::Script).await?;
     team.create_cluster("prod-1").await?;

@@ -13,6 +13,7 @@ macro_rules! with_both_tools {
             use super::{Team, Tool};
 
             #[tokio::test]
+            #[ignore = "slow: runs vault.sh"]
             async fn script() -> lab::Result {
                 super::$scenario(Team::start(Tool::Script).await?).await
             }

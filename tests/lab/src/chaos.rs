@@ -305,7 +305,7 @@ impl Setup {
 // === impl Phases ===
 
 impl Phases {
-    /// The durations for `cargo test`.
+    /// The durations for the integration tests.
     pub const fn short() -> Self {
         Self {
             before: Duration::from_millis(700),

@@ -1,4 +1,4 @@
-//! A raft cluster of several OpenBao nodes with TLS.
+//! A raft cluster of several Vault or OpenBao nodes with TLS.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ const STANDBYS_FORWARD: &str = "disable_standby_reads = true\n";
 
 pub use self::builder::ClusterBuilder;
 
-/// An OpenBao raft cluster on loopback, in a temporary directory. It is killed when dropped, and
+/// A raft cluster on loopback, in a temporary directory. It is killed when dropped, and
 /// also when the process that owns it is killed.
 ///
 /// All methods take `&self`, so that the tests of one binary can share a cluster in a
-/// `tokio::sync::OnceCell`: three nodes take about ten seconds to start.
+/// `tokio::sync::OnceCell`: three nodes take several seconds to start.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
@@ -51,7 +51,7 @@ impl Cluster {
             multiplier: 1,
             audit: true,
             replication_proxy: false,
-            program: install::bao,
+            program: install::server,
         }
     }
 
@@ -206,7 +206,7 @@ impl Cluster {
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Result<tokio::process::Command> {
         let mut command = tokio::process::Command::new(program);
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("HOME", self.directory()).env("VAULT", crate::install::bao()?);
+        command.env("HOME", self.directory()).env("VAULT", crate::install::server()?);
         command.env("VAULT_ADDR", self.node(0).address()).env("VAULT_CACERT", self.ca_file());
         command.env("VAULT_TOKEN", self.root_token()).kill_on_drop(true);
         Ok(command)

@@ -1,7 +1,7 @@
 //! The demo: encrypts a Secret in etcd, rotates the key, and restarts kube-apiserver while every
 //! Vault node is down. Each result is checked before it is printed.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use prost::Message as _;
 use serde_json::json;
@@ -39,16 +39,15 @@ const DATABASE: Secret = Secret { name: "db", password: "correct-horse-battery" 
 /// The Secret that is created while Vault is down.
 const CACHE: Secret = Secret { name: "cache", password: "written-without-vault" };
 
-/// Runs the demo with the daemon at `binary`, and prints each step. `find_vault` returns the
-/// OpenBao or Vault binary.
+/// Runs the demo with the daemon at `binary`, and prints each step.
 ///
 /// # Errors
 /// Fails if a server does not start, or if a step does not have the expected result.
-pub async fn run(binary: &Path, mode: &Mode, find_vault: fn() -> Result<PathBuf>) -> Result {
+pub async fn run(binary: &Path, mode: &Mode) -> Result {
     mode.print_notice();
 
     print_heading("[1/5] Start Vault, vault-kms-proxy and the control plane");
-    let vault = start_vault(find_vault).await?;
+    let vault = start_vault().await?;
     let daemon = start_daemon(binary, &vault).await?;
     match mode {
         Mode::Real { kube_apiserver } => {
@@ -70,8 +69,8 @@ pub async fn run(binary: &Path, mode: &Mode, find_vault: fn() -> Result<PathBuf>
     Ok(())
 }
 
-async fn start_vault(find_vault: fn() -> Result<PathBuf>) -> Result<Cluster> {
-    let vault = Cluster::builder().program(find_vault).start().await?.with_transit_mount(MOUNT);
+async fn start_vault() -> Result<Cluster> {
+    let vault = Cluster::start().await?.with_transit_mount(MOUNT);
     vault.create_keys(&[KEY]).await?;
     let server = install::version(vault.node(0).program())?;
     let nodes = vault.nodes().len();

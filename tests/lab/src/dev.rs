@@ -17,7 +17,7 @@ use crate::{Result, eventually, fail, free_port, install};
 /// The root token of every development node.
 pub(crate) const ROOT: &str = "lab-root";
 
-/// An OpenBao server in development mode: in memory, unsealed and active, with an audit log.
+/// A server in development mode: in memory, unsealed and active, with an audit log.
 ///
 /// The server listens with TLS at [`Node::address`], and without TLS at [`DevNode::http`]. A
 /// restart loses all data. For a node with persistent storage, start a [`Cluster`](crate::Cluster)
@@ -55,7 +55,7 @@ impl DevNode {
     }
 
     async fn try_start(listener: &str) -> Result<Self> {
-        let program = tokio::task::spawn_blocking(install::bao).await??;
+        let program = tokio::task::spawn_blocking(install::server).await??;
         let directory = storage_directory("lab-dev-")?;
         let authority = Arc::new(Authority::new("lab")?);
         let ca = directory.path().join("ca.pem");

@@ -54,7 +54,7 @@ impl Kms {
 
     /// Sets kube-apiserver's 3-second deadline. Use it only when the deadline is the subject of the
     /// test: either calls must succeed in time despite a fault, or the daemon must wait for Vault
-    /// until the deadline and then report the cause.
+    /// until the deadline and then report the cause. Such a test belongs in the slow tier.
     #[must_use]
     pub fn with_apiserver_deadline(self) -> Self {
         self.timeout(APISERVER_TIMEOUT)

@@ -1,9 +1,9 @@
-//! Test support that starts real OpenBao clusters, etcd and kube-apiservers, and injects network
-//! faults. The integration tests, the benchmarks and the demo use it.
+//! Test support that starts real Vault or OpenBao clusters, etcd and kube-apiservers, and injects
+//! network faults. The integration tests, the benchmarks and the demo use it.
 //!
 //! | Purpose | Items |
 //! |---|---|
-//! | a real OpenBao server or raft cluster | [`DevNode`], [`Cluster`], [`Node`] |
+//! | a real Vault or OpenBao server or raft cluster | [`DevNode`], [`Cluster`], [`Node`] |
 //! | its API: keys, policies, tokens, roles | [`Admin`], [`policy_for`] |
 //! | a real etcd | [`Etcd`] |
 //! | a real Prometheus | [`Prometheus`] |

@@ -1,4 +1,4 @@
-//! End-to-end migrations with a real etcd, real OpenBao, real kube-apiservers, and the daemon
+//! End-to-end migrations with a real etcd, a real Vault, real kube-apiservers, and the daemon
 //! under load.
 //!
 //! Each migration follows a procedure in the documentation, checks the result of every step, and

@@ -45,7 +45,7 @@ impl Environment {
     pub fn prepare(self) -> Result {
         let missing =
             |name| format!("{name} is missing; run `cargo run --bin lab -- install {name}`");
-        install::bao()?;
+        install::server()?;
         match self {
             Self::KubeApiserver => {
                 install::kube_apiserver()?.context(missing("kube-apiserver"))?;

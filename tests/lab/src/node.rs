@@ -1,4 +1,4 @@
-//! One OpenBao server: its process, its address, and its state.
+//! One Vault or OpenBao server: its process, its address, and its state.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::process::{Process, tail};
 use crate::tls::Authority;
 use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail};
 
-/// One OpenBao server of a [`Cluster`](crate::Cluster) or a [`DevNode`](crate::DevNode).
+/// One Vault or OpenBao server of a [`Cluster`](crate::Cluster) or a [`DevNode`](crate::DevNode).
 #[derive(Debug)]
 pub struct Node {
     name: String,

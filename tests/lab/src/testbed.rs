@@ -58,7 +58,7 @@ pub struct Changes {
 // === impl Testbed ===
 
 impl Testbed {
-    /// Starts etcd, OpenBao, the daemon and the kube-apiservers. `entries` describes their
+    /// Starts etcd, Vault, the daemon and the kube-apiservers. `entries` describes their
     /// EncryptionConfiguration; see [`encryption_config`].
     pub async fn start(
         binary: impl Into<PathBuf>,

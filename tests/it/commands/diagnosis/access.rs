@@ -32,6 +32,7 @@ async fn with_approle(vault: &DevNode, config: Config, options: Value) -> lab::R
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_denial_does_not_exhaust_a_secret_id_with_an_unknown_use_limit() -> lab::Result {
     let (vault, config) = vault().await?;
     let admin = vault.admin();
@@ -208,6 +209,7 @@ async fn a_denial_despite_the_capability_points_to_parameter_constraints() -> la
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn check_sends_the_same_parameters_as_the_daemon() -> lab::Result {
     let (vault, config) = vault().await?;
     let denied = constrained_policy("encrypt", r#"denied_parameters = { "key_version" = [] }"#);

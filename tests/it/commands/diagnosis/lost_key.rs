@@ -21,6 +21,7 @@ async fn move_mount(vault: &DevNode, from: &str, to: &str) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result {
     let (vault, config) = vault().await?;
     let mut policy = String::new();
@@ -53,6 +54,7 @@ async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result 
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn moving_the_mount_back_clears_the_finding() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;

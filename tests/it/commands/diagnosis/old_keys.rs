@@ -96,6 +96,7 @@ async fn a_lost_key_does_not_excuse_a_reload_that_loses_a_working_key() -> lab::
 
 /// Other nodes may have encrypted with the replacement, and another address may not lead to it.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_recreated_key_blocks_a_change_of_address() -> lab::Result {
     let lab = LostKey::start(false).await?;
     lab.vault.admin().create_key("lost").await?;

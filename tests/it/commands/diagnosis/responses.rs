@@ -8,6 +8,7 @@ use super::{DEK, check, check_beside, ready_daemon, status_with, vault};
 const SILENCE: &[&str] = &["no response", "Check that Vault is running", "decommissioned"];
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_rate_limit_with_a_single_address_points_to_the_quota() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;
@@ -38,6 +39,7 @@ async fn a_sealed_node_is_not_reported_as_gone() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_locked_namespace_is_not_reported_as_a_timeout_on_openbao() -> lab::Result {
     lab::require_openbao("namespaces")?;
     let (vault, config) = vault().await?;

@@ -11,7 +11,7 @@ use crate::DAEMON;
 
 const DEK: [u8; 32] = [7; 32];
 
-/// A daemon with two KEKs, and its OpenBao.
+/// A daemon with two KEKs, and its Vault.
 struct Lab {
     bao: DevNode,
     daemon: Daemon,

@@ -148,6 +148,7 @@ async fn a_replaced_key_is_imported_under_another_name() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_page_shows_real_output() -> lab::Result {
     let mut transcript = Transcript::default();
     archived_too_early(&mut transcript).await?;

@@ -33,6 +33,7 @@ async fn start() -> lab::Result<(DevNode, Config)> {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_key_in_an_hsm_encrypts_and_is_rotated_on_openbao() -> lab::Result {
     lab::require_openbao("keys in an HSM")?;
     let (bao, config) = start().await?;
@@ -74,6 +75,7 @@ async fn a_key_in_an_hsm_encrypts_and_is_rotated_on_openbao() -> lab::Result {
 
 /// Such a node only remembers a ciphertext of the version that was deleted.
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version_on_openbao()
 -> lab::Result {
     lab::require_openbao("keys in an HSM")?;
@@ -96,6 +98,7 @@ async fn a_node_that_was_off_during_a_rotation_works_without_the_old_version_on_
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_different_hsm_key_with_the_same_name_is_detected_on_openbao() -> lab::Result {
     lab::require_openbao("keys in an HSM")?;
     let (bao, config) = start().await?;

@@ -21,6 +21,7 @@ const DEK: [u8; 32] = [7; 32];
 
 /// The policy allows the daemon's own Encrypt to create the deleted key again.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_key_recreated_by_an_encrypt_is_reported() -> lab::Result {
     let bao = DevNode::start().await?;
     let admin = bao.admin();
@@ -58,6 +59,7 @@ async fn a_key_recreated_by_an_encrypt_is_reported() -> lab::Result {
 
 /// The active node has only version 1 again, while the standbys still serve version 2 from memory.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_vault_restored_from_an_old_snapshot_loses_no_object() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&[KEY]).await?;
@@ -90,6 +92,7 @@ async fn a_vault_restored_from_an_old_snapshot_loses_no_object() -> lab::Result 
 
 /// A gateway in front of Vault replaces the plaintexts of Encrypt requests.
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_wrong_ciphertext_is_returned() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
@@ -121,6 +124,7 @@ enum Route {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn key_changes_are_detected_on_every_route() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.admin().mount_transit().await?;

@@ -74,6 +74,7 @@ async fn cluster() -> lab::Result<Cluster> {
 /// With the default settings of raft, there is no leader for 8 to 19 s. One daemon has no
 /// `stateDir`.
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn the_leader_is_killed_while_an_apiserver_starts_on_openbao() -> lab::Result {
     lab::require_openbao("standbys that encrypt")?;
     let cluster = Cluster::builder().performance_multiplier(5).start().await?;
@@ -93,6 +94,7 @@ async fn the_leader_is_killed_while_an_apiserver_starts_on_openbao() -> lab::Res
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
     lab::require_openbao("standbys that encrypt")?;
     let cluster = cluster().await?;
@@ -117,6 +119,7 @@ async fn the_leader_is_frozen_during_a_rotation_on_openbao() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn old_versions_are_trimmed_while_a_daemon_is_stopped() -> lab::Result {
     let cluster = cluster().await?;
     let config = cluster.config(&[KEY]).await?;
@@ -146,6 +149,7 @@ async fn old_versions_are_trimmed_while_a_daemon_is_stopped() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_load_balancer_is_the_only_address() -> lab::Result {
     let cluster = cluster().await?;
     let gateway = Gateway::start(&cluster.addresses(), cluster.ca()).await?;
@@ -157,6 +161,7 @@ async fn a_load_balancer_is_the_only_address() -> lab::Result {
 
 /// Behind some load balancers, the active node cannot be identified.
 #[tokio::test]
+#[ignore = "slow"]
 async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
     let cluster = cluster().await?;
     let gateway = Gateway::start(&cluster.addresses(), cluster.ca()).await?;
@@ -167,6 +172,7 @@ async fn outage_protection_works_behind_a_load_balancer() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn health_checks_are_blocked_on_openbao() -> lab::Result {
     lab::require_openbao("an active node that is known without sys/health")?;
     let cluster = cluster().await?;
@@ -185,6 +191,7 @@ async fn health_checks_are_blocked_on_openbao() -> lab::Result {
 
 /// With such a token, only KMS v1 works. Policies for the Oracle plugin have the same effect.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_policy_denies_reading_the_key() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
@@ -212,6 +219,7 @@ async fn the_policy_denies_reading_the_key() -> lab::Result {
 /// A Vault node is added to `addr`. A rolling upgrade restarts each node, the leader last. Then one
 /// node leaves the cluster.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn vault_is_upgraded_and_loses_a_node() -> lab::Result {
     let cluster = cluster().await?;
     let config = cluster.config(&[KEY]).await?;
@@ -243,6 +251,7 @@ async fn vault_is_upgraded_and_loses_a_node() -> lab::Result {
 
 /// Nothing is lost if the snapshot is as new as the keys. While Vault restores it, calls may fail.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn vault_is_restored_from_a_new_snapshot() -> lab::Result {
     let cluster = cluster().await?;
     let config = cluster.config(&[KEY]).await?;

@@ -1,4 +1,4 @@
-//! Ciphertexts of other KMS plugins are decrypted with a real OpenBao, or the error names the
+//! Ciphertexts of other KMS plugins are decrypted with a real Vault, or the error names the
 //! plugin. `scan` identifies the values in etcd.
 
 use std::collections::HashMap;

@@ -31,6 +31,7 @@ struct Protected {
 
 /// First the nodes are frozen, and then dead.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn apiservers_restart_while_every_vault_node_is_down() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&[KEY]).await?;
@@ -84,6 +85,7 @@ async fn restart_apiservers(plane: &mut ControlPlane) -> lab::Result {
 
 /// The protection is turned on and off on one node after the other. No kube-apiserver restarts.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn outage_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
@@ -115,6 +117,19 @@ async fn outage_protection_is_turned_on_and_off_node_by_node() -> lab::Result {
     }
     let unreadable = plane.unreadable_after_restart().await;
     assert!(unreadable.is_empty(), "{unreadable:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn calls_succeed_after_vault_is_killed() -> lab::Result {
+    let protected = Protected::start("1h").await?;
+    protected.bao.kill();
+
+    assert_eq!(protected.decrypt().await?, SEED);
+    let kms = protected.daemon.kms();
+    let encrypted = kms.v2().encrypt(&SEED, "uid").await?;
+    assert_eq!(kms.v2().decrypt(&encrypted, "uid").await?, SEED);
+    assert_eq!(kms.v1().decrypt(&kms.v1().encrypt(&SEED).await?).await?, SEED);
     Ok(())
 }
 
@@ -177,6 +192,7 @@ async fn a_compromised_node_cannot_read_later_writes() -> lab::Result {
 /// After a power cut, etcd, daemons and kube-apiservers come back, and Vault does not. Later it
 /// returns with the key, without it, and with another one.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
     let cluster = Cluster::builder().nodes(1).start().await?;
     cluster.admin().mount_transit().await?;
@@ -231,6 +247,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
 
 /// An operator creates the state key again while Vault is down. Then the power fails.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_state_key_is_used_without_vault() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let mut protected =
@@ -260,6 +277,7 @@ async fn a_new_state_key_is_used_without_vault() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Result {
     let in_memory = tempfile::tempdir_in("/dev/shm")?;
     for state in [Path::new("/proc/nowhere"), in_memory.path()] {
@@ -400,6 +418,7 @@ async fn a_new_epoch_can_select_another_key_while_vault_has_the_first() -> lab::
 /// An attacker puts back an old state file, and edits it so that the daemon can never verify that
 /// Vault has the same key.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let protected = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;

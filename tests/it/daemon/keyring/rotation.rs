@@ -76,6 +76,7 @@ async fn a_daemon_can_use_key_versions_before_the_next_refresh() -> lab::Result 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reload_applies_active_version_and_epoch() -> lab::Result {
     let bao = bao().await?;
     bao.admin().rotate("kube").await?;

@@ -24,6 +24,7 @@ async fn a_random_sequence_loses_no_object() -> lab::Result {
 
 /// The daemon notices a recreated key only after some seconds.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_briefly_recreated_key_never_encrypts_a_seed() -> lab::Result {
     let steps = [
         Step::Write(0),
@@ -37,6 +38,7 @@ async fn a_briefly_recreated_key_never_encrypts_a_seed() -> lab::Result {
 
 /// Only its state file shows that the key is another one.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_restarted_daemon_rejects_a_recreated_key() -> lab::Result {
     let steps = [
         Step::SetKey(0, Key::Recreated),
@@ -51,6 +53,7 @@ async fn a_restarted_daemon_rejects_a_recreated_key() -> lab::Result {
 
 /// Vault no longer decrypts the local key, and an outage begins when the original key has just been restored.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_recreated_key_does_not_produce_a_local_key() -> lab::Result {
     let steps = [
         (Step::Protect(0, true), 3_000),
@@ -64,6 +67,7 @@ async fn a_recreated_key_does_not_produce_a_local_key() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_node_that_missed_a_rotation_loses_no_object() -> lab::Result {
     let steps = [
         Step::CutOff(2, 1),
@@ -79,6 +83,7 @@ async fn a_node_that_missed_a_rotation_loses_no_object() -> lab::Result {
 
 /// Outage protection is turned on while a recreated key cannot be noticed.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn no_local_key_is_derived_from_an_undetected_recreated_key() -> lab::Result {
     let steps = [
         Step::SetPolicy(Policy::NoRead),

@@ -152,6 +152,7 @@ async fn next_second() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn daemons_switch_together_with_a_stale_standby() -> lab::Result {
     let nodes = start_nodes().await?;
     let key = "together";
@@ -175,6 +176,7 @@ async fn daemons_switch_together_with_a_stale_standby() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn daemons_switch_together_when_one_restarts() -> lab::Result {
     let nodes = shared_nodes().await?;
     let key = "restarted";
@@ -209,6 +211,7 @@ async fn daemons_switch_together_when_one_restarts() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn daemons_switch_together_after_two_rotations() -> lab::Result {
     let nodes = shared_nodes().await?;
     let key = "twice";
@@ -229,6 +232,7 @@ async fn daemons_switch_together_after_two_rotations() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn daemons_switch_together_after_three_rotations_at_once() -> lab::Result {
     let nodes = shared_nodes().await?;
     let key = "jump";
@@ -253,6 +257,7 @@ async fn daemons_switch_together_after_three_rotations_at_once() -> lab::Result 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn daemons_switch_together_when_the_minimum_is_raised() -> lab::Result {
     let nodes = shared_nodes().await?;
     let key = "minimum";

@@ -41,6 +41,7 @@ async fn a_change_during_startup_causes_a_reload() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_changed_file_causes_a_reload() -> lab::Result {
     let (_bao, config) = vault().await?;
     let config = config.with("watchConfig", "true");

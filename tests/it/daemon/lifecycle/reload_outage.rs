@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::DAEMON;
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
     let (bao, other) = tokio::try_join!(DevNode::start(), DevNode::start())?;
     bao.create_keys(&["kube"]).await?;
@@ -48,6 +49,7 @@ async fn a_rejected_reload_does_not_affect_the_running_state() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn an_unreachable_decrypt_only_cluster_does_not_block_a_reload() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube", "next"]).await?;
@@ -105,6 +107,7 @@ async fn an_unreachable_decrypt_only_cluster_does_not_block_a_reload() -> lab::R
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_reload_in_an_outage_needs_an_address_that_works() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;

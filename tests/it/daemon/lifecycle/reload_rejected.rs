@@ -125,6 +125,7 @@ fn invalid_variants(config: &Config, directory: &Path, closed: &str) -> lab::Res
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&KEYS[..2]).await?;

@@ -47,6 +47,7 @@ async fn restart_under_load(mut daemon: Daemon, service: &DaemonBuilder) -> lab:
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn calls_succeed_during_a_restart() -> lab::Result {
     let (_bao, proxy, config) = vault().await?;
     let directory = tempfile::tempdir_in("/tmp")?;
@@ -60,6 +61,7 @@ async fn calls_succeed_during_a_restart() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn calls_succeed_during_a_restart_while_vault_is_down() -> lab::Result {
     let (bao, proxy, config) = vault().await?;
     let directory = tempfile::tempdir_in("/tmp")?;

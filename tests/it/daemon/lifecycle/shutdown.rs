@@ -38,6 +38,7 @@ async fn call_in_flight(daemon: &Daemon, deadline: Duration) -> lab::Result<Call
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
     let (_bao, proxy, config) = vault().await?;
     for signal in ["SIGTERM", "SIGINT"] {

@@ -56,6 +56,7 @@ async fn the_active_version_survives_a_restart() -> lab::Result {
 /// kube-apiserver must not notice that the daemon was restarted while Vault is down: an error
 /// instead of the key_id would stop its writes.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_restart_in_an_outage_keeps_the_key_id() -> lab::Result {
     // One node with a disk, which keeps its data across restarts.
     let cluster = Cluster::builder().nodes(1).start().await?;

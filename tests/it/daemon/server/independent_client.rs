@@ -37,6 +37,7 @@ struct Lab {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_python_client_works_through_a_socket_file() -> lab::Result {
     let lab = Lab::start().await?;
     let directory = tempfile::tempdir()?;

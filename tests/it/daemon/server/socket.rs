@@ -34,6 +34,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_second_daemon_fails_and_the_first_continues() -> lab::Result {
     let first = Daemon::start(DAEMON, config()).await?;
     let kms = first.kms();

@@ -33,6 +33,7 @@ async fn assert_live(daemon: &Daemon) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn livez_ignores_vault_and_readyz_names_the_fault() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube", "second"]).await?;
@@ -103,6 +104,7 @@ fn without_vault(admin: &str) -> Config {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn livez_responds_despite_200_idle_connections() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault("127.0.0.1:0")).await?;
     let url = daemon.admin_url().await?;
@@ -253,6 +255,7 @@ fn check_documented(text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;

@@ -25,6 +25,7 @@ fn warnings(daemon: &Daemon, mark: usize) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_total_outage_logs_one_error_and_one_recovery() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;
@@ -67,6 +68,7 @@ async fn a_total_outage_logs_one_error_and_one_recovery() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_revoked_token_logs_one_error_until_it_is_replaced() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -127,6 +129,7 @@ async fn a_deleted_key_logs_one_error_until_it_is_restored() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rejected_reload_logs_no_outage() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;

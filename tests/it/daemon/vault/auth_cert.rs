@@ -100,6 +100,7 @@ async fn force_login(bao: &Bao, daemon: &Daemon) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
     let bao = Bao::start().await?;
     bao.write_client(&bao.this_year)?;
@@ -144,6 +145,7 @@ async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
 
 /// OpenBao renews a token only with the certificate of its login, Vault with each one that the role accepts.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_token_that_needs_the_old_certificate_is_replaced() -> lab::Result {
     let bao = Bao::start().await?;
     let role = json!({
@@ -162,6 +164,7 @@ async fn a_token_that_needs_the_old_certificate_is_replaced() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_ca_replaced_with_overlap_needs_no_reload() -> lab::Result {
     let bao = Bao::start().await?;
     bao.write_client(&bao.this_year)?;

@@ -1,4 +1,4 @@
-//! Each auth method against a real OpenBao: the daemon logs in, and `check --online` reports the
+//! Each auth method against a real Vault: the daemon logs in, and `check --online` reports the
 //! same result. A rejected login is reported, and retried when its credential file changes.
 
 use std::fs;
@@ -124,6 +124,7 @@ fn unix_time_in(seconds: i64) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_jwt_file_is_read_again_at_each_login() -> lab::Result {
     let bao = Bao::start().await?;
     let issuer = TokenIssuer::new()?;
@@ -177,6 +178,7 @@ async fn a_jwt_file_is_read_again_at_each_login() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn kubernetes_login_uses_the_current_service_account_token() -> lab::Result {
     let bao = Bao::start().await?;
     let apiserver = FakeTokenReview::start().await?;
@@ -230,6 +232,7 @@ async fn kubernetes_login_uses_the_current_service_account_token() -> lab::Resul
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn userpass_login_does_not_repeat_a_wrong_password() -> lab::Result {
     let bao = Bao::start().await?;
     bao.enable("userpass", "people").await?;
@@ -266,6 +269,7 @@ async fn userpass_login_does_not_repeat_a_wrong_password() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn login_and_key_can_be_in_different_namespaces_on_openbao() -> lab::Result {
     lab::require_openbao("namespaces")?;
     let bao = Bao::start().await?;
@@ -306,6 +310,7 @@ async fn check_rejects_tokens_with_limited_uses() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn calls_succeed_when_a_token_is_used_up() -> lab::Result {
     let bao = Bao::start().await?;
     let daemon = start(&bao.config(bao.app_role(10).await?)).await?;

@@ -84,6 +84,7 @@ async fn wait_for_success(kms: &Kms) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
     let bao = Bao::start("4s", "12s").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
@@ -113,6 +114,7 @@ async fn calls_succeed_across_renewals_and_the_max_ttl() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_revoked_token_causes_one_login_and_no_failed_call() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
@@ -139,6 +141,7 @@ async fn a_revoked_token_causes_one_login_and_no_failed_call() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_token_that_expired_in_an_outage_causes_one_login() -> lab::Result {
     let bao = Bao::start("4s", "24h").await?;
     let proxy = FaultProxy::start(bao.node.address()).await?;
@@ -199,6 +202,7 @@ async fn a_policy_error_is_explained_and_clears_automatically() -> lab::Result {
 
 /// A token keeps the policies that its role had at the login.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let role = "auth/approle/role/kms";
@@ -214,6 +218,7 @@ async fn a_corrected_role_reaches_the_running_daemon() -> lab::Result {
 
 /// One key is denied. Another login would fail, or return a token that may do even less.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_token_is_kept_when_one_key_is_denied() -> lab::Result {
     let play = async |is_secret_destroyed: bool| {
         let bao = Bao::start("1h", "24h").await?;
@@ -256,6 +261,7 @@ async fn a_disabled_entity_is_reported_as_a_possible_cause() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn being_blocked_by_a_rate_limit_is_reported() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let daemon = Daemon::start(DAEMON, bao.config().await?).await?;
@@ -274,6 +280,7 @@ async fn being_blocked_by_a_rate_limit_is_reported() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_replaced_token_file_takes_effect() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let admin = bao.node.admin();
@@ -312,6 +319,7 @@ async fn a_replaced_token_file_takes_effect() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let token = bao.token().await?;
@@ -355,6 +363,7 @@ async fn a_revoked_static_token_is_reported_with_few_lookups() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     let admin = bao.node.admin();
@@ -409,6 +418,7 @@ async fn a_bad_secret_id_is_replaced_without_a_restart() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn the_login_uses_the_configured_mount_and_namespace_on_openbao() -> lab::Result {
     lab::require_openbao("namespaces")?;
     let node = DevNode::start().await?;
@@ -504,7 +514,7 @@ async fn wrong_secret_ids_do_not_lock_out_other_nodes() -> lab::Result {
     let command = command.replace("ROLE_ID", &bao.role_id).replace("vault read", "$BAO read");
     let unlock = Command::new("sh")
         .args(["-c", &format!("$BAO write {command}")])
-        .env("BAO", lab::install::bao()?)
+        .env("BAO", lab::install::server()?)
         .env("VAULT_ADDR", bao.node.address())
         .env("VAULT_TOKEN", bao.node.root_token())
         .env("VAULT_CACERT", bao.node.ca_file())

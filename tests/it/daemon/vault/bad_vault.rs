@@ -24,6 +24,7 @@ struct Case<'a> {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn an_unreachable_vault_is_reported_with_the_cause() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -57,6 +58,7 @@ async fn an_unreachable_vault_is_reported_with_the_cause() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -96,6 +98,7 @@ async fn a_vault_that_fails_later_is_reported_with_the_cause() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_certificate_error_is_reported_with_a_remedy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -136,6 +139,7 @@ async fn a_certificate_error_is_reported_with_a_remedy() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_configuration_error_is_reported_with_a_remedy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
@@ -283,6 +287,7 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
 
 /// The systemd unit allows 512 MiB. When the kernel ends the daemon, its local keys are lost.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_huge_response_uses_little_memory() -> lab::Result {
     // Each error proves that the daemon received the response. It parses the first one, which is just below its
     // limit, and stops reading the second one.

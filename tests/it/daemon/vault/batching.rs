@@ -1,4 +1,4 @@
-//! Parallel calls share Transit batches on a real OpenBao, and each call gets its own response.
+//! Parallel calls share Transit batches on a real Vault, and each call gets its own response.
 //! This includes servers and policies that reject batches.
 
 use std::path::Path;
@@ -154,6 +154,7 @@ async fn calls_succeed_when_the_policy_denies_batches() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn batches_with_new_key_versions_work_on_a_standby() -> lab::Result {
     let nodes = Nodes::start().await?;
     nodes.create_keys(&[KEY]).await?;
@@ -211,6 +212,7 @@ async fn v1_round_trips(kms: &Kms, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;
@@ -253,6 +255,7 @@ async fn parallel_calls_to_the_daemon_share_batches() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_shutdown_waits_for_batches() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&[KEY]).await?;

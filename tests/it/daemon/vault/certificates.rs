@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use lab::{Authority, Config, Daemon, FakeVault, Identity, Validity};
+use lab::{Authority, Config, Daemon, DevNode, FakeVault, Identity, Validity, WAIT_TIMEOUT};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
@@ -33,6 +33,26 @@ async fn check(directory: &Path, config: &Config) -> lab::Result<String> {
 }
 
 #[tokio::test]
+async fn no_credential_is_sent_to_a_server_of_another_ca() -> lab::Result {
+    const LOGIN: &str = "auth/approle/login";
+    let vault = DevNode::start().await?;
+    vault.create_keys(&["kube"]).await?;
+    let config = vault.config(&["kube"]).await?;
+    let other_ca = vault.directory().join("other-ca.pem");
+    fs::write(&other_ca, Authority::new("other")?.pem())?;
+
+    let daemon = Daemon::start(DAEMON, config.clone().with("vaultCACert", json!(other_ca))).await?;
+    daemon.wait_readyz("is not signed by the CA in vaultCACert", WAIT_TIMEOUT).await?;
+    assert_eq!(vault.count_requests(LOGIN), 0);
+
+    // With the right CA, the same configuration logs in.
+    Daemon::start(DAEMON, config).await?.wait_ready(WAIT_TIMEOUT).await?;
+    assert_eq!(vault.count_requests(LOGIN), 1);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_self_signed_server_certificate_can_be_the_ca_file() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let other = Authority::new("other")?;
@@ -52,6 +72,7 @@ async fn a_self_signed_server_certificate_can_be_the_ca_file() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn dates_and_names_of_a_self_signed_server_are_checked() -> lab::Result {
     let directory = tempfile::tempdir()?;
     for (names, validity, expected) in [
@@ -70,6 +91,7 @@ async fn dates_and_names_of_a_self_signed_server_are_checked() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn another_self_signed_certificate_is_rejected() -> lab::Result {
     let directory = tempfile::tempdir()?;
     for (is_ca, expected) in [
@@ -136,6 +158,7 @@ async fn an_unusable_client_key_is_explained() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_damaged_certificate_does_not_disable_the_others() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let (good, bad) = (Authority::new("good")?, Authority::new("bad")?);

@@ -161,6 +161,7 @@ async fn an_unusable_proxy_url_is_an_error() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_wrong_scheme_is_reported() -> lab::Result {
     let bao = DevNode::start().await?;
     let config = Config::new().keys(&["kube"]).token(bao.root_token());
@@ -181,6 +182,7 @@ async fn a_wrong_scheme_is_reported() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_redirect_to_https_is_reported() -> lab::Result {
     let redirect = || async {
         let to = ("location", "https://vault.example:8443/v1/sys/health");
@@ -198,6 +200,7 @@ async fn a_redirect_to_https_is_reported() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_target_of_every_redirect_is_reported() -> lab::Result {
     let fake = FakeVault::start().await?;
     let redirect = FakeResponse::raw(307, "").header("Location", "https://vault.example:8443/v1/x");
@@ -221,6 +224,7 @@ async fn the_target_of_every_redirect_is_reported() -> lab::Result {
 
 /// Before Vault 1.10, the response to a login does not contain the number of uses.
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn check_finds_a_use_limit_that_the_login_response_omits() -> lab::Result {
     let fake = FakeVault::start().await?;
     let login = json!({ "auth": { "client_token": "t", "lease_duration": 3_600 } });

@@ -50,6 +50,7 @@ async fn an_address_that_rejects_the_token_is_reported() -> lab::Result {
 
 /// The audit log of the leader becomes a named pipe that nobody reads.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_whose_audit_device_hangs_is_reported() -> lab::Result {
     let cluster = Cluster::start().await?;
     cluster.create_keys(&["kube"]).await?;

@@ -1,4 +1,4 @@
-//! Checks how Vault's responses are classified, against a real OpenBao.
+//! Checks how Vault's responses are classified, against a real server.
 //!
 //! The tests cover the responses that can be provoked on a running node. The unit tests cover the
 //! rest: a standby that does not have a key or version yet, a replication index that was not
@@ -327,6 +327,7 @@ async fn responses_from_a_sealed_node_are_classified() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn responses_from_a_standby_are_classified_with_and_without_a_leader() -> lab::Result {
     let bao = Cluster::start().await?;
     bao.create_keys(&["kube"]).await?;

@@ -1,4 +1,4 @@
-//! How the `transit` module handles responses from a real OpenBao: key types, and a standby that
+//! How the `transit` module handles responses from a real server: key types, and a standby that
 //! does not have a new key version yet.
 
 use std::time::Duration;
@@ -59,6 +59,7 @@ async fn every_symmetric_key_type_encrypts() -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_active_node_is_authoritative_for_unknown_versions() -> lab::Result {
     let nodes = Nodes::start().await?;
     nodes.create_keys(&["kube"]).await?;

@@ -14,6 +14,7 @@ use crate::DAEMON;
 const GRACE: Duration = Duration::from_secs(4);
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn the_daemon_starts_without_vault_and_survives_outages() -> lab::Result {
     // One node with a disk, which keeps its data and its port across restarts.
     let cluster = Cluster::builder().nodes(1).start().await?;

@@ -106,6 +106,7 @@ async fn vault_and_copy() -> lab::Result<(Cluster, Cluster, Config)> {
 
 /// The key is rotated in both Vaults before the daemon has confirmed that one is a copy.
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_version_is_activated_while_a_copy_is_suspected() -> lab::Result {
     let (original, copy, config) = vault_and_copy().await?;
     // The snapshot contains this token, so both Vaults accept it.
@@ -138,6 +139,7 @@ async fn no_version_is_activated_while_a_copy_is_suspected() -> lab::Result {
 /// A Vault was filled from a snapshot of another one, and both are in `addr`. Then the key is rotated in
 /// both, so each has a version 2 that the other one lacks.
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_the_first_of_two_cloned_vaults_encrypts() -> lab::Result {
     let (original, copy, config) = vault_and_copy().await?;
     let both = config.clone().addresses(&[original.addresses(), copy.addresses()].concat());

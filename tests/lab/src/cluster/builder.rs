@@ -68,7 +68,7 @@ impl ClusterBuilder {
         self.program(install::vault)
     }
 
-    /// Runs the server binary that `find` returns (default: [`install::bao`]).
+    /// Runs the server binary that `find` returns (default: [`install::server`]).
     #[must_use]
     pub fn program(mut self, find: fn() -> Result<PathBuf>) -> Self {
         self.program = find;
@@ -168,6 +168,10 @@ impl ClusterBuilder {
              performance_multiplier = {}\n",
             self.multiplier
         ));
+        // Autopilot promotes a new node to a voter only when it reconciles, by default every 10 s.
+        // Vault requires the update interval to be shorter than the reconcile interval.
+        text.push_str("  autopilot_reconcile_interval = \"1s\"\n");
+        text.push_str("  autopilot_update_interval = \"500ms\"\n");
         if let Some(leader) = leader {
             text.push_str(&format!(
                 "  retry_join {{\n    leader_api_addr = \"{leader}\"\n    \

@@ -33,7 +33,7 @@ const DISABLE_HISTOGRAMS: &str = "--disabled-metrics=apiserver_request_duration_
     workqueue_work_duration_seconds,workqueue_queue_duration_seconds,\
     apiserver_watch_events_sizes,apiserver_admission_controller_admission_duration_seconds";
 
-/// OpenBao, etcd, and two control plane nodes.
+/// Vault, etcd, and two control plane nodes.
 pub(super) struct Site {
     pub(super) layout: Layout,
     pub(super) binary: PathBuf,

@@ -65,6 +65,7 @@ async fn wait_for_names(daemon: &Daemon, expected: &[&str]) -> lab::Result {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_reported_name_follows_the_file() -> lab::Result {
     let bao = Bao::start("2h", "24h").await?;
     bao.install_secret_id(named("initial")).await?;
@@ -142,6 +143,7 @@ async fn one_reload_can_remove_a_key_and_switch_to_a_role_without_it() -> lab::R
 }
 
 #[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_reload_keeps_the_client_of_an_older_key_if_the_new_one_cannot_log_in() -> lab::Result {
     let bao = Bao::start("1h", "24h").await?;
     bao.node.admin().create_key("older").await?;

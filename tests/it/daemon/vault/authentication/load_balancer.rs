@@ -7,6 +7,7 @@ use crate::DAEMON;
 
 /// The standby would reject the secret ID, and after a rejection the daemon waits 20 minutes for its next login.
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_lagging_standby_does_not_block_the_login_on_openbao() -> lab::Result {
     lab::require_openbao("standbys that check a secret ID themselves")?;
     let cluster = Cluster::builder().replication_proxy().start().await?;

@@ -13,6 +13,7 @@ const RENEW: &str = "auth/token/renew-self";
 const ATTEMPTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";
 
 #[tokio::test]
+#[ignore = "needs OpenBao"]
 async fn a_token_is_renewed_after_a_leader_election_on_openbao() -> lab::Result {
     lab::require_openbao("standbys that encrypt")?;
     const TTL: Duration = Duration::from_secs(24);
