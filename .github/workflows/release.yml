@@ -14,7 +14,7 @@ concurrency:
   group: release-${{ github.ref }}
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in test.yml.
+  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in phases.yml.
 
 jobs:
   test:

@@ -1,4 +1,4 @@
-# Runs `.ci/run`, except for three phases: `vault` and `vault-setup` need micromamba, and `kubeadm` also needs Debian 12.
+# Runs the phases of `.ci/run` as parallel jobs, except for `kubeadm`, which needs Debian 12.
 name: test
 
 on:
@@ -15,50 +15,13 @@ concurrency:
   group: test-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
-env:
-  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in release.yml. A new release can add clippy warnings.
-  VAULT_KMS_PROXY_LAB_FAKETIME: /usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1
-
 jobs:
   test:
-    name: test
-    runs-on: ubuntu-24.04
-    timeout-minutes: 150
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with:
-          persist-credentials: false
-      # GitHub guarantees only 14 GB, which the Rust and Go builds together can exceed.
-      - name: Free disk space
-        run: sudo rm -rf /usr/local/lib/android
-      # The tests start their own servers, so policy-rc.d prevents apt from starting the services.
-      # The runner already has kubectl, pip and OpenSSL.
-      - name: Install packages
-        run: |
-          printf '#!/bin/sh\nexit 101\n' | sudo tee /usr/sbin/policy-rc.d
-          sudo chmod +x /usr/sbin/policy-rc.d
-          sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends \
-              etcd-server haproxy jq libfaketime nginx prometheus python3-cryptography shellcheck
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      # The runner's default Go is too old to build kube-apiserver and etcd.
-      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
-        with:
-          go-version: "1.26"
-          cache: false
-      - name: Cache the programs that are built from source
-        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
-        with:
-          path: |
-            ~/.cache/vault-kms-proxy
-            target/deny
-            target/site-tools
-          key: test-${{ hashFiles('.ci/run', '.ci/site', 'tests/lab/src/install.rs', 'tests/lab/kube-apiserver/*') }}
-      - name: Allow user namespaces
-        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run full lint docs default apiserver
-      # In a user namespace, root has no privileges over the runner's home directory, which contains the binaries.
-      - name: Run the tests that need root
-        run: |
-          chmod o+x "$HOME"
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run full system
+    name: ${{ matrix.phases }}
+    strategy:
+      fail-fast: false
+      matrix:
+        phases: [lint docs default, slow, system, vault, vault-setup, apiserver]
+    uses: ./.github/workflows/phases.yml
+    with:
+      phases: ${{ matrix.phases }}
