@@ -75,8 +75,8 @@ pub(super) struct LimitArgs {
     /// Maximum number of objects to re-encrypt per second, or 0 for no limit.
     #[arg(long, value_name = "N", default_value_t = 200)]
     rate: u32,
-    /// How long to wait for the kube-apiservers and the other control plane nodes, and for room in
-    /// etcd.
+    /// How long to wait without progress for the kube-apiservers and the other control plane nodes,
+    /// and for room in etcd.
     #[arg(
         long,
         value_name = "DURATION",

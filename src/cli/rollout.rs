@@ -58,7 +58,7 @@ const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read u
 pub(super) struct Enable {
     /// Name of the KMS provider, which is stored with every object [default: the name in the
     /// EncryptionConfiguration, or vault-v2].
-    #[arg(long, value_name = "NAME", value_parser = parse_provider_name)]
+    #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Remove the identity provider once a scan finds no unencrypted objects. You will need to add
     /// the provider back to restore a snapshot that predates encryption.
@@ -103,15 +103,6 @@ struct SharedArgs {
     limits: LimitArgs,
     #[command(flatten)]
     location: LocationArgs,
-}
-
-/// Validates a provider name against the rules that kube-apiserver applies to KMS v2.
-fn parse_provider_name(name: &str) -> Result<String, &'static str> {
-    match name {
-        "" => Err("the name is empty"),
-        _ if name.contains(':') => Err("the name contains a colon"),
-        _ => Ok(name.to_owned()),
-    }
 }
 
 pub(super) fn enable(args: &Enable) -> Result<ExitCode, ExitCode> {

@@ -228,10 +228,15 @@ fn format_comparison(comparison: &Comparison) -> String {
              first."
         ),
     }));
+    let remedy = if comparison.can_reencrypt {
+        "run `vault-kms-proxy reencrypt`"
+    } else {
+        "see \"Re-encrypt with kubectl\" in docs/operate/rotate-keys.md"
+    };
     match &comparison.stale {
         Some((_, stale)) if stale.objects > 0 => lines.push(format!(
             "Objects that do not match {file} and the current key: {}, such as {}. To re-encrypt \
-             them, run `vault-kms-proxy reencrypt`.",
+             them, {remedy}.",
             HumanCount(stale.objects),
             stale.examples.join(", ")
         )),

@@ -15,6 +15,7 @@ use crate::commands::kubernetes_yaml;
 pub(crate) mod header;
 pub(crate) mod resource_list;
 pub(crate) mod temporary_identity;
+pub(crate) mod validation;
 mod yaml;
 
 /// The resource that the commands encrypt by default.
@@ -36,6 +37,7 @@ pub(crate) struct EncryptionConfig {
 
 /// An item in the top-level `resources` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Entry {
     /// Names such as `secrets` or `deployments.apps`, and wildcards such as `*.`, `*.apps` or
     /// `*.*`.
@@ -56,7 +58,7 @@ pub(crate) enum ParseError {
     Syntax(#[from] kubernetes_yaml::Error),
     #[error(
         "the file is not an EncryptionConfiguration: expected a `resources` list whose items each \
-         have a `resources` list and a `providers` list"
+         have only a `resources` list and a `providers` list"
     )]
     Structure,
     #[error("a `name` or `secret` is not a string; enclose it in quotes")]

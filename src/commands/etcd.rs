@@ -5,6 +5,7 @@
 //! what kube-apiserver has stored. Like kube-apiserver, it authenticates with a client certificate.
 //! Usernames and passwords are not supported.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -46,6 +47,17 @@ pub struct DatabaseSize {
     pub in_use: u64,
     /// The quota, or `u64::MAX` if it is disabled. `None` if the member does not report it.
     pub quota: Option<u64>,
+}
+
+/// The databases of all members of a cluster, by the member's URL.
+#[derive(Clone, Debug, Default)]
+pub struct Databases {
+    /// The sizes that the members have reported.
+    pub reported: BTreeMap<String, DatabaseSize>,
+    /// Why each of the other members has not reported its size.
+    pub unreported: BTreeMap<String, String>,
+    /// Why the member list cannot be read. If this is set, there may be further members.
+    pub list_error: Option<String>,
 }
 
 /// An etcd revision. Every write creates a new one.

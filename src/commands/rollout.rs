@@ -34,7 +34,7 @@ use self::desired_manifest::EditError;
 use self::guards::Refusal;
 use self::plan::{Direction, Goal, PlanError, Removals, RolloutPlan};
 use self::restart::RestartError;
-use self::rules::Blocker;
+use self::rules::{Blocker, Step};
 use crate::commands::control_plane::command_line::{ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use crate::commands::control_plane::daemon_client::DaemonError;
 use crate::commands::control_plane::drift::DriftCheck;
@@ -144,6 +144,19 @@ pub(crate) enum Error {
          that tool during the rollout, then update its source to match the generated file"
     )]
     FileChanged(PathBuf),
+    /// A check of the stored objects has failed. Unlike other observations, it takes a scan or a
+    /// request for each resource, so it is retried only a few times.
+    #[error(transparent)]
+    ObjectCheck(Box<Error>),
+    #[error(
+        "the kube-apiservers changed or responded too slowly after each scan of etcd, so its result \
+         could not be used. Check that they are healthy"
+    )]
+    Unsettled,
+    #[error(
+        "the step {0:?} does not apply to this node, and was not taken. Please report this bug"
+    )]
+    ImpossibleStep(Step),
     #[error(
         "cannot verify that this node can decrypt the objects in etcd, because Vault is \
          unavailable"

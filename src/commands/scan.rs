@@ -76,6 +76,8 @@ pub(crate) struct Comparison {
     pub(crate) file: PathBuf,
     /// Set if the daemon does not encrypt new Secrets.
     pub(crate) secrets_bypass: Option<Bypass>,
+    /// Whether the EncryptionConfiguration lists the daemon with KMS v2, which `reencrypt` needs.
+    pub(crate) can_reencrypt: bool,
     /// The resources that were compared, and how many of their objects are not stored with the
     /// current provider and key. `None` if no comparison was possible.
     pub(crate) stale: Option<(Vec<String>, ObjectCount)>,
@@ -265,6 +267,11 @@ async fn compare(
         Some(_) => Some(Bypass::OtherProvider),
         None => Some(Bypass::NotListed),
     };
+
+    comparison.can_reencrypt = file
+        .config
+        .providers()
+        .any(|provider| provider.is_kms_v2() && is_daemon(provider, &node.socket));
 
     let mut clients = Clients::try_new(location, node);
     let cluster = match &mut clients {

@@ -3,6 +3,7 @@
 mod credentials;
 mod decrypt_script;
 mod demo;
+mod load;
 mod migration;
 mod progress;
 mod reencrypt;

@@ -21,6 +21,11 @@ const CONFIG_INFO_METRIC: &str = "apiserver_encryption_config_controller_last_co
 const KEY_ID_METRIC: &str =
     "apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds{";
 
+/// The metric that records the last successful and the last failed reload of the
+/// EncryptionConfiguration.
+const RELOAD_METRIC: &str =
+    "apiserver_encryption_config_controller_automatic_reload_last_timestamp_seconds{";
+
 /// The readiness check that exists only with `--encryption-provider-config-automatic-reload`.
 const RELOAD_CHECK: &str = "poststarthook/start-encryption-provider-config-automatic-reload";
 
@@ -51,6 +56,8 @@ pub(crate) struct ApiServer {
     pub(crate) key_hashes: HashMap<String, String>,
     /// Whether the server reloads a changed EncryptionConfiguration automatically.
     pub(crate) auto_reloads: bool,
+    /// When the server last rejected an EncryptionConfiguration, measured from the Unix epoch.
+    pub(crate) last_rejection: Option<Duration>,
     /// The failing readiness checks, separated by commas. `None` if the server is ready.
     pub(crate) failed_checks: Option<String>,
     /// The start time of the process, measured from the Unix epoch.
@@ -172,15 +179,15 @@ impl ApiServer {
 
         let mut key_reports: Vec<_> = series(KEY_ID_METRIC)
             .filter_map(|line| {
-                let time: f64 = line.rsplit(' ').next()?.parse().ok()?;
-                Some((time, label(line, "provider_name")?, label(line, "key_id_hash")?))
+                Some((timestamp(line)?, label(line, "provider_name")?, label(line, "key_id_hash")?))
             })
             .collect();
         // Sort by time, so that each provider's latest key ID overwrites the others in the map.
-        key_reports.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
+        key_reports.sort_by_key(|(time, ..)| *time);
 
         let failed = checks.lines().filter_map(|line| line.strip_prefix("[-]")?.split(' ').next());
-        let start_time = series("process_start_time_seconds ").next();
+        let failed_reload =
+            series(RELOAD_METRIC).find(|line| label(line, "status").as_deref() == Some("failure"));
         Self {
             name: address.to_owned(),
             address: address.to_owned(),
@@ -189,8 +196,8 @@ impl ApiServer {
             key_hashes: key_reports.into_iter().map(|(_, name, key)| (name, key)).collect(),
             auto_reloads: checks.contains(RELOAD_CHECK),
             failed_checks: (!is_ready).then(|| failed.collect::<Vec<_>>().join(", ")),
-            start_time: start_time
-                .and_then(|seconds| Duration::try_from_secs_f64(seconds.parse().ok()?).ok()),
+            last_rejection: failed_reload.and_then(timestamp),
+            start_time: series("process_start_time_seconds ").next().and_then(timestamp),
         }
     }
 
@@ -203,6 +210,11 @@ impl ApiServer {
     fn responder(&self) -> Responder<'_> {
         Responder { address: &self.address, lease_hash: self.lease_hash.as_deref() }
     }
+}
+
+/// Parses the value at the end of a metric line as seconds since the Unix epoch.
+fn timestamp(line: &str) -> Option<Duration> {
+    Duration::try_from_secs_f64(line.rsplit(' ').next()?.parse().ok()?).ok()
 }
 
 /// Extracts the label `name` from `labels`, the part of a metric line after the opening brace. A

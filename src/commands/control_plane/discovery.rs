@@ -1,4 +1,16 @@
 //! Discovers the resources that kube-apiserver serves, and maps etcd keys to API URLs.
+//!
+//! A broken API group does not stop discovery. Its resources are missing from the result, so their
+//! objects in etcd have no API, and cannot be re-encrypted.
+//!
+//! | State of a group version | kube-apiserver's response | Result |
+//! |---|---|---|
+//! | Its only CRD is not established, or has just been deleted | 404 | Listed in [`Discovery::unserved`] |
+//! | Its APIService is left over, and has no `service` | 404 | Listed in [`Discovery::unserved`] |
+//! | One of several CRDs is not established, or not served | 200, without that resource | The resource is missing |
+//! | A CRD is being deleted, and waits for finalizers | 200, without the verb `patch` | Usable, because patches still work |
+//! | An aggregated API server has it, and is down or slow | 503, or whatever that server returns | Never requested |
+//! | kube-apiserver is starting | 503 | An error, so the next kube-apiserver is tried |
 
 use std::collections::BTreeSet;
 
@@ -7,7 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
 use super::kubernetes::objects::{ApiGroupList, ApiResourceList, ApiService};
-use super::kubernetes::{ApiError, Client, Kubernetes};
+use super::kubernetes::{ApiError, Client, Kubernetes, PatchType};
 use super::resource::{self, Groups};
 use crate::commands::etcd::Revision;
 use crate::vault::request::encode_segment;
@@ -18,6 +30,10 @@ const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resource
 /// The label on APIServices that kube-apiserver created itself. It is `onstart` for built-in API
 /// groups, and `true` for those of custom resources.
 const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+/// The built-in resources and API groups whose objects embed arbitrary JSON, as of Kubernetes 1.36.
+const WITH_RAW_JSON: [&str; 3] =
+    ["controllerrevisions.apps", "apiextensions.k8s.io", "resource.k8s.io"];
 
 /// The largest edit distance at which a resource is suggested for an unknown name.
 const MAX_TYPO_DISTANCE: usize = 2;
@@ -30,6 +46,8 @@ pub(crate) struct Discovery {
     /// The names of all resources, including custom resources whose storage version is not served.
     names: BTreeSet<String>,
     pub(crate) groups: Groups,
+    /// The group versions, such as `example.com/v2`, that kube-apiserver lists but does not serve.
+    pub(crate) unserved: Vec<String>,
 }
 
 /// One API version of a resource.
@@ -47,6 +65,8 @@ pub(crate) struct Api {
     is_namespaced: bool,
     /// Whether etcd stores the objects in this version.
     is_storage_version: bool,
+    /// How to patch an object without changing its content.
+    pub(crate) patch_type: PatchType,
 }
 
 // === impl Discovery ===
@@ -66,14 +86,17 @@ impl Discovery {
                 || services.iter().filter(|service| service.spec.group == group.name);
             let mut apis = Vec::new();
             for version in group.versions.iter().map(|version| &version.version) {
-                let is_aggregated = group_services().any(|service| {
-                    service.spec.version == *version && service.spec.service.is_some()
-                });
-                if is_aggregated {
+                let service = group_services().find(|service| service.spec.version == *version);
+                if service.is_some_and(|service| service.spec.service.is_some()) {
                     continue; // an aggregated API server stores these objects
                 }
+                // The API of the APIServices themselves is built in, but has no APIService.
+                let is_custom = service.is_some_and(|service| !is_built_in(service));
                 let path = format!("/apis/{}/{version}", group.name);
-                add_apis(&mut apis, &path, &group.name, &client.get(&path).await?);
+                match client.find(&path).await? {
+                    Some(document) => add_apis(&mut apis, &path, &group.name, is_custom, &document),
+                    None => discovery.unserved.push(format!("{}/{version}", group.name)),
+                }
             }
 
             discovery.names.extend(apis.iter().map(|api| api.name.clone()));
@@ -98,9 +121,11 @@ impl Discovery {
     /// depend on any object in etcd.
     pub(crate) async fn read_core_group(client: &Client) -> Result<Self, ApiError> {
         let mut apis = Vec::new();
-        add_apis(&mut apis, "/api/v1", "", &client.get("/api/v1").await?);
+        let document = client.get("/api/v1").await?;
+        let is_custom = false;
+        add_apis(&mut apis, "/api/v1", "", is_custom, &document);
         let names = apis.iter().map(|api| api.name.clone()).collect();
-        Ok(Self { apis, names, groups: Groups::default() })
+        Ok(Self { apis, names, ..Self::default() })
     }
 
     /// Returns the `names` that do not exactly match a resource. kube-apiserver accepts such names
@@ -166,17 +191,26 @@ impl std::fmt::Display for UnknownResource {
 ///
 /// If a resource has several versions, its storage version wins. If the storage version is not
 /// among them, the first version is kept, because discovery lists the preferred version first.
-fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &ApiResourceList) {
+fn add_apis(
+    apis: &mut Vec<Api>,
+    path: &str,
+    group: &str,
+    is_custom: bool,
+    document: &ApiResourceList,
+) {
     let version = path.rsplit('/').next().unwrap_or_default();
     for resource in &document.resources {
         let plural = resource.name.clone();
-        let has_verb = |wanted: &str| resource.verbs.iter().any(|verb| verb == wanted);
         let is_subresource = plural.contains('/');
-        if is_subresource || !has_verb("list") || !has_verb("patch") {
+        // Only stored resources can be watched.
+        if is_subresource || !resource.verbs.iter().any(|verb| verb == "watch") {
             continue;
         }
         let name = if group.is_empty() { plural.clone() } else { format!("{plural}.{group}") };
         let hash = storage_version_hash(group, version, &resource.kind);
+        let has_raw_json =
+            is_custom || WITH_RAW_JSON.iter().any(|raw| [&name, group].contains(raw));
+        let patch_type = if has_raw_json { PatchType::Merge } else { PatchType::StrategicMerge };
         let api = Api {
             stored_names: resource::stored_names(&name),
             name,
@@ -184,6 +218,7 @@ fn add_apis(apis: &mut Vec<Api>, path: &str, group: &str, document: &ApiResource
             plural,
             is_namespaced: resource.namespaced,
             is_storage_version: resource.storage_version_hash == Some(hash),
+            patch_type,
         };
         match apis.iter_mut().find(|known| known.name == api.name) {
             None => apis.push(api),
@@ -269,9 +304,9 @@ mod tests {
         let hash = storage_version_hash(group, stored, "Kind");
         let document = json!({ "resources": [
             { "name": name, "kind": "Kind", "namespaced": is_namespaced,
-              "verbs": ["list", "patch"], "storageVersionHash": hash },
+              "verbs": ["list", "watch"], "storageVersionHash": hash },
             { "name": format!("{name}/status"), "kind": "Kind", "namespaced": is_namespaced,
-              "verbs": ["list", "patch"] },
+              "verbs": ["list", "watch"] },
             { "name": "bindings", "kind": "Binding", "namespaced": true, "verbs": ["create"] },
         ] });
         serde_json::from_value(document).unwrap()
@@ -293,7 +328,8 @@ mod tests {
             ("/apis/example.com/v2", "example.com", "gadgets", false, "v0"),
             ("/apis/example.com/v1", "example.com", "gadgets", false, "v0"),
         ] {
-            add_apis(&mut apis, path, group, &document(group, name, is_namespaced, stored));
+            let document = document(group, name, is_namespaced, stored);
+            add_apis(&mut apis, path, group, group == "example.com", &document);
         }
         let url = |key: &str| {
             let relative_key = key.strip_prefix("/registry/")?;

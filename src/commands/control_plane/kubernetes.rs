@@ -52,8 +52,10 @@ const REENCRYPT_ANNOTATION: &str = "vault-kms-proxy.io/reencrypt";
 /// How long to try to remove [`REENCRYPT_ANNOTATION`].
 const ANNOTATION_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The delay before a request is retried.
+/// The delay before the first retry of a request. Each further delay is twice as long, up to
+/// [`MAX_RETRY_DELAY`].
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 
 /// The timeout for metrics, health checks and small reads. It is short so that a frozen
 /// kube-apiserver does not hold up the command for long.
@@ -80,6 +82,25 @@ pub(crate) struct Client {
     transport: Transport,
     /// The base URL, without a trailing slash.
     url: String,
+}
+
+/// The format of a patch. The patches in this module mean the same in both, but kube-apiserver
+/// converts the object differently to apply them, and neither conversion preserves every object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PatchType {
+    /// Preserves embedded JSON, but replaces bytes that are not UTF-8 with U+FFFD. A built-in object
+    /// can have such bytes if it was written over protobuf.
+    Merge,
+    /// Preserves those bytes, but reorders embedded JSON and rounds its numbers. Custom resources do
+    /// not support this format.
+    StrategicMerge,
+}
+
+/// The body of a request.
+#[derive(Clone, Copy)]
+struct Body<'a> {
+    content_type: &'static str,
+    json: &'a Value,
 }
 
 /// A failed request to kube-apiserver.
@@ -208,10 +229,15 @@ impl Client {
     /// that read fails if the key that encrypted the object has been lost. In that case, this
     /// method adds an annotation and removes it again. Because that is a real change,
     /// kube-apiserver writes its in-memory copy of the object to etcd.
-    pub(crate) async fn reencrypt(&self, path: &str, revision: Revision) -> Result<(), ApiError> {
+    pub(crate) async fn reencrypt(
+        &self,
+        path: &str,
+        patch_type: PatchType,
+        revision: Revision,
+    ) -> Result<(), ApiError> {
         let version = revision.to_string();
         let empty_patch = json!({ "metadata": { "resourceVersion": version } });
-        match self.patch(path, &empty_patch).await {
+        match self.patch(path, patch_type, &empty_patch).await {
             Err(error) if error.may_be_decryption_failure() => {}
             result => return result,
         }
@@ -219,21 +245,22 @@ impl Client {
         let annotations = json!({ REENCRYPT_ANNOTATION: "" });
         let annotation_patch =
             json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
-        let added = self.patch(path, &annotation_patch).await;
+        let added = self.patch(path, patch_type, &annotation_patch).await;
         // A request that got no response may have succeeded, so remove the annotation in that case
         // too.
         if added.is_ok() || added.as_ref().is_err_and(|error| error.status.is_none()) {
-            self.remove_annotation(path).await?;
+            self.remove_annotation(path, patch_type).await?;
         }
         added
     }
 
     /// Removes [`REENCRYPT_ANNOTATION`], retrying for up to [`ANNOTATION_REMOVAL_TIMEOUT`].
-    async fn remove_annotation(&self, path: &str) -> Result<(), ApiError> {
+    async fn remove_annotation(&self, path: &str, patch_type: PatchType) -> Result<(), ApiError> {
         let start = Instant::now();
+        let mut delay = RETRY_DELAY;
         let removal = json!({ "metadata": { "annotations": { REENCRYPT_ANNOTATION: null } } });
         loop {
-            match self.patch(path, &removal).await {
+            match self.patch(path, patch_type, &removal).await {
                 Ok(_) => return Ok(()),
                 Err(ApiError { status: Some(StatusCode::NOT_FOUND), .. }) => return Ok(()),
                 Err(error) if start.elapsed() >= ANNOTATION_REMOVAL_TIMEOUT => {
@@ -241,7 +268,7 @@ impl Client {
                         format!("the object still has the annotation {REENCRYPT_ANNOTATION}");
                     return Err(error.context(&context));
                 }
-                Err(_) => sleep(RETRY_DELAY).await,
+                Err(_) => back_off(&mut delay).await,
             }
         }
     }
@@ -296,15 +323,19 @@ impl Client {
         &self,
         method: Method,
         path: &str,
-        body: &Value,
+        json: &Value,
     ) -> Result<(), ApiError> {
+        let content_type =
+            if method == Method::PATCH { PatchType::Merge.content_type() } else { JSON };
+        let body = Body { content_type, json };
         self.send::<IgnoredAny>(method, path, JSON, Some(body)).await.map(drop)
     }
 
-    /// Sends a merge patch.
-    async fn patch(&self, path: &str, change: &Value) -> Result<(), ApiError> {
+    /// Sends a patch whose response does not contain the object.
+    async fn patch(&self, path: &str, patch_type: PatchType, json: &Value) -> Result<(), ApiError> {
         let url = format!("{path}?{PATCH_PARAMETERS}");
-        self.send::<IgnoredAny>(Method::PATCH, &url, ACCEPT_TABLE, Some(change)).await.map(drop)
+        let body = Body { content_type: patch_type.content_type(), json };
+        self.send::<IgnoredAny>(Method::PATCH, &url, ACCEPT_TABLE, Some(body)).await.map(drop)
     }
 
     /// Reads the items of a list.
@@ -324,15 +355,16 @@ impl Client {
         method: Method,
         path: &str,
         accept: &str,
-        body: Option<&Value>,
+        body: Option<Body<'_>>,
     ) -> Result<T, ApiError> {
         let exchange = async {
+            let mut delay = RETRY_DELAY;
             loop {
                 let (status, response) = self.send_once(&method, path, accept, body).await?;
                 if status != StatusCode::TOO_MANY_REQUESTS {
                     return parse_response(status, &response);
                 }
-                sleep(RETRY_DELAY).await;
+                back_off(&mut delay).await;
             }
         };
         with_timeout(REQUEST_TIMEOUT, exchange).await
@@ -343,22 +375,26 @@ impl Client {
         method: &Method,
         path: &str,
         accept: &str,
-        body: Option<&Value>,
+        body: Option<Body<'_>>,
     ) -> Result<(StatusCode, Bytes), ApiError> {
         let invalid = || ApiError::no_response(format!("{path} is not a valid URL path"));
         // `Url` escapes the characters that `Request` would reject.
         let url = Url::parse(&format!("{}{path}", self.url)).map_err(|_| invalid())?;
         let mut builder =
             Request::builder().method(method).uri(url.as_str()).header(header::ACCEPT, accept);
-        if body.is_some() {
-            let content_type =
-                if method == Method::PATCH { "application/merge-patch+json" } else { JSON };
-            builder = builder.header(header::CONTENT_TYPE, content_type);
+        if let Some(body) = body {
+            builder = builder.header(header::CONTENT_TYPE, body.content_type);
         }
-        let text = body.map(Value::to_string).unwrap_or_default();
+        let text = body.map(|body| body.json.to_string()).unwrap_or_default();
         let request = builder.body(text).map_err(|_| invalid())?;
         Box::pin(self.transport.send(request)).await
     }
+}
+
+/// Sleeps for `delay`, and increases it.
+async fn back_off(delay: &mut Duration) {
+    sleep(*delay).await;
+    *delay = (*delay * 2).min(MAX_RETRY_DELAY);
 }
 
 async fn with_timeout<T>(
@@ -386,6 +422,17 @@ fn parse_error(status: StatusCode, body: &[u8]) -> ApiError {
     ApiError::from_status(status, &message)
 }
 
+// === impl PatchType ===
+
+impl PatchType {
+    fn content_type(self) -> &'static str {
+        match self {
+            Self::Merge => "application/merge-patch+json",
+            Self::StrategicMerge => "application/strategic-merge-patch+json",
+        }
+    }
+}
+
 // === impl ApiError ===
 
 impl ApiError {
@@ -393,10 +440,13 @@ impl ApiError {
         self.status.is_some_and(|status| status.is_server_error())
     }
 
-    /// kube-apiserver reports both a failed decryption and a failed webhook as an internal error.
-    /// Only the message distinguishes them.
+    /// kube-apiserver reports a failed decryption, a failed webhook and a slow etcd as an internal
+    /// error. Only the message distinguishes them.
     fn may_be_decryption_failure(&self) -> bool {
-        self.is_server_error() && !self.message.contains("failed calling webhook")
+        let other_causes = ["failed calling webhook", "etcdserver: "];
+        self.is_server_error()
+            && self.status != Some(StatusCode::GATEWAY_TIMEOUT)
+            && !other_causes.iter().any(|cause| self.message.contains(cause))
     }
 
     /// Prefixes the message with the server or the object that it concerns.
@@ -428,6 +478,18 @@ mod tests {
         for body in ["{}", r#"{"items": [{}]}"#, "<html>"] {
             let result = parse_response::<List<objects::Lease>>(StatusCode::OK, body.as_bytes());
             assert!(result.is_err(), "{body}");
+        }
+    }
+
+    #[test]
+    fn a_timeout_does_not_cause_further_writes() {
+        for (status, message, expected) in [
+            (500, "failed to decrypt DEK", true),
+            (500, "etcdserver: request timed out", false),
+            (504, "Timeout: request did not complete within the allotted timeout", false),
+        ] {
+            let error = ApiError::from_status(StatusCode::from_u16(status).unwrap(), message);
+            assert_eq!(error.may_be_decryption_failure(), expected, "{message}");
         }
     }
 

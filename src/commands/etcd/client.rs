@@ -1,5 +1,6 @@
 //! The etcd client, which fails over between the members of a cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +11,15 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
+use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::connector::Connector;
-use super::error::classify_status;
+use super::error::{classify_status, explain_status};
 use super::{
-    DatabaseSize, Endpoint, Entry, EtcdError, EtcdSettings, Header, KeyPrefix, Page, Range,
-    Revision, range_end,
+    DatabaseSize, Databases, Endpoint, Entry, EtcdError, EtcdSettings, Header, KeyPrefix, Page,
+    Range, Revision, range_end,
 };
 use crate::proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -41,9 +43,15 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(250), Duration::from_millis(750), Duration::from_millis(1500)];
 
+/// A request that fails after this long may have timed out because of its size. It must not be
+/// repeated on a server that is already slow, so the retry requests a quarter of the keys.
+const SLOW_FAILURE: Duration = Duration::from_secs(1);
+
 /// A key that always exists in kine, the SQL-backed datastore of k3s. Before v0.17, kine may report
 /// an outdated revision for a key that does not exist.
 const KINE_PROBE_KEY: &[u8] = b"/registry/health";
+
+const NEVER_STARTED: &str = "it has never started";
 
 type Http = Client<HttpsConnector<Connector>, Body>;
 
@@ -78,6 +86,22 @@ struct Member {
     metrics_client: Http,
 }
 
+/// A member according to the cluster's member list.
+struct ListedMember {
+    id: u64,
+    /// The client URL, or the peer URL of a member that has never started.
+    url: String,
+    /// `None` if the member has never started.
+    client: Option<Member>,
+}
+
+/// A member's report of its database size.
+struct SizeReport {
+    /// `None` if the member does not identify itself.
+    member_id: Option<u64>,
+    size: DatabaseSize,
+}
+
 // === impl Etcd ===
 
 impl Etcd {
@@ -107,7 +131,7 @@ impl Etcd {
     }
 
     /// Reads one page. If a member does not respond, the next one is tried. If none responds, all
-    /// of them are retried after a delay.
+    /// of them are retried after a delay. After a timeout, the page is shorter than [`Range::limit`].
     ///
     /// # Errors
     /// Fails if no member responds or a member rejects the request, for example because the
@@ -159,24 +183,45 @@ impl Etcd {
         single_key(format!("{}health", self.prefix).as_bytes())
     }
 
-    /// Returns the database size of each member that reports it. One member is enough, because all
-    /// members store the same revisions.
+    /// Returns the database size of every member, including those that are not configured. Each
+    /// member has its own quota and its own fragmentation, and the cluster becomes read-only as soon
+    /// as one of them is full.
     ///
     /// # Errors
     /// Returns [`EtcdError::UnknownSize`] if no member reports its size.
-    pub async fn database_sizes(&self) -> Result<Vec<DatabaseSize>, EtcdError> {
-        let mut sizes = Vec::new();
-        let mut failures = Vec::new();
-        for result in join_all(self.members.iter().map(Member::database_size)).await {
-            match result {
-                Ok(size) => sizes.push(size),
-                Err(status) => failures.push(status.message().to_owned()),
-            }
+    pub async fn databases(&self) -> Result<Databases, EtcdError> {
+        let mut databases = Databases::default();
+        let mut reported_ids = BTreeSet::new();
+        let mut responding = None;
+        let reports = join_all(self.members.iter().map(Member::database_size)).await;
+        for (member, report) in self.members.iter().zip(reports) {
+            let result = report.inspect(|report| {
+                reported_ids.extend(report.member_id);
+                responding = Some(member);
+            });
+            databases.insert(&member.url, result);
         }
-        if sizes.is_empty() {
+        let Some(responding) = responding else {
+            let failures: Vec<_> = databases.unreported.into_values().collect();
             return Err(EtcdError::UnknownSize(failures.join("; ")));
+        };
+
+        let mut others = match self.list_members(responding).await {
+            Ok(listed) => listed,
+            Err(status) => {
+                databases.list_error = Some(status.message().to_owned());
+                return Ok(databases);
+            }
+        };
+        // A configured URL may differ from the one that the member advertises.
+        others.retain(|member| {
+            !reported_ids.contains(&member.id) && !databases.unreported.contains_key(&member.url)
+        });
+        let reports = join_all(others.iter().map(ListedMember::database_size)).await;
+        for (member, report) in others.iter().zip(reports) {
+            databases.insert(&member.url, report);
         }
-        Ok(sizes)
+        Ok(databases)
     }
 
     /// Checks that all members belong to the same etcd cluster. If they did not, a scan would read
@@ -203,7 +248,10 @@ impl Etcd {
     pub async fn check_health(&self) -> Result<(), EtcdError> {
         let mut members = self.members.clone();
         if let [only] = &self.members[..] {
-            members.extend(self.list_members(only).await?);
+            let listed = self.list_members(only).await;
+            for member in listed.map_err(|status| unhealthy(&only.url, &status.message()))? {
+                members.push(member.client.ok_or_else(|| unhealthy(&member.url, &NEVER_STARTED))?);
+            }
         }
         for member in &mut members {
             let request = self.probe();
@@ -215,25 +263,23 @@ impl Etcd {
     /// Asks `known_member` for the cluster's member list. Returns an empty list for a single-member
     /// cluster, because that member is already known, and may advertise an address that only other
     /// machines can reach.
-    async fn list_members(&self, known_member: &Member) -> Result<Vec<Member>, EtcdError> {
-        let url = &known_member.url;
+    async fn list_members(&self, known_member: &Member) -> Result<Vec<ListedMember>, Status> {
         let mut cluster = known_member.cluster.clone();
-        let response = tokio::time::timeout(TIMEOUT, cluster.member_list(MemberListRequest {}))
-            .await
-            .map_err(|elapsed| unhealthy(url, &elapsed))?
-            .map_err(|status| unhealthy(url, &classify_status(url, &status)))?;
-
-        let listed = response.into_inner().members;
+        let request = cluster.member_list(MemberListRequest {});
+        let listed = known_member.with_timeout(TIMEOUT, request).await?.members;
         if listed.len() == 1 {
             return Ok(Vec::new());
         }
-        let members = listed.iter().map(|member| {
-            match member.client_ur_ls.first().and_then(|url| url.parse().ok()) {
-                Some(endpoint) => Ok(Member::new(&endpoint, &self.tls)),
-                None => Err(unhealthy(&member.peer_ur_ls.join(", "), &"it has never started")),
-            }
+        let members = listed.into_iter().map(|member| {
+            let endpoint = member.client_ur_ls.iter().find_map(|url| url.parse().ok());
+            let client = endpoint.map(|endpoint| Member::new(&endpoint, &self.tls));
+            let url = match &client {
+                Some(client) => client.url.clone(),
+                None => member.peer_ur_ls.join(", "),
+            };
+            ListedMember { id: member.id, url, client }
         });
-        members.collect()
+        Ok(members.collect())
     }
 
     /// Checks that the member at `index` has the same cluster ID as the members that responded
@@ -258,13 +304,14 @@ impl Etcd {
 
     /// Sends `request` to one member at a time until one responds, starting with the member that
     /// served the previous request.
-    async fn send(&mut self, request: RangeRequest) -> Result<RangeResponse, EtcdError> {
+    async fn send(&mut self, mut request: RangeRequest) -> Result<RangeResponse, EtcdError> {
         let mut delays = RETRY_DELAYS.iter();
         loop {
             let mut failures = Vec::new();
             for offset in 0..self.members.len() {
                 let index = (self.current + offset) % self.members.len();
                 let member = &mut self.members[index];
+                let start = Instant::now();
                 match member.send(request.clone()).await {
                     Ok(response) => {
                         self.check_cluster_id(index, &response)?;
@@ -273,6 +320,9 @@ impl Etcd {
                     }
                     Err(EtcdError::Unavailable(reason)) => {
                         failures.push(format!("{}: {reason}", member.url));
+                        if start.elapsed() >= SLOW_FAILURE {
+                            request.limit = (request.limit / 4).max(1);
+                        }
                     }
                     Err(error) => return Err(error),
                 }
@@ -340,34 +390,47 @@ impl Member {
     /// Reads the size with the Status call, or from the metrics. Neither is always enough: Status
     /// lacks the quota before etcd 3.6 and may require the root role, and the client port does not
     /// serve metrics if etcd has `--listen-client-http-urls`.
-    async fn database_size(&self) -> Result<DatabaseSize, Status> {
+    async fn database_size(&self) -> Result<SizeReport, Status> {
         match self.size_from_status().await {
-            Ok(size) if size.quota.is_some() => Ok(size),
+            Ok(report) if report.size.quota.is_some() => Ok(report),
+            Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
             incomplete => self.size_from_metrics().await.map_or(incomplete, Ok),
         }
     }
 
-    async fn size_from_status(&self) -> Result<DatabaseSize, Status> {
+    async fn size_from_status(&self) -> Result<SizeReport, Status> {
         let mut maintenance = self.maintenance.clone();
-        let status = tokio::time::timeout(SIZE_TIMEOUT, maintenance.status(StatusRequest {}))
-            .await
-            .map_err(|_| Status::deadline_exceeded(format!("no response from {}", self.url)))??
-            .into_inner();
-        database_size(status.db_size, status.db_size_in_use, status.db_size_quota)
-            .ok_or_else(|| Status::unimplemented(format!("{} reports no size", self.url)))
+        let status = self.with_timeout(SIZE_TIMEOUT, maintenance.status(StatusRequest {})).await?;
+        let size = database_size(status.db_size, status.db_size_in_use, status.db_size_quota)
+            .ok_or_else(|| Status::unimplemented(format!("{} reports no size", self.url)))?;
+        Ok(SizeReport { member_id: status.header.map(|header| header.member_id), size })
     }
 
-    async fn size_from_metrics(&self) -> Option<DatabaseSize> {
+    async fn size_from_metrics(&self) -> Option<SizeReport> {
         let metrics = self.metrics().await?;
-        let gauge = |name: &str| {
-            let value = metrics.lines().find_map(|line| line.strip_prefix(name))?;
-            Some(value.trim().parse::<f64>().ok()? as i64)
-        };
-        database_size(
+        let series = |start: &str| metrics.lines().find_map(|line| line.strip_prefix(start));
+        let gauge = |name: &str| Some(series(name)?.trim().parse::<f64>().ok()? as i64);
+        let size = database_size(
             gauge("etcd_mvcc_db_total_size_in_bytes ")?,
             gauge("etcd_mvcc_db_total_size_in_use_in_bytes ")?,
             gauge("etcd_server_quota_backend_bytes ")?,
-        )
+        )?;
+        let member_id = series("etcd_server_id{server_id=\"")
+            .and_then(|rest| u64::from_str_radix(rest.split('"').next()?, 16).ok());
+        Some(SizeReport { member_id, size })
+    }
+
+    /// Waits for a response. The message of an error can be shown to the operator.
+    async fn with_timeout<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        match tokio::time::timeout(limit, request).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(Status::new(status.code(), explain_status(&status))),
+            Err(_) => Err(Status::deadline_exceeded(format!("no response from {}", self.url))),
+        }
     }
 
     /// Fetches the metrics in the Prometheus text format. Returns `None` on any failure.
@@ -388,6 +451,31 @@ impl Member {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(classify_status(&self.url, &status)),
             Err(_) => Err(EtcdError::Unavailable(format!("no response within {TIMEOUT:?}"))),
+        }
+    }
+}
+
+// === impl ListedMember ===
+
+impl ListedMember {
+    async fn database_size(&self) -> Result<SizeReport, Status> {
+        let client = self.client.as_ref().ok_or_else(|| Status::unavailable(NEVER_STARTED))?;
+        let report = client.database_size().await?;
+        // For example, every member may advertise `localhost`.
+        if report.member_id.is_some_and(|id| id != self.id) {
+            return Err(Status::unavailable("another member responds at its URL"));
+        }
+        Ok(report)
+    }
+}
+
+// === impl Databases ===
+
+impl Databases {
+    fn insert(&mut self, member: &str, report: Result<SizeReport, Status>) {
+        match report {
+            Ok(report) => drop(self.reported.insert(member.to_owned(), report.size)),
+            Err(status) => drop(self.unreported.insert(member.to_owned(), status.message().into())),
         }
     }
 }

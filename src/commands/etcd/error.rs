@@ -86,6 +86,11 @@ pub(super) fn classify_status(member: &str, status: &Status) -> EtcdError {
     }
 }
 
+/// The message from etcd, or the reason why the connection failed.
+pub(super) fn explain_status(status: &Status) -> String {
+    if status.source().is_some() { explain_connection(status) } else { status.message().to_owned() }
+}
+
 /// Explains why the connection to an etcd member failed, and which flag to change. The text is
 /// shown after the member's URL, so "it" refers to the member.
 fn explain_connection(status: &Status) -> String {

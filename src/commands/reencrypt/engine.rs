@@ -12,7 +12,7 @@ use super::permissions::Permissions;
 use super::readiness::{self, AcceptedFiles, Cause, Problem};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::clock::UnixSeconds;
-use crate::commands::control_plane::apiservers::ApiServers;
+use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::commands::control_plane::daemon_client::{self, Plugin};
 use crate::commands::control_plane::dek_verification::{
     self, OnUndecryptable, Verdict, Verification,
@@ -20,7 +20,6 @@ use crate::commands::control_plane::dek_verification::{
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Inventory, RequiredKek};
-use crate::commands::control_plane::kubernetes::ApiError;
 use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::resource::is_events;
@@ -36,6 +35,10 @@ const KINE_WARNING: &str = "\
     Warning: kine stores the previous, unencrypted value next to each re-encrypted object, and \
     `etcdctl defrag` does not remove it. See \"Remove unencrypted values from SQLite\" in \
     docs/get-started/k3s-rke2.md";
+
+/// The maximum number of passes in a run. Each is followed by a scan. One pass normally leaves
+/// nothing to do, but a client or a failing webhook can keep some objects stale.
+const MAX_PASSES: u32 = 10;
 
 /// Re-encrypts the objects in a cluster from one control plane node.
 #[derive(Clone, Copy, Debug)]
@@ -131,6 +134,8 @@ struct Run<'a> {
     are_events_elsewhere: bool,
     /// When the last "Waiting" message was printed.
     last_message_at: Option<Instant>,
+    /// When the run began to wait for the kube-apiservers. Only progress resets this.
+    waiting_since: Option<Instant>,
 }
 
 // === impl Engine ===
@@ -150,6 +155,13 @@ impl Engine<'_> {
             self.progress.report(format_args!(
                 "Warning: the EncryptionConfiguration lists {unknown}, which kube-apiserver does \
                  not serve"
+            ));
+        }
+        for api in &discovery.unserved {
+            self.progress.report(format_args!(
+                "Warning: kube-apiserver lists the API {api}, but does not serve it, so any objects \
+                 that it has cannot be re-encrypted. Check its CustomResourceDefinitions and its \
+                 APIService"
             ));
         }
 
@@ -178,7 +190,15 @@ impl<'a> Run<'a> {
         job: &'a Job<'a>,
         discovery: Discovery,
     ) -> Self {
-        Self { engine, clients, job, discovery, are_events_elsewhere: false, last_message_at: None }
+        Self {
+            engine,
+            clients,
+            job,
+            discovery,
+            are_events_elsewhere: false,
+            last_message_at: None,
+            waiting_since: None,
+        }
     }
 
     /// Alternates between scanning and re-encrypting until no stale objects remain or no further
@@ -191,10 +211,11 @@ impl<'a> Run<'a> {
         // The time by which all writes that used an earlier EncryptionConfiguration or key ID will
         // have reached etcd. `None` if there can be no such writes.
         let mut settles_at = None;
-        let mut last_progress = Instant::now();
+        let mut passes = 0;
+        let mut stale_before_last_pass = 0;
         let mut found_unencrypted = false;
         loop {
-            let observation = self.wait_for_servers().await?;
+            let mut observation = self.wait_for_servers().await?;
             let current = (observation.expected.clone(), observation.file_hash.clone());
             let is_unchanged = match previous.replace(current.clone()) {
                 Some(previous) => previous == current,
@@ -210,37 +231,43 @@ impl<'a> Run<'a> {
 
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
             found_unencrypted |= stale.count(|category| category.is_unencrypted()).objects > 0;
-            let is_clean = stale.count(|_| true).objects == 0 && observation.problems.is_empty();
+            let stale_count = stale.count(|_| true).objects;
+            let is_clean = stale_count == 0 && observation.problems.is_empty();
             if let Some(time) = settles_at.filter(|_| is_clean && !is_settled) {
                 self.engine.progress.report(
                     "No objects are left to re-encrypt. Waiting for in-flight writes before the \
                      final scan",
                 );
-                let _activity = self.engine.progress.begin(format_args!(
-                    "Waiting up to {} for in-flight writes",
-                    humantime::format_duration(limits.request_timeout)
-                ));
-                tokio::time::sleep_until(time).await;
+                self.wait_for_writes(time).await;
                 continue;
             }
 
             if is_clean {
                 pass = Pass::default();
+            } else if passes == MAX_PASSES {
+                self.engine.progress.report(format_args!("Stopping after {MAX_PASSES} passes"));
             } else if !pass.is_etcd_full {
+                passes += 1;
                 pass = self.build_reencrypter(&observation)?.run(&stale).await?;
-                if pass.reencrypted > 0 {
-                    last_progress = Instant::now();
+                // A pass finds nothing to write if another node has been faster.
+                let was_overtaken = stale_count > 0
+                    && stale_count != stale_before_last_pass
+                    && pass.failures.is_empty()
+                    && !pass.is_etcd_full;
+                stale_before_last_pass = stale_count;
+                if pass.reencrypted > 0 || was_overtaken {
+                    self.waiting_since = None;
                     continue;
                 }
-                let may_improve = !observation.problems.is_empty()
-                    || self.read_local_state().await?.expected != observation.expected;
-                if may_improve && last_progress.elapsed() < limits.wait {
-                    let activity = self.engine.progress.begin("Waiting before the next scan");
-                    self.report_waiting(&observation.problems, &activity);
-                    // Retry slowly, because each scan reads all of etcd.
-                    sleep(REPORT_INTERVAL).await;
+                let has_failures = !pass.failures.is_empty();
+                let latest = Box::pin(self.wait_for_recovery(&observation, has_failures)).await?;
+                if latest.expected != observation.expected {
+                    self.waiting_since = None;
+                }
+                if latest.is_worth_a_scan(&observation, has_failures) {
                     continue;
                 }
+                observation = latest;
             }
 
             if !untested.is_empty() {
@@ -304,33 +331,99 @@ impl<'a> Run<'a> {
         Ok(Observation { expected, file_hash, servers, problems })
     }
 
-    async fn observe_servers(&mut self) -> Result<ApiServers, ApiError> {
-        ApiServers::observe(&mut self.clients.kubernetes, self.engine.node.apiserver_address())
-            .await
+    /// Finds and queries all kube-apiservers.
+    async fn observe(&mut self) -> Result<Observation, Error> {
+        let local_address = self.engine.node.apiserver_address();
+        let servers = ApiServers::observe(&mut self.clients.kubernetes, local_address).await?;
+        self.compare(servers).await
+    }
+
+    /// Observes the cluster again after a delay. As long as the problems stay the same, this queries
+    /// only the kube-apiservers that have one.
+    async fn poll(&mut self, previous: Observation) -> Result<Observation, Error> {
+        let Observation { mut servers, problems, .. } = previous;
+        if problems.iter().any(|problem| matches!(problem.cause, Cause::Unresponsive(_))) {
+            // Only the other kube-apiservers can tell where it is, or that it has stopped.
+            sleep(REPORT_INTERVAL.min(self.engine.limits.wait)).await;
+            return self.observe().await;
+        }
+
+        sleep(POLL_INTERVAL).await;
+        for server in &mut servers.responding {
+            if problems.iter().any(|problem| problem.node == server.name) {
+                let client = self.clients.kubernetes.client(&server.address)?;
+                let Ok(state) = ApiServer::query(&client).await else {
+                    return self.observe().await;
+                };
+                *server = ApiServer { name: server.name.clone(), ..state };
+            }
+        }
+        let partial = self.compare(servers).await?;
+        if partial.problems == problems { Ok(partial) } else { self.observe().await }
+    }
+
+    /// Whether the run has waited for [`Limits::wait`] without progress. The first call starts the
+    /// wait.
+    fn is_wait_over(&mut self) -> bool {
+        self.waiting_since.get_or_insert_with(Instant::now).elapsed() >= self.engine.limits.wait
     }
 
     /// Waits until all kube-apiservers store objects the same way. Objects whose key is lost cannot
     /// wait for that, so they are rescued first.
     async fn wait_for_servers(&mut self) -> Result<Observation, Error> {
-        let start = Instant::now();
         let mut has_rescued = false;
         let activity = self.engine.progress.begin("Waiting for the kube-apiservers");
-        loop {
-            let servers = self.observe_servers().await?;
-            let observation = self.compare(servers).await?;
-            if !observation.problems.iter().any(Problem::blocks_reencryption) {
-                return Ok(observation);
-            }
+        let mut observation = self.observe().await?;
+        while observation.problems.iter().any(Problem::blocks_reencryption) {
             self.report_waiting(&observation.problems, &activity);
             if !has_rescued {
                 Box::pin(self.rescue()).await?;
                 has_rescued = true;
-            } else if start.elapsed() >= self.engine.limits.wait {
+                observation = self.observe().await?;
+            } else if self.is_wait_over() {
                 return Err(error_for_unresolved(&observation.problems));
             } else {
-                sleep(POLL_INTERVAL).await;
+                observation = self.poll(observation).await?;
             }
         }
+        if has_rescued {
+            // The kube-apiservers have converged, which is progress.
+            self.waiting_since = None;
+        }
+        Ok(observation)
+    }
+
+    /// Waits until another scan is [worthwhile](Observation::is_worth_a_scan). Returns the last
+    /// observation, even if that did not happen in time.
+    async fn wait_for_recovery(
+        &mut self,
+        scanned: &Observation,
+        has_failures: bool,
+    ) -> Result<Observation, Error> {
+        let activity = self.engine.progress.begin("Waiting for the kube-apiservers");
+        let mut latest = self.compare(scanned.servers.clone()).await?;
+        while !latest.problems.is_empty()
+            && !latest.is_worth_a_scan(scanned, has_failures)
+            && !self.is_wait_over()
+        {
+            self.report_waiting(&latest.problems, &activity);
+            latest = self.poll(latest).await?;
+            if latest.problems.is_empty() && !has_failures {
+                // The final scan has to wait for this anyway, and the recovery may not last.
+                self.wait_for_writes(Instant::now() + self.engine.limits.request_timeout).await;
+                latest = self.observe().await?;
+            }
+        }
+        Ok(latest)
+    }
+
+    /// Sleeps until the writes in flight have reached etcd. [`Limits::wait`] does not apply.
+    async fn wait_for_writes(&self, until: Instant) {
+        let _activity = self.engine.progress.begin(format_args!(
+            "Waiting up to {} for in-flight writes",
+            humantime::format_duration(self.engine.limits.request_timeout)
+        ));
+        tokio::time::sleep_until(until).await;
     }
 
     /// See [`Engine::rescue`].
@@ -340,14 +433,16 @@ impl<'a> Run<'a> {
             return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone()));
         }
 
-        let Engine { limits, progress, .. } = self.engine;
-        let start = Instant::now();
+        let progress = self.engine.progress;
+        let mut passes = 0;
         loop {
-            let servers = match self.observe_servers().await {
-                Ok(servers) => servers,
-                Err(_) => ApiServers::observe_known(&self.clients.kubernetes).await,
+            passes += 1;
+            let observation = match self.observe().await {
+                Ok(observation) => observation,
+                Err(_) => {
+                    self.compare(ApiServers::observe_known(&self.clients.kubernetes).await).await?
+                }
             };
-            let observation = self.compare(servers).await?;
             let (objects, _) =
                 self.scan(&observation.expected, Scope::ListedResources, false).await?;
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
@@ -355,13 +450,14 @@ impl<'a> Run<'a> {
             if pass.failures.is_empty() && !pass.is_etcd_full {
                 return Ok(());
             }
-            if observation.problems.iter().any(Problem::is_catching_up)
-                && start.elapsed() < limits.wait
-            {
-                let activity = progress.begin("Waiting before the next scan");
-                self.report_waiting(&observation.problems, &activity);
-                sleep(REPORT_INTERVAL).await;
-                continue;
+            if passes < MAX_PASSES && observation.problems.iter().any(Problem::is_catching_up) {
+                let has_failures = true;
+                let latest = Box::pin(self.wait_for_recovery(&observation, has_failures)).await;
+                // After an error, try again: a rescue needs fewer facts than a full observation.
+                if latest.map_or(true, |latest| latest.is_worth_a_scan(&observation, has_failures))
+                {
+                    continue;
+                }
             }
 
             for (key, failure) in &pass.failures {
@@ -541,6 +637,19 @@ fn error_for_unresolved(problems: &[Problem]) -> Error {
 
 fn join_problems(problems: &[Problem]) -> String {
     problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("; ")
+}
+
+// === impl Observation ===
+
+impl Observation {
+    /// Whether a scan now could end differently than the one after the `earlier` observation. If
+    /// objects have failed, any recovery counts, because that kube-apiserver may have them in its
+    /// cache.
+    fn is_worth_a_scan(&self, earlier: &Self, has_failures: bool) -> bool {
+        let has_any_recovered = earlier.problems.iter().any(|old| !self.problems.contains(old));
+        self.expected != earlier.expected
+            || (has_any_recovered && (has_failures || self.problems.is_empty()))
+    }
 }
 
 // === impl Outcome ===

@@ -19,20 +19,20 @@ use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
 use super::permissions::{BackwardMove, Permissions};
-use super::space::{ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
+use super::space::{self, ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
 use crate::commands::control_plane::dek_verification::{self, Verdict};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, Inventory};
-use crate::commands::control_plane::kubernetes::{ApiError, Client};
+use crate::commands::control_plane::kubernetes::{ApiError, Client, PatchType};
 use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::scan::Pages;
 use crate::commands::control_plane::{drift, resource};
 use crate::commands::encryption_config::SECRETS;
-use crate::commands::etcd::{DatabaseSize, Entry, Etcd, EtcdError};
+use crate::commands::etcd::{DatabaseSize, Databases, Entry, Etcd, EtcdError};
 use crate::config::settings::Settings;
 
 /// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
@@ -43,6 +43,13 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 8;
 /// A rescue saves the objects below this size in bytes first, because etcd may have no room for the
 /// others.
 const LARGE_OBJECT: usize = 64 << 10;
+
+/// The number of objects to read before writing them. Each batch of writes begins with a check of
+/// the key and of every etcd member.
+const BATCH_LENGTH: usize = 1_000;
+
+/// Stands for all etcd members that are missing because the member list cannot be read.
+const UNLISTED: &str = "(unlisted)";
 
 /// Re-encrypts objects through the kube-apiservers.
 pub(super) struct Reencrypter<'a> {
@@ -74,10 +81,11 @@ pub(super) struct Pass {
     /// The number of objects that have failed since the last success, by [`Target::collection`].
     consecutive_failures: BTreeMap<String, u32>,
     resource: ResourceState,
-    /// The last sizes that etcd reported.
-    reported_sizes: Vec<DatabaseSize>,
+    /// The last size that each etcd member has reported, by its URL.
+    reported_sizes: BTreeMap<String, DatabaseSize>,
     uncompacted: Uncompacted,
-    has_warned_about_quota: bool,
+    /// The members for which a warning has named an assumed size or quota.
+    estimated_members: BTreeSet<String>,
 }
 
 /// The state of a pass within the current resource.
@@ -98,7 +106,8 @@ pub(crate) enum Failure {
     Backward(#[from] BackwardMove),
     #[error(
         "kube-apiserver does not serve the API version in which the object is stored; if it is a \
-         custom resource, set `served: true` for that version"
+         custom resource, set `served: true` for that version, and check that its definition is \
+         established"
     )]
     NoApi,
     #[error(
@@ -136,6 +145,7 @@ struct Target<'a> {
     resource: &'a str,
     /// The object's URL path.
     path: String,
+    patch_type: PatchType,
 }
 
 // === impl Reencrypter ===
@@ -248,7 +258,7 @@ impl Reencrypter<'_> {
     }
 
     /// Re-encrypts the objects of `resource` that are in one of the `categories` and have one of the
-    /// `sizes`, one page at a time.
+    /// `sizes`.
     async fn reencrypt_resource(
         &self,
         resource: &str,
@@ -259,12 +269,14 @@ impl Reencrypter<'_> {
     ) -> Result<(), Error> {
         let mut last_report = Instant::now();
         let mut etcd = self.etcd.clone();
-        let mut pages = Pages::new(&self.directory(resource));
-        while !self.must_stop()
-            && let Some(page) = pages.next(&mut etcd, None).await?
-        {
+        let mut pages = Pages::new(&self.directory(resource), etcd.header().await?);
+        while !self.must_stop() {
+            let entries = pages.next_entries(&mut etcd, BATCH_LENGTH).await?;
+            if entries.is_empty() {
+                break;
+            }
             let mut targets = Vec::new();
-            for entry in &page.entries {
+            for entry in &entries {
                 let category = self.classify(entry, resource);
                 if !categories.contains(&category) {
                     // Another node or an earlier pass may just have re-encrypted this object.
@@ -276,17 +288,16 @@ impl Reencrypter<'_> {
                 if !sizes.contains(&entry.value.len()) {
                     continue;
                 }
-                match self.object_path(entry, &category, mode) {
-                    Ok(path) => targets.push(Target { entry, resource, path }),
+                match self.find_target(entry, resource, &category, mode) {
+                    Ok(target) => targets.push(target),
                     Err(failure) => self.record_failure(entry, failure, mode),
                 }
             }
 
-            // Other nodes may have done some of the work. A rescue reads the pages twice, so this
-            // page does not tell how many of its objects remain.
+            // Other nodes may have done some of the work. A rescue reads the pages twice, so these
+            // entries do not tell how many of its objects remain.
             if mode == Mode::Routine {
-                let unread = page.count.saturating_sub(page.entries.len() as u64);
-                activity.limit_remaining(targets.len() as u64 + unread);
+                activity.limit_remaining(targets.len() as u64 + pages.remaining());
             }
 
             let mut remaining = &targets[..];
@@ -324,20 +335,22 @@ impl Reencrypter<'_> {
         pass.is_etcd_full || pass.resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES
     }
 
-    /// Returns the URL path of an object, provided that the object may be rewritten.
-    fn object_path(
+    /// Finds the API of an object, provided that the object may be rewritten.
+    fn find_target<'t>(
         &self,
-        entry: &Entry,
+        entry: &'t Entry,
+        resource: &'t str,
         category: &Category,
         mode: Mode,
-    ) -> Result<String, Failure> {
+    ) -> Result<Target<'t>, Failure> {
         let mut permissions = self.permissions;
         permissions.older_version |= mode == Mode::Rescue;
         permissions.check(category, self.expected, &self.settings.keyring.keks)?;
 
-        let name = &entry.key[self.directory(&category.resource).len()..];
-        let api = self.discovery.api(&category.resource).ok_or(Failure::NoApi)?;
-        api.object_path(&String::from_utf8_lossy(name)).ok_or(Failure::NoApi)
+        let name = &entry.key[self.directory(resource).len()..];
+        let api = self.discovery.api(resource).ok_or(Failure::NoApi)?;
+        let path = api.object_path(&String::from_utf8_lossy(name)).ok_or(Failure::NoApi)?;
+        Ok(Target { entry, resource, path, patch_type: api.patch_type })
     }
 
     /// Whether the EncryptionConfiguration and the key are still those with which the pass began. A
@@ -422,7 +435,7 @@ impl Reencrypter<'_> {
                 continue;
             }
 
-            let result = client.reencrypt(&target.path, revision).await;
+            let result = client.reencrypt(&target.path, target.patch_type, revision).await;
             let current_entry = self.etcd.clone().get(&target.entry.key).await?;
             if let Some(written) =
                 current_entry.as_ref().filter(|entry| entry.mod_revision > revision)
@@ -521,36 +534,73 @@ impl Reencrypter<'_> {
         if quota_option == Some(0) || self.etcd.clone().header().await?.is_kine {
             return Ok(Vec::new());
         }
-        let mut databases = match self.etcd.database_sizes().await {
+        let mut databases = match self.etcd.databases().await {
             Err(_) if mode == Mode::Rescue => {
                 return Ok(self.estimate_sizes());
             }
             result => result?,
         };
-        for database in &mut databases {
+        for (member, database) in &mut databases.reported {
             database.quota = quota_option.into_iter().chain(database.quota).min();
             if database.quota.is_none() {
-                self.warn_about_quota(&format!(
-                    "etcd does not report its quota, so its default of {} is assumed. If etcd has \
-                     --quota-backend-bytes, pass that value with --etcd-quota",
-                    HumanBytes(DEFAULT_QUOTA)
-                ));
+                let problem = format!("the etcd member {member} does not report its quota");
+                self.warn_about_assumed_quota(member, &problem);
             }
         }
-        self.pass.borrow_mut().reported_sizes.clone_from(&databases);
-        Ok(databases)
+        self.pass.borrow_mut().reported_sizes.extend(databases.reported.clone());
+
+        let mut sizes: Vec<_> = databases.reported.values().copied().collect();
+        for quota in self.assume_quotas(&databases, mode) {
+            sizes.push(space::largest(&sizes, quota));
+        }
+        Ok(sizes)
+    }
+
+    /// Warns about the members whose size is unknown, and returns the quotas to assume for them. A
+    /// rescue ignores these members, because a wrong assumption must not stop it.
+    fn assume_quotas(&self, databases: &Databases, mode: Mode) -> Vec<Option<u64>> {
+        let quota_option = self.limits.etcd_quota;
+        let earlier = self.pass.borrow().reported_sizes.clone();
+        let unreported = databases.unreported.iter().map(|(member, cause)| {
+            (member.as_str(), format!("cannot read the size of the etcd member {member} ({cause})"))
+        });
+        let unlisted = databases
+            .list_error
+            .iter()
+            .map(|cause| (UNLISTED, format!("cannot list the other etcd members ({cause})")));
+
+        let mut quotas = Vec::new();
+        for (member, problem) in unreported.chain(unlisted) {
+            if mode == Mode::Rescue {
+                self.warn_once(member, &format!("{problem}. Continuing because a key is lost"));
+                continue;
+            }
+            // A member keeps the quota that it has reported earlier.
+            let quota = earlier.get(member).map_or(quota_option, |database| database.quota);
+            let estimate = format!("{problem}, so the largest known size applies");
+            match quota {
+                Some(_) => self.warn_once(member, &estimate),
+                None => self.warn_about_assumed_quota(member, &estimate),
+            }
+            quotas.push(quota);
+        }
+        if mode == Mode::Routine && databases.list_error.is_some() {
+            quotas.extend(earlier.values().map(|database| database.quota));
+        }
+        quotas
     }
 
     /// Stands in for sizes that cannot be read, because that must not stop a rescue.
     fn estimate_sizes(&self) -> Vec<DatabaseSize> {
-        let mut earlier = self.pass.borrow().reported_sizes.clone();
+        let mut earlier: Vec<_> = self.pass.borrow().reported_sizes.values().copied().collect();
         if earlier.is_empty() {
             let quota = self.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
-            self.warn_about_quota(&format!(
+            let warning = format!(
                 "cannot read the size of etcd's database. Continuing because a key is lost, and \
                  assuming that {ASSUMED_PERCENT_IN_USE}% of {} (--etcd-quota) is in use",
                 HumanBytes(quota)
-            ));
+            );
+            self.warn_once(&self.etcd.member_urls(), &warning);
             let in_use = quota / 100 * ASSUMED_PERCENT_IN_USE;
             earlier.push(DatabaseSize { file: in_use, in_use, quota: Some(quota) });
         }
@@ -558,8 +608,17 @@ impl Reencrypter<'_> {
         earlier.into_iter().map(|database| uncompacted.added_to(database)).collect()
     }
 
-    fn warn_about_quota(&self, warning: &str) {
-        if !std::mem::replace(&mut self.pass.borrow_mut().has_warned_about_quota, true) {
+    fn warn_about_assumed_quota(&self, member: &str, reason: &str) {
+        let warning = format!(
+            "{reason}. Assuming etcd's default quota of {}. If the member has \
+             --quota-backend-bytes, pass that value with --etcd-quota",
+            HumanBytes(DEFAULT_QUOTA)
+        );
+        self.warn_once(member, &warning);
+    }
+
+    fn warn_once(&self, member: &str, warning: &str) {
+        if self.pass.borrow_mut().estimated_members.insert(member.to_owned()) {
             self.progress.report(format_args!("Warning: {warning}"));
         }
     }

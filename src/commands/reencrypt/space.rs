@@ -126,6 +126,14 @@ impl Reserve {
     }
 }
 
+/// Estimates the database of a member that does not respond, from the `known` ones. All members
+/// store the same revisions.
+pub(super) fn largest(known: &[DatabaseSize], quota: Option<u64>) -> DatabaseSize {
+    let file = known.iter().map(|database| database.file).max().unwrap_or_default();
+    let in_use = known.iter().map(|database| database.in_use).max().unwrap_or_default();
+    DatabaseSize { file, in_use, quota }
+}
+
 /// Returns how many objects may be written before the database must be measured again.
 ///
 /// An object can grow to many times its stored size, if kube-apiserver compressed it (KEP-6264) and

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::observer::Observer;
 use super::plan::{Direction, START_STAGE, WRITE_STAGE};
-use super::rules::NodeChange;
+use super::rules::{NodeChange, Step};
 use super::write_etc_kubernetes::{self, BackupRetention};
 use super::{Error, Options, Outcome, POLL_INTERVAL, systemd};
 use crate::clock::node_time;
@@ -40,8 +40,8 @@ pub(super) struct Executor<'a> {
 
 /// How an attempt to re-encrypt the objects ended.
 pub(super) enum ReencryptionOutcome {
-    /// Every object is stored with the current provider and key.
-    Complete,
+    /// Every object is stored with the current provider, and with this key.
+    Complete { key_id: String },
     /// Some objects could not be re-encrypted or verified.
     Incomplete(Box<engine::Outcome>),
 }
@@ -123,53 +123,40 @@ impl<'a> Executor<'a> {
         change: NodeChange,
         own_name: &str,
     ) -> Result<(), Error> {
+        let impossible = || Error::ImpossibleStep(Step::Change(change));
         let plan = &self.observer.plan;
-        match change {
-            NodeChange::Restart | NodeChange::Repair => self.restart_apiserver(own_name).await,
-            NodeChange::AdvanceTo(stage) => {
-                if stage == WRITE_STAGE {
-                    self.store_flags_in_kubeadm().await?;
-                }
-                self.removed_identity |= plan.removes_identity(stage);
-                self.install_stage(stage)
+        let stage = match change {
+            NodeChange::Restart | NodeChange::Repair => {
+                let pod = self.observer.pod.as_mut().ok_or_else(impossible)?;
+                pod.restart(own_name, self.observer.progress).await?;
+                self.observer.node.manifest = Some(pod.current.clone());
+                return Ok(());
             }
-            NodeChange::CatchUp => self.install_stage(WRITE_STAGE),
-            NodeChange::AddTemporaryIdentity => {
-                let text = plan
-                    .with_temporary_identity()
-                    .expect("the rules only add a missing `identity`");
-                self.replace_file(text.into_bytes(), BackupRetention::Delete)
-            }
-            NodeChange::RemoveTemporaryIdentity => {
-                let text = plan
-                    .without_temporary_identity()
-                    .expect("the rules only remove an `identity` that was added");
-                self.replace_file(text, BackupRetention::Delete)
+            NodeChange::AdvanceTo(stage) => Some(stage),
+            NodeChange::CatchUp => Some(WRITE_STAGE),
+            NodeChange::AddTemporaryIdentity | NodeChange::RemoveTemporaryIdentity => None,
+        };
+        let text = change.next_file(plan).ok_or_else(impossible)?;
+        if change == NodeChange::AdvanceTo(WRITE_STAGE) {
+            self.store_flags_in_kubeadm().await?;
+        }
+
+        let mut retention = BackupRetention::UntilReload;
+        if let Some(stage) = stage {
+            self.removed_identity |= plan.removes_identity(stage);
+            self.has_changed_file |= plan.current_stage < WRITE_STAGE;
+            if plan.current_stage == START_STAGE {
+                retention = BackupRetention::Keep;
             }
         }
+        self.replace_file(text, retention)
     }
 
-    /// Adds the encryption flags to the manifest, and waits for kube-apiserver to restart.
-    async fn restart_apiserver(&mut self, own_name: &str) -> Result<(), Error> {
-        let pod = self.observer.pod.as_mut().expect("the rules only restart static pods");
-        pod.restart(own_name, self.observer.progress).await?;
-        self.observer.node.manifest = Some(pod.current.clone());
-        Ok(())
-    }
-
-    /// Replaces the EncryptionConfiguration with the plan's file for `stage`.
-    fn install_stage(&mut self, stage: usize) -> Result<(), Error> {
-        let plan = &self.observer.plan;
-        let text = plan.text_at(stage).expect("the rules only choose files in the plan");
-        let previous_stage = plan.current_stage;
-        let retention = if previous_stage == START_STAGE {
-            BackupRetention::Keep
-        } else {
-            BackupRetention::Delete
-        };
-        self.replace_file(text.into_bytes(), retention)?;
-        self.has_changed_file |= previous_stage < WRITE_STAGE;
-        Ok(())
+    /// Removes the copy of the previous file. Call this once kube-apiserver uses the current one.
+    pub(super) fn remove_temporary_backup(&self) -> Result<(), Error> {
+        let path = &self.observer.node.file;
+        Ok(write_etc_kubernetes::remove_temporary_backup(path)
+            .map_err(control_plane::Error::at(path))?)
     }
 
     /// Replaces the EncryptionConfiguration with `text`.
@@ -203,7 +190,7 @@ impl<'a> Executor<'a> {
 
         let resources = self.observer.select_resources().await?;
         let previous = self.observer.take_reencryption();
-        self.observer.discard_object_summary();
+        self.observer.discard_comparison();
         let decrypt: &[_] = match self.observer.plan.direction {
             Direction::Enable => &[],
             Direction::Disable => &self.observer.plan.entry_resources(),
@@ -229,13 +216,14 @@ impl<'a> Executor<'a> {
             return Ok(ReencryptionOutcome::Incomplete(Box::new(result)));
         }
 
+        let key_id = result.expected.key_id.clone();
         self.observer.record_reencryption(result, servers);
-        Ok(ReencryptionOutcome::Complete)
+        Ok(ReencryptionOutcome::Complete { key_id })
     }
 
     /// Cleans up after the last step and builds the outcome.
     pub(super) async fn finish(&mut self) -> Result<Outcome, Error> {
-        let result = self.observer.take_reencryption().expect("the rules finish only after a scan");
+        let result = self.observer.take_reencryption().ok_or(Error::ImpossibleStep(Step::Done))?;
         let has_kms_provider =
             self.observer.file.config.providers().any(|provider| provider.kms_name().is_some());
         let encrypted_count = result.objects.count(|category| !category.is_unencrypted()).objects;

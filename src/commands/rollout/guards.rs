@@ -132,7 +132,7 @@ pub(super) struct ClusterFacts {
     pub(super) is_too_old: bool,
     /// The values of `--resource` that kube-apiserver does not serve.
     pub(super) unknown_resource_options: Vec<UnknownResource>,
-    /// Resources in the EncryptionConfiguration that kube-apiserver does not serve.
+    /// Resources in the EncryptionConfiguration on disk that kube-apiserver does not serve.
     pub(super) unknown_resources_in_file: Vec<UnknownResource>,
     /// Why the encryption flags cannot be stored in kubeadm's ConfigMap.
     pub(super) kubeadm_error: Option<KubeadmError>,
@@ -156,8 +156,6 @@ pub(super) struct Conditions {
     pub(super) is_socket_unmounted: bool,
     /// Whether the running kube-apiserver was started from something other than the manifest.
     pub(super) differs_from_manifest: bool,
-    /// Set if the step removes a provider that objects need, or might need.
-    pub(super) removal_blocker: Option<Blocker>,
 }
 
 /// The node that holds the restart Lease.
@@ -251,10 +249,6 @@ pub(super) fn find_blocker(
         } else {
             Blocker::Restarting(node.clone())
         });
-    }
-
-    if let Some(blocker) = &conditions.removal_blocker {
-        return Some(blocker.clone());
     }
 
     let Step::Change(change) = step else { return None };

@@ -6,19 +6,20 @@
 //! its intended encryption setup; see [`drift`].
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::guards::{self, Conditions, NodeFacts, Warning};
-use super::plan::{self, Direction, READ_STAGE, RolloutPlan, START_STAGE, WRITE_STAGE};
+use super::plan::{self, Direction, READ_STAGE, RolloutPlan, START_STAGE};
 use super::restart::StaticPod;
 use super::rules::{Blocker, NodeChange, ObjectSummary, Step, View};
-use super::{Error, Options, desired_kubeadm_config};
+use super::{Error, Options, desired_kubeadm_config, write_etc_kubernetes};
 use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::commands::control_plane::command_line::ENCRYPTION_CONFIG_FLAG;
-use crate::commands::control_plane::daemon_client::{self, Plugin};
+use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
 use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::drift::{self, ApiFacts, DriftCheck};
@@ -32,13 +33,15 @@ use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::readability;
 use crate::commands::control_plane::resource::Groups;
 use crate::commands::control_plane::{self, Clients, MIN_MINOR_VERSION, list_directory, scan};
-use crate::commands::encryption_config::EncryptionConfig;
+use crate::commands::encryption_config::{EncryptionConfig, hash};
 use crate::commands::reencrypt::engine;
 use crate::file::User;
 
 /// How long a scan result remains valid. The lifetime is deliberately too short for a
 /// kube-apiserver to load a different file and switch back. Such a switch would invalidate the
 /// result without being noticed.
+///
+/// No step relies on an older result, but the rollout does not scan again merely to keep waiting.
 const SCAN_LIFETIME: Duration = Duration::from_secs(30);
 
 /// What a rollout knows about this node and the cluster.
@@ -55,9 +58,21 @@ pub(crate) struct Observer<'a> {
     pub(super) plan: RolloutPlan,
     /// The groups of the built-in resources, which [`Self::check_cluster`] discovers.
     pub(super) groups: Groups,
-    /// The latest comparison of etcd with the EncryptionConfiguration, and when it was made.
-    object_summary: Option<(ObjectSummary, Instant)>,
+    comparison: Option<Comparison>,
+    /// Whether the last comparison needed Vault and could not reach it. It is not repeated until
+    /// Vault responds.
+    is_waiting_for_vault: bool,
     reencryption: Option<Reencryption>,
+}
+
+/// For each kube-apiserver, its address and the hash of the file that it has loaded.
+type LoadedFiles = Vec<(String, Option<String>)>;
+
+/// The latest comparison of etcd with the EncryptionConfiguration.
+struct Comparison {
+    objects: ObjectSummary,
+    finished_at: Instant,
+    servers: LoadedFiles,
 }
 
 /// The record of the last successful re-encryption. The record is discarded as soon as any
@@ -65,9 +80,8 @@ pub(crate) struct Observer<'a> {
 struct Reencryption {
     result: engine::Outcome,
     finished_at: Instant,
-    /// For each kube-apiserver, its address and the hash of the file that it had loaded during the
-    /// re-encryption. `None` if this node's file has changed since the re-encryption.
-    servers: Option<Vec<(String, Option<String>)>>,
+    /// The files during the re-encryption. `None` if this node's file has changed since then.
+    servers: Option<LoadedFiles>,
 }
 
 /// An observation of the cluster and the step chosen from it.
@@ -84,6 +98,8 @@ pub(super) struct Decision {
     /// Whether this node holds the [restart Lease](super::restart), which allows only one
     /// kube-apiserver to restart at a time.
     pub(super) holds_lease: bool,
+    /// Whether the local kube-apiserver uses the file on disk.
+    pub(super) has_loaded_file: bool,
 }
 
 // === impl Observer ===
@@ -125,7 +141,8 @@ impl<'a> Observer<'a> {
             file,
             plan,
             groups: Groups::default(),
-            object_summary: None,
+            comparison: None,
+            is_waiting_for_vault: false,
             reencryption: None,
         })
     }
@@ -137,6 +154,16 @@ impl<'a> Observer<'a> {
 
     /// Observes the cluster and chooses the next step by applying the rules and guards.
     pub(super) async fn decide(&mut self) -> Result<Decision, Error> {
+        let decision = Box::pin(self.decide_with_last_comparison()).await?;
+        let is_blocked = matches!(decision.step, Step::Blocked(_));
+        if is_blocked || !self.comparison.as_ref().is_some_and(Comparison::has_expired) {
+            return Ok(decision);
+        }
+        self.discard_comparison();
+        Box::pin(self.decide_with_last_comparison()).await
+    }
+
+    async fn decide_with_last_comparison(&mut self) -> Result<Decision, Error> {
         let node = &mut self.node;
         node.process = LocalNode::inspect(Some(&node.file), &node.socket)?.process;
         let own_address = node.apiserver_address();
@@ -149,7 +176,16 @@ impl<'a> Observer<'a> {
             observed.responding.iter().filter(|server| **server != own).cloned().collect();
         let absent: Vec<_> = observed.absent.iter().map(|absent| absent.name.clone()).collect();
 
-        let objects = self.compare_objects(&own).await?;
+        if self.is_waiting_for_vault {
+            let outcome = Plugin::connect(&self.node.socket).await?.test_current_key().await;
+            if matches!(outcome, DecryptOutcome::Inconclusive(_)) {
+                return Err(Error::VaultUnavailable);
+            }
+            self.is_waiting_for_vault = false;
+        }
+        let check_failed = |error| Error::ObjectCheck(Box::new(error));
+        let comparison = self.compare_objects(&own, loaded_files(&observed.responding)).await;
+        let objects = comparison.map_err(check_failed)?;
         let is_reencrypted = self.revalidate_reencryption(&observed);
         let lease_holder = match &self.pod {
             Some(pod) => pod.lease_holder().await?,
@@ -176,11 +212,26 @@ impl<'a> Observer<'a> {
             is_reencrypted,
         };
         let proposed_step = view.next_step();
-        let mut conditions = self.gather_conditions(&proposed_step).await;
+        // A scan is repeated only for the sake of the following step, so it waits while that would.
+        let guarded_step = match proposed_step {
+            Step::Reencrypt if self.reencryption.is_some() => {
+                View { is_reencrypted: true, ..view }.next_step()
+            }
+            _ => proposed_step.clone(),
+        };
+        let mut conditions = self.gather_conditions(&guarded_step).await;
         conditions.other_lease_holder = lease_holder.filter(|_| !holds_lease);
-        conditions.removal_blocker = Box::pin(self.check_removal(&proposed_step)).await?;
-        let blocker = guards::find_blocker(&proposed_step, &view, &conditions);
+        let blocker = match guards::find_blocker(&guarded_step, &view, &conditions) {
+            // This check comes last, because it sends a request for each resource.
+            None => Box::pin(self.check_removal(&proposed_step)).await.map_err(check_failed)?,
+            blocker => blocker,
+        };
+        let has_loaded_file = own.file_hash == Some(hash(&self.file.text));
         let step = match blocker.map_or(proposed_step, Step::Blocked) {
+            Step::Blocked(_) if !has_loaded_file && self.has_rejected_file(&own) => {
+                let file = self.node.file.clone();
+                Step::Blocked(Blocker::FileRejected { file, backup: self.find_backup(&own) })
+            }
             // A server was reached, so the usual advice to start it may be wrong.
             Step::Blocked(Blocker::Absent(nodes)) if observed.query_errors.is_some() => {
                 let cause = format!(
@@ -202,26 +253,36 @@ impl<'a> Observer<'a> {
             own_name: own.name,
             unfinished,
             holds_lease,
+            has_loaded_file,
         })
+    }
+
+    /// Whether a reload of the local kube-apiserver has failed since the file on disk last changed.
+    fn has_rejected_file(&self, own: &ApiServer) -> bool {
+        // Unlike the modification time, the change time is also updated by a rename.
+        let changed_at = fs::metadata(&self.node.file).ok().and_then(|metadata| {
+            let seconds = metadata.ctime().try_into().ok()?;
+            Some(Duration::new(seconds, metadata.ctime_nsec().try_into().ok()?))
+        });
+        own.last_rejection.zip(changed_at).is_some_and(|(rejected, changed)| rejected > changed)
+    }
+
+    /// The path of the temporary backup, if that is the file that `own` has loaded.
+    fn find_backup(&self, own: &ApiServer) -> Option<PathBuf> {
+        let backup = write_etc_kubernetes::temporary_backup(&self.node.file).ok()?;
+        (own.file_hash == Some(hash(fs::read(&backup).ok()?))).then_some(backup)
     }
 
     /// If `step` removes a provider, checks that the next file can still read every
     /// object. This covers all of etcd, whichever resources were re-encrypted.
     async fn check_removal(&self, step: &Step) -> Result<Option<Blocker>, Error> {
-        let Step::Change(change) = *step else { return Ok(None) };
-        let next_text = match change {
-            NodeChange::AdvanceTo(stage) if stage > WRITE_STAGE => {
-                self.plan.text_at(stage).map(String::into_bytes)
-            }
-            NodeChange::RemoveTemporaryIdentity => self.plan.without_temporary_identity(),
-            NodeChange::Restart
-            | NodeChange::Repair
-            | NodeChange::AdvanceTo(_)
-            | NodeChange::CatchUp
-            | NodeChange::AddTemporaryIdentity => return Ok(None),
+        let change = match step {
+            Step::Change(change) if change.removes_provider() => change,
+            _ => return Ok(None),
         };
-        let text = next_text.expect("the rules only choose files in the plan");
-        let scan = self.reencryption.as_ref().expect("the rules remove only after a full scan");
+        let (Some(text), Some(scan)) = (change.next_file(&self.plan), &self.reencryption) else {
+            return Err(Error::ImpossibleStep(step.clone()));
+        };
         let current = &self.file.config;
         let next = parse_config_file(text, &self.node)?.config;
         let unreadable =
@@ -255,7 +316,6 @@ impl<'a> Observer<'a> {
         let process_and_pod = self.node.process.as_ref().zip(self.pod.as_ref());
         Conditions {
             other_lease_holder: None,
-            removal_blocker: None,
             etcd_error: self.clients.etcd.check_health().await.err().map(|error| error.to_string()),
             key_id: daemon_client::current_key_id(socket).await.ok(),
             is_socket_unmounted: socket.exists()
@@ -273,16 +333,22 @@ impl<'a> Observer<'a> {
 
     /// Compares the objects in etcd with this node's EncryptionConfiguration. The rules only need
     /// the result if the local kube-apiserver lacks the encryption flags or an entry in the file
-    /// lacks the `identity` provider, so the scan is skipped in all other cases.
-    async fn compare_objects(&mut self, own: &ApiServer) -> Result<ObjectSummary, Error> {
+    /// lacks the `identity` provider, so the scan is skipped in all other cases. An expired result
+    /// is reused until the `servers` change; see [`Self::decide`].
+    async fn compare_objects(
+        &mut self,
+        own: &ApiServer,
+        servers: LoadedFiles,
+    ) -> Result<ObjectSummary, Error> {
         let has_no_flags = own.file_hash.is_none();
         if !has_no_flags && !self.plan.lacks_identity() {
+            self.discard_comparison();
             return Ok(ObjectSummary::default());
         }
-        if let Some((objects, _)) =
-            self.object_summary.filter(|(_, time)| time.elapsed() < SCAN_LIFETIME)
+        if let Some(last) = &self.comparison
+            && (!last.has_expired() || last.servers == servers)
         {
-            return Ok(objects);
+            return Ok(last.objects);
         }
 
         let inventory =
@@ -302,11 +368,14 @@ impl<'a> Observer<'a> {
             match verification.await.verdict() {
                 Verdict::Decryptable => {}
                 Verdict::Undecryptable => objects.are_undecryptable = true,
-                Verdict::NotTested => return Err(Error::VaultUnavailable),
+                Verdict::NotTested => {
+                    self.is_waiting_for_vault = true;
+                    return Err(Error::VaultUnavailable);
+                }
             }
         }
 
-        self.object_summary = Some((objects, Instant::now()));
+        self.comparison = Some(Comparison { objects, finished_at: Instant::now(), servers });
         Ok(objects)
     }
 
@@ -383,9 +452,11 @@ impl<'a> Observer<'a> {
 
     /// Records a complete re-encryption, which began when the kube-apiservers were as in `servers`.
     pub(super) fn record_reencryption(&mut self, result: engine::Outcome, servers: &[ApiServer]) {
-        self.object_summary = Some((self.summarize(&result.objects), Instant::now()));
-        let servers = Some(loaded_files(servers));
-        self.reencryption = Some(Reencryption { result, finished_at: Instant::now(), servers });
+        let finished_at = Instant::now();
+        let servers = loaded_files(servers);
+        let objects = self.summarize(&result.objects);
+        self.comparison = Some(Comparison { objects, finished_at, servers: servers.clone() });
+        self.reencryption = Some(Reencryption { result, finished_at, servers: Some(servers) });
     }
 
     /// Removes the record of the last complete re-encryption, and returns its result.
@@ -394,15 +465,15 @@ impl<'a> Observer<'a> {
     }
 
     /// Discards the latest comparison of etcd with the file, for use when either of them changes.
-    pub(super) fn discard_object_summary(&mut self) {
-        self.object_summary = None;
+    pub(super) fn discard_comparison(&mut self) {
+        self.comparison = None;
     }
 
     /// Records that this command has replaced the EncryptionConfiguration with `text`.
     pub(super) fn record_new_file(&mut self, text: Vec<u8>) -> Result<(), Error> {
         self.plan = self.options.request.compute_plan(&text, &self.node)?;
         self.file = parse_config_file(text, &self.node)?;
-        self.discard_object_summary();
+        self.discard_comparison();
         if let Some(reencryption) = &mut self.reencryption {
             reencryption.servers = None;
         }
@@ -428,7 +499,10 @@ impl<'a> Observer<'a> {
         let kubernetes = &self.clients.kubernetes;
         let discovery = Discovery::read(kubernetes).await?;
         let is_already_enabled = self.plan.last_stage(request.removals) == self.plan.current_stage;
-        let has_begun = self.node.file.exists() && self.file.references_daemon(&self.node.socket);
+        // A file that does not exist yet lists whatever the operator has requested.
+        let has_file = self.node.file.exists();
+        let listed_resources = self.file.config.named_resources().filter(|_| has_file);
+        let has_begun = has_file && self.file.references_daemon(&self.node.socket);
         let (kubeadm_change, kubeadm_error) =
             match self.compute_kubeadm_change(Direction::Enable).await {
                 Ok(change) => (change, None),
@@ -449,8 +523,7 @@ impl<'a> Observer<'a> {
         let facts = guards::ClusterFacts {
             is_too_old: kubernetes.minor_version().await? < MIN_MINOR_VERSION,
             unknown_resource_options: discovery.unknown_resources(request.resources.iter()),
-            unknown_resources_in_file: discovery
-                .unknown_resources(self.file.config.named_resources()),
+            unknown_resources_in_file: discovery.unknown_resources(listed_resources),
             kubeadm_error,
             is_already_enabled,
             installer,
@@ -490,6 +563,14 @@ impl<'a> Observer<'a> {
     }
 }
 
+// === impl Comparison ===
+
+impl Comparison {
+    fn has_expired(&self) -> bool {
+        self.finished_at.elapsed() >= SCAN_LIFETIME
+    }
+}
+
 // === impl Decision ===
 
 impl Decision {
@@ -502,6 +583,7 @@ impl Decision {
             own_name: String::new(),
             unfinished: Vec::new(),
             holds_lease: false,
+            has_loaded_file: false,
         }
     }
 }
@@ -523,8 +605,7 @@ fn unfinished_nodes(view: &View<'_>) -> Vec<String> {
     nodes
 }
 
-/// Returns the address of each kube-apiserver and the hash of the file that it has loaded.
-fn loaded_files(servers: &[ApiServer]) -> Vec<(String, Option<String>)> {
+fn loaded_files(servers: &[ApiServer]) -> LoadedFiles {
     servers.iter().map(|server| (server.address.clone(), server.file_hash.clone())).collect()
 }
 
@@ -568,7 +649,9 @@ fn find_second_manifest() -> Result<Option<PathBuf>, control_plane::Error> {
 /// has encrypted.
 fn initial_file(options: &Options<'_>, node: &LocalNode) -> Result<ConfigFile, Error> {
     let plan = options.request.compute_plan(plan::UNENCRYPTED.as_bytes(), node)?;
-    parse_config_file(plan.text_at(READ_STAGE).expect("every plan has this file").into(), node)
+    let change = NodeChange::AdvanceTo(READ_STAGE);
+    let text = change.next_file(&plan).ok_or(Error::ImpossibleStep(Step::Change(change)))?;
+    parse_config_file(text, node)
 }
 
 /// Parses `text` as `node`'s EncryptionConfiguration, and marks it as recently modified.

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 
 use crate::commands::encryption_config::header::{self, FileHashes, Header};
 use crate::commands::encryption_config::resource_list::ResourceList;
+use crate::commands::encryption_config::validation::{ValidationError, validate};
 use crate::commands::encryption_config::{
     EncryptionConfig, Entry, ParseError, Provider, SECRETS, temporary_identity,
 };
@@ -147,10 +148,17 @@ pub(crate) enum PlanError {
     )]
     DuplicatePrefix(String),
     #[error(
-        "two KMS providers would have the name {0:?}, which kube-apiserver rejects. Choose a \
-         different --name"
+        "with automatic reload, kube-apiserver rejects this file: {0}. Correct the file on every \
+         control plane node, and do not restart kube-apiserver before that"
     )]
-    DuplicateName(String),
+    InvalidFile(ValidationError),
+    #[error("kube-apiserver would reject the new file: {0}. Check --resource and --name")]
+    InvalidResult(ValidationError),
+    #[error(
+        "kube-apiserver cannot connect to the daemon's socket {0:?}, because that path has another \
+         meaning in a URL. Use an absolute path without `%`, `?` or `#`"
+    )]
+    InvalidSocket(String),
     #[error(
         "the entry has other KMS providers, so --remove-identity requires --remove-old-plugins"
     )]
@@ -163,12 +171,16 @@ impl RolloutPlan {
     /// Computes the plan that continues from `on_disk`, the text of this node's current file.
     ///
     /// # Errors
-    /// Fails if the text is invalid, or if provider names or etcd value prefixes would be
-    /// ambiguous.
+    /// Fails if kube-apiserver would reject the text or a later file, or if etcd value prefixes
+    /// would be ambiguous.
     pub(crate) fn new(on_disk: impl AsRef<[u8]>, goal: Goal<'_>) -> Result<Self, PlanError> {
         let original = temporary_identity::remove(&on_disk);
         let text = original.as_deref().unwrap_or(on_disk.as_ref());
         let mut config = EncryptionConfig::parse(text)?;
+        validate(&config).map_err(PlanError::InvalidFile)?;
+        if !goal.is_daemon(&Provider::kms_v2("", goal.socket)) {
+            return Err(PlanError::InvalidSocket(goal.socket.to_owned()));
+        }
         let writes_unencrypted = config.writes_unencrypted();
 
         let entries = goal.select_entries(&mut config);
@@ -225,8 +237,10 @@ impl RolloutPlan {
             if !providers.contains(&entry.target) {
                 providers.push(entry.target.clone());
             }
-            check_providers_are_distinct(&config, entry.index)?;
+            check_prefixes_are_distinct(providers)?;
         }
+        // The later files only reorder and remove providers, so they are valid if this one is.
+        validate(&config).map_err(PlanError::InvalidResult)?;
         if self.current_stage < READ_STAGE {
             self.append_file(&config, command);
         }
@@ -480,21 +494,13 @@ fn default_provider_name(requested: &ResourceList) -> String {
     }
 }
 
-/// Checks that kube-apiserver can distinguish the providers of the entry at `index`.
-fn check_providers_are_distinct(config: &EncryptionConfig, index: usize) -> Result<(), PlanError> {
-    let providers = &config.entries[index].providers;
-    let prefixes: Vec<_> = providers.iter().flat_map(Provider::prefixes).collect();
-    let is_repeated =
-        |prefix: &&String| prefixes.iter().filter(|other| other == prefix).count() > 1;
-    if let Some(prefix) = prefixes.iter().find(is_repeated) {
-        return Err(PlanError::DuplicatePrefix(prefix.clone()));
-    }
-
-    let is_shared = |name: &&str| {
-        config.providers().filter(|provider| provider.kms_name() == Some(name)).count() > 1
-    };
-    match providers.iter().filter_map(Provider::kms_name).find(is_shared) {
-        Some(name) => Err(PlanError::DuplicateName(name.to_owned())),
+/// Checks that kube-apiserver can distinguish the objects of an entry's `providers`. It accepts a
+/// file in which it cannot.
+fn check_prefixes_are_distinct(providers: &[Provider]) -> Result<(), PlanError> {
+    let mut seen = BTreeSet::new();
+    let mut prefixes = providers.iter().flat_map(Provider::prefixes);
+    match prefixes.find(|prefix| !seen.insert(prefix.clone())) {
+        Some(prefix) => Err(PlanError::DuplicatePrefix(prefix)),
         None => Ok(()),
     }
 }

@@ -12,6 +12,7 @@
 //! that looks obviously correct can still make objects unreadable, or make a node wait forever.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use super::RESTART_LEASE;
 use super::plan::{Direction, Removals, RolloutPlan, WRITE_STAGE};
@@ -97,6 +98,9 @@ pub(crate) enum Blocker {
     Absent(Vec<String>),
     /// The named node has not yet loaded a recently changed file.
     NotLoadedYet(String),
+    /// The local kube-apiserver has rejected the `file` on disk. `backup` is a copy of the file that
+    /// it still uses, if there is one.
+    FileRejected { file: PathBuf, backup: Option<PathBuf> },
     /// The named node has loaded a file that is not part of this rollout.
     DifferentFile(String),
     /// The local kube-apiserver is not using the file on disk, and restarting it would be unsafe.
@@ -262,6 +266,31 @@ impl View<'_> {
     }
 }
 
+// === impl NodeChange ===
+
+impl NodeChange {
+    /// The EncryptionConfiguration that this change installs. `None` if the change edits the
+    /// manifest, or if `plan` has no such file.
+    pub(crate) fn next_file(self, plan: &RolloutPlan) -> Option<Vec<u8>> {
+        match self {
+            Self::Restart | Self::Repair => None,
+            Self::AdvanceTo(stage) => plan.text_at(stage).map(String::into_bytes),
+            Self::CatchUp => plan.text_at(WRITE_STAGE).map(String::into_bytes),
+            Self::AddTemporaryIdentity => plan.with_temporary_identity().map(String::into_bytes),
+            Self::RemoveTemporaryIdentity => plan.without_temporary_identity(),
+        }
+    }
+
+    /// Whether the next file lacks a provider that the current one has.
+    pub(crate) fn removes_provider(self) -> bool {
+        match self {
+            Self::AdvanceTo(stage) => stage > WRITE_STAGE,
+            Self::RemoveTemporaryIdentity => true,
+            Self::Restart | Self::Repair | Self::CatchUp | Self::AddTemporaryIdentity => false,
+        }
+    }
+}
+
 // === impl Blocker ===
 
 impl Blocker {
@@ -270,6 +299,7 @@ impl Blocker {
         matches!(
             self,
             Self::DifferentFile(_)
+                | Self::FileRejected { .. }
                 | Self::FileNotInUse
                 | Self::Undecryptable
                 | Self::ProviderInUse(_)
@@ -303,6 +333,20 @@ impl fmt::Display for Blocker {
                  Reloading takes up to a minute once the file is on that node. If it takes \
                  longer, check the kube-apiserver log"
             ),
+            Self::FileRejected { file, backup } => {
+                write!(
+                    f,
+                    "kube-apiserver on this node has rejected {}, and still uses the previous \
+                     file. Do not restart kube-apiserver, because it may fail to start. Its log \
+                     has the reason, after \"error processing encryption config file\". To return \
+                     to the previous file, ",
+                    file.display()
+                )?;
+                match backup {
+                    Some(backup) => write!(f, "run `cp {} {}`", backup.display(), file.display()),
+                    None => write!(f, "undo the last edit, or restore your own copy"),
+                }
+            }
             Self::DifferentFile(node) => write!(
                 f,
                 "kube-apiserver on {node} has loaded a different EncryptionConfiguration than the \

@@ -28,12 +28,13 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of hash digits in the name of an EncryptionConfiguration backup.
 const BACKUP_HASH_DIGITS: usize = 8;
 
-/// What happens to the backup once [`replace_encryption_config`] has written the new file.
+/// How long [`replace_encryption_config`] keeps a copy of the old file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum BackupRetention {
-    /// Keep the backup, to preserve any handwritten comments in the old file.
+    /// Permanently, to preserve any handwritten comments in the old file.
     Keep,
-    Delete,
+    /// Until [`remove_temporary_backup`].
+    UntilReload,
 }
 
 /// Creates the directory that will contain the EncryptionConfiguration at `file`, if it does not
@@ -79,8 +80,8 @@ pub(super) fn create_encryption_config(path: &Path, text: &[u8]) -> io::Result<(
     file::replace(path, text, Access::PRIVATE)
 }
 
-/// Replaces the EncryptionConfiguration at `path` with `text`. The old file is first copied to a
-/// backup in the same directory. Returns the path of that backup, if it is kept.
+/// Replaces the EncryptionConfiguration at `path` with `text`. The old file is first copied to the
+/// [temporary backup](temporary_backup). Returns the path of the permanent backup, if there is one.
 ///
 /// # Errors
 /// Fails on I/O errors, if the daemon's user can modify the file, or if [`file::resolve_trusted`]
@@ -103,10 +104,15 @@ pub(super) fn replace_encryption_config(
     let path = &path.canonicalize()?;
     let access = Access::from_metadata(&fs::metadata(path)?);
     let old_text = fs::read(path)?;
-    let old_hash = short_hash(&old_text);
-    let backup =
-        PathBuf::from(format!("{}.before-{}", path.display(), &old_hash[..BACKUP_HASH_DIGITS]));
-    file::replace(&backup, &old_text, access)?;
+    file::replace(&temporary_backup(path)?, &old_text, access)?;
+    let permanent_backup = match retention {
+        BackupRetention::Keep => {
+            let backup = backup_path(path, &short_hash(&old_text)[..BACKUP_HASH_DIGITS]);
+            file::replace(&backup, &old_text, access)?;
+            Some(backup)
+        }
+        BackupRetention::UntilReload => None,
+    };
 
     if Process::find_apiservers(socket).iter().any(|process| process.mounts_file(path)) {
         // The pod mounts the file rather than its directory, so the pod would not see a new file
@@ -119,10 +125,23 @@ pub(super) fn replace_encryption_config(
     } else {
         file::replace(path, text, access)?;
     }
-    match retention {
-        BackupRetention::Keep => Ok(Some(backup)),
-        BackupRetention::Delete => fs::remove_file(backup).map(|()| None),
-    }
+    Ok(permanent_backup)
+}
+
+/// The path at which the predecessor of the EncryptionConfiguration at `path` is kept until
+/// kube-apiserver has loaded the new file.
+pub(super) fn temporary_backup(path: &Path) -> io::Result<PathBuf> {
+    Ok(backup_path(&path.canonicalize()?, "reload"))
+}
+
+/// Removes the [temporary backup](temporary_backup), if it exists.
+pub(super) fn remove_temporary_backup(path: &Path) -> io::Result<()> {
+    let backup = temporary_backup(path)?;
+    if backup.exists() { fs::remove_file(backup) } else { Ok(()) }
+}
+
+fn backup_path(path: &Path, suffix: &str) -> PathBuf {
+    format!("{}.before-{suffix}", path.display()).into()
 }
 
 /// Saves `manifest` as [`MANIFEST_BACKUP`].

@@ -14,8 +14,10 @@ use crate::DAEMON;
 use crate::support::Run as _;
 
 mod audit;
+mod content;
+mod discovery;
 mod drift;
-mod files;
+pub(super) mod files;
 mod keys;
 mod prefix;
 mod resources;

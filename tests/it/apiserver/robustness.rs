@@ -9,11 +9,11 @@ use crate::DAEMON;
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd 3.6 and user namespaces"]
 async fn lost_flags_with_wildcards_and_a_nested_prefix_are_repaired() -> lab::Result {
-    lab::with_kubernetes(async || Box::pin(run_sequence(Path::new(DAEMON), 9)).await).await
+    lab::with_kubernetes(async || Box::pin(run_sequence(Path::new(DAEMON), 256)).await).await
 }
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd 3.6 and user namespaces"]
 async fn objects_survive_two_lost_key_versions_on_kubeadm() -> lab::Result {
-    lab::with_kubernetes(async || Box::pin(run_sequence(Path::new(DAEMON), 11)).await).await
+    lab::with_kubernetes(async || Box::pin(run_sequence(Path::new(DAEMON), 222)).await).await
 }

@@ -19,6 +19,7 @@ use crate::support::{COMMAND_TIMEOUT, Run as _};
 use crate::{DAEMON, replace};
 
 mod advice;
+mod files;
 mod lists;
 mod pages;
 mod removal;
@@ -28,7 +29,7 @@ pub(super) const OBJECTS: usize = 40;
 const ENABLE: &str = "enable --apply";
 
 /// The command for the node of a kube-apiserver.
-fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
+pub(super) fn command(bed: &Testbed, n: usize, arguments: &str) -> Command {
     let mut words = arguments.split(' ');
     let mut command = bed.command(words.next().unwrap_or_default());
     command.args(words).arg("--no-flags");

@@ -76,6 +76,19 @@ async fn etcd_is_read_in_pages_at_a_single_revision() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
+async fn a_page_that_timed_out_is_requested_with_fewer_keys() -> lab::Result {
+    let server = Server::start_with_tls().await?;
+    server.client().fill("/registry/secrets/default/", 25, 40).await?;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let silent_url = format!("https://{}", silent.local_addr()?);
+    let mut etcd = Etcd::try_new(&settings(&server, &[&silent_url, server.endpoint()]))?;
+    let first = etcd.range(page(None, 20, None)).await?;
+    assert_eq!((first.entries.len(), first.more), (5, true));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
 async fn members_of_two_etcd_clusters_are_rejected() -> lab::Result {
     let (one, other) = (Server::start().await?, Server::start().await?);
     for server in [&one, &other] {

@@ -45,14 +45,13 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         install(&node).await?;
         the_preview_names_obstacles(&node).await?;
 
-        // The key is too short.
-        let entry = "secrets: PLAIN, {aescbc: {keys: [{name: a, secret: AA==}]}}";
-        let file = lab::encryption_config(entry, "".as_ref());
+        // kube-apiserver lacks the feature gate for KMS v1, which the file does not reveal.
+        let file = lab::encryption_config("secrets: PLAIN, V1", "/run/old.sock".as_ref());
         node.run("mkdir /etc/kubernetes/encryption").await?;
         node.write("/etc/kubernetes/encryption/config.yaml", &file).await?;
         let before = node.run(&format!("cat {MANIFEST}")).await?;
         let (code, text) = node.exit_code(&encrypt()?).await?;
-        assert!(code == 1 && text.contains("secret is not of the expected length"), "{text}");
+        assert!(code == 1 && text.contains("--feature-gates=KMSv1=true"), "{text}");
         assert!(text.contains("The old manifest was restored, and kube-apiserver is ready again"), "{text}");
         assert_eq!(node.run(&format!("cat {MANIFEST}")).await?, before);
         node.run("kubectl -n kube-system get lease vault-kms-proxy-restart -o yaml | grep failed").await?;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use crate::admin::{Admin, policy_for_mount};
-use crate::config::{Config, grant, next_role};
+use crate::admin::Admin;
+use crate::config::{Config, add_outage_protection, grant, next_role};
 use crate::node::Node;
 use crate::tls::Authority;
 use crate::{Context, FaultProxy, Result, WAIT_TIMEOUT, eventually, install};
@@ -323,13 +323,7 @@ impl Cluster {
         let addresses = self.addresses();
         let config =
             grant(&self.admin, &role, &addresses, &self.ca, self.directory(), keys).await?;
-        let mount = self.admin.mount();
-        let mut policy = policy_for_mount(mount, keys);
-        for key in keys {
-            policy += &format!("path \"{mount}/hmac/{key}\" {{ capabilities = [\"update\"] }}\n");
-        }
-        self.admin.write_policy(&role, &policy).await?;
-        Ok(config.with("outage", json!({ "enabled": true })))
+        add_outage_protection(&self.admin, &role, keys, config).await
     }
 
     /// The number of requests whose path starts with `path`, summed over all nodes.

@@ -170,3 +170,19 @@ pub(crate) async fn grant(
         .with("admin", json!({ "listen": "127.0.0.1:0" }))
         .with("rotation", json!({ "refresh": "1s", "activationDelay": "2s" })))
 }
+
+/// Turns outage protection on in the result of [`grant`], and adds the policy rule that it needs.
+pub(crate) async fn add_outage_protection(
+    admin: &Admin,
+    role: &str,
+    keys: &[&str],
+    config: Config,
+) -> Result<Config> {
+    let mount = admin.mount();
+    let mut policy = policy_for_mount(mount, keys);
+    for key in keys {
+        policy += &format!("path \"{mount}/hmac/{key}\" {{ capabilities = [\"update\"] }}\n");
+    }
+    admin.write_policy(role, &policy).await?;
+    Ok(config.with("outage", json!({ "enabled": true })))
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::admin::Admin;
-use crate::config::{Config, grant, next_role};
+use crate::config::{Config, add_outage_protection, grant, next_role};
 use crate::node::{Launch, Node};
 use crate::process::storage_directory;
 use crate::tls::Authority;
@@ -148,6 +148,15 @@ impl DevNode {
     pub async fn config(&self, keys: &[&str]) -> Result<Config> {
         let addresses = [self.node.address().to_owned()];
         grant(&self.admin, &next_role(), &addresses, &self.ca, self.directory.path(), keys).await
+    }
+
+    /// Like [`DevNode::config`], with outage protection and the policy rule that it needs.
+    pub async fn config_with_outage_protection(&self, keys: &[&str]) -> Result<Config> {
+        let role = next_role();
+        let addresses = [self.node.address().to_owned()];
+        let config =
+            grant(&self.admin, &role, &addresses, &self.ca, self.directory.path(), keys).await?;
+        add_outage_protection(&self.admin, &role, keys, config).await
     }
 }
 

@@ -1,24 +1,32 @@
-//! Starts a real etcd with one member.
+//! Starts a real etcd, with one member or several.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
 use crate::process::{Process, storage_directory};
 use crate::tls::{Authority, IdentityFiles, Validity};
-use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
+use crate::{Context, Result, Signal, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
 mod client;
 
 pub use client::EtcdClient;
 
-/// A running etcd on loopback with its own temporary directory. It is killed when dropped.
+/// How often [`Etcd::heap_growth_during`] reads the size of the heap.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A running etcd member on loopback with its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Etcd {
     process: Process,
+    program: PathBuf,
+    flags: Vec<String>,
     client: EtcdClient,
     endpoint: String,
+    /// The URL that serves `/metrics`.
+    http_endpoint: String,
     tls: Option<Tls>,
     // Keep this field last, so that the directory is removed after the process has ended.
     directory: tempfile::TempDir,
@@ -35,13 +43,16 @@ pub struct EtcdOptions {
     pub quota: u64,
     /// Serves only gRPC on the client port, as on k3s and RKE2. Requires `version_3_6`.
     pub separate_http_port: bool,
+    /// Whether etcd 3.6 keeps only a few Raft entries in memory. By default, the last 5,000 writes
+    /// stay on its heap.
+    pub short_log: bool,
 }
 
 /// The files and the authority that a TLS client needs.
 #[derive(Debug)]
 struct Tls {
     authority: Authority,
-    ca: std::path::PathBuf,
+    ca: PathBuf,
     client: IdentityFiles,
 }
 
@@ -65,9 +76,15 @@ impl Etcd {
 
     /// Starts an etcd with these options.
     pub async fn start_with(options: EtcdOptions) -> Result<Self> {
+        Self::start_cluster(&[options]).await?.pop().context("no member")
+    }
+
+    /// Starts a cluster with a member for each of the `options`. With TLS, each member would have
+    /// its own certificate authority.
+    pub async fn start_cluster(options: &[EtcdOptions]) -> Result<Vec<Self>> {
         let mut tries = 3;
         loop {
-            match Self::try_start(options).await {
+            match Self::try_start_cluster(options).await {
                 Err(error) if tries > 1 && error.to_string().contains("address already in use") => {
                     tries -= 1;
                 }
@@ -76,50 +93,71 @@ impl Etcd {
         }
     }
 
-    async fn try_start(options: EtcdOptions) -> Result<Self> {
-        let EtcdOptions { version_3_6, tls: with_tls, quota, separate_http_port } = options;
+    async fn try_start_cluster(options: &[EtcdOptions]) -> Result<Vec<Self>> {
+        let peer_url = |_| Ok(format!("http://127.0.0.1:{}", free_port()?));
+        let peers: Vec<_> = options.iter().map(peer_url).collect::<Result<_>>()?;
+        let mut members = Vec::new();
+        for (index, options) in options.iter().enumerate() {
+            members.push(Self::spawn(*options, index, &peers).await?);
+        }
+        for member in &members {
+            member.wait_until_up().await?;
+        }
+        Ok(members)
+    }
+
+    /// Starts the member whose peer URL is `peers[index]`, without waiting for it.
+    async fn spawn(options: EtcdOptions, index: usize, peers: &[String]) -> Result<Self> {
+        let EtcdOptions { version_3_6, tls: with_tls, quota, separate_http_port, short_log } =
+            options;
         let find_program = if version_3_6 { install::etcd_3_6 } else { install::etcd };
         let program = tokio::task::spawn_blocking(find_program).await??;
         let directory = storage_directory("lab-etcd-")?;
         let tls = if with_tls { Some(Tls::create(directory.path())?) } else { None };
-        let client_port = free_port()?;
-        let peer_port = free_port()?;
         let scheme = if with_tls { "https" } else { "http" };
-        let endpoint = format!("{scheme}://127.0.0.1:{client_port}");
-        let peer = format!("http://127.0.0.1:{peer_port}");
+        let endpoint = format!("{scheme}://127.0.0.1:{}", free_port()?);
+        let cluster: Vec<_> =
+            peers.iter().enumerate().map(|(index, url)| format!("member-{index}={url}")).collect();
 
-        let mut command = Command::new(program);
-        command.arg(format!("--data-dir={}", directory.path().join("data").display()));
-        command.arg(format!("--listen-client-urls={endpoint}"));
-        command.arg(format!("--advertise-client-urls={endpoint}"));
-        command.arg(format!("--listen-peer-urls={peer}"));
-        command.arg(format!("--initial-advertise-peer-urls={peer}"));
-        command.arg(format!("--initial-cluster=default={peer}"));
-        command.arg(format!("--quota-backend-bytes={quota}"));
+        let file = |name: &str| directory.path().join(name).display().to_string();
+        let mut flags = vec![
+            format!("--name=member-{index}"),
+            format!("--data-dir={}", file("data")),
+            format!("--listen-client-urls={endpoint}"),
+            format!("--advertise-client-urls={endpoint}"),
+            format!("--listen-peer-urls={}", peers[index]),
+            format!("--initial-advertise-peer-urls={}", peers[index]),
+            format!("--initial-cluster={}", cluster.join(",")),
+            format!("--quota-backend-bytes={quota}"),
+            // The JSON gateway would present the server certificate as a client certificate, which
+            // fails.
+            "--enable-grpc-gateway=false".to_owned(),
+        ];
+        let mut http_endpoint = endpoint.clone();
         if separate_http_port {
-            command.arg(format!("--listen-client-http-urls={scheme}://127.0.0.1:{}", free_port()?));
+            http_endpoint = format!("{scheme}://127.0.0.1:{}", free_port()?);
+            flags.push(format!("--listen-client-http-urls={http_endpoint}"));
         }
-        // The JSON gateway would present the server certificate as a client certificate, which
-        // fails.
-        command.arg("--enable-grpc-gateway=false");
+        if short_log {
+            flags
+                .extend(["--snapshot-count=20", "--snapshot-catchup-entries=20"].map(String::from));
+        }
         if with_tls {
-            let file = |name: &str| directory.path().join(name).display().to_string();
-            command.arg(format!("--cert-file={}", file("server.pem")));
-            command.arg(format!("--key-file={}", file("server-key.pem")));
-            command.arg(format!("--trusted-ca-file={}", file("ca.pem")));
-            command.arg("--client-cert-auth");
+            flags.push(format!("--cert-file={}", file("server.pem")));
+            flags.push(format!("--key-file={}", file("server-key.pem")));
+            flags.push(format!("--trusted-ca-file={}", file("ca.pem")));
+            flags.push("--client-cert-auth".to_owned());
         }
-        // Do not inherit settings from the environment.
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("ETCD") {
-                command.env_remove(&name);
-            }
-        }
-        let process = Process::spawn("etcd", command, &directory.path().join("etcd.log"))?;
+        let process = spawn_process(&program, &flags, directory.path())?;
         let client = EtcdClient::new(channel(&endpoint, tls.as_ref())?);
-        let etcd = Self { process, client, endpoint, tls, directory };
-        etcd.wait_until_up().await?;
-        Ok(etcd)
+        Ok(Self { process, program, flags, client, endpoint, http_endpoint, tls, directory })
+    }
+
+    /// Kills the member if it is running, starts it again, and waits until it serves reads.
+    pub async fn restart(&mut self) -> Result {
+        self.process.kill();
+        self.process = spawn_process(&self.program, &self.flags, self.directory.path())?;
+        self.wait_until_up().await
     }
 
     async fn wait_until_up(&self) -> Result {
@@ -127,7 +165,7 @@ impl Etcd {
             if self.process.exited().is_some() {
                 return Ok(Some(false));
             }
-            Ok(self.client.keys("/").await.ok().map(|_| true))
+            Ok(self.client.get("/").await.ok().map(|_| true))
         });
         match up.await {
             Ok(true) => Ok(()),
@@ -171,13 +209,72 @@ impl Etcd {
     pub fn kill(&self) {
         self.process.kill();
     }
+
+    /// Suspends (`STOP`) or resumes (`CONT`) the process.
+    pub fn signal(&self, signal: Signal) -> Result {
+        self.process.signal(signal)
+    }
+
+    /// The value of a metric without labels. This does not work with TLS.
+    pub async fn metric(&self, name: &str) -> Result<f64> {
+        let config = crate::tls::client_config_without_roots()?;
+        let http =
+            reqwest::Client::builder().tls_backend_preconfigured(config).no_proxy().build()?;
+        let text = http.get(format!("{}/metrics", self.http_endpoint)).send().await?.text().await?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.context(format!("etcd has no metric {name}"))?.parse().context(name)
+    }
+
+    /// The size of the process's anonymous memory in bytes. Unlike its resident size, this excludes
+    /// the database file, which etcd maps into memory.
+    pub fn heap_size(&self) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.pid()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+        let kibibytes = line.context("etcd has exited")?.trim().trim_end_matches(" kB");
+        Ok(kibibytes.parse::<u64>()? << 10)
+    }
+
+    /// Runs `work`. Returns its result, and the peak of [`Etcd::heap_size`] above its initial value.
+    /// Go keeps freed memory for minutes, so use [`EtcdOptions::short_log`], and
+    /// [restart](Etcd::restart) the member first.
+    pub async fn heap_growth_during<T>(&self, work: impl Future<Output = T>) -> Result<(T, u64)> {
+        let initial = self.heap_size()?;
+        let mut peak = initial;
+        let mut work = std::pin::pin!(work);
+        loop {
+            let result = tokio::time::timeout(SAMPLE_INTERVAL, &mut work).await;
+            peak = peak.max(self.heap_size()?);
+            if let Ok(result) = result {
+                return Ok((result, peak - initial));
+            }
+        }
+    }
+}
+
+fn spawn_process(program: &Path, flags: &[String], directory: &Path) -> Result<Process> {
+    let mut command = Command::new(program);
+    // Keep Go's default, because tests measure etcd's heap.
+    command.args(flags).env("GOGC", "100");
+    // Do not inherit settings from the environment.
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("ETCD") {
+            command.env_remove(&name);
+        }
+    }
+    Process::spawn("etcd", command, &directory.join("etcd.log"))
 }
 
 // === impl EtcdOptions ===
 
 impl Default for EtcdOptions {
     fn default() -> Self {
-        Self { version_3_6: false, tls: false, quota: 2 << 30, separate_http_port: false }
+        Self {
+            version_3_6: false,
+            tls: false,
+            quota: 2 << 30,
+            separate_http_port: false,
+            short_log: false,
+        }
     }
 }
 

@@ -20,6 +20,14 @@ use crate::{Authority, Context, Etcd, Result, eventually, fail, free_port, insta
 /// begin a reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+
+/// Text that is not valid UTF-8.
+const LATIN_1_TEXT: &[u8] = b"Schl\xfcssel";
+
+/// The text that [`Kubernetes::insert_latin_1`] replaces.
+pub const LATIN_1_PLACEHOLDER: &str = "Schl_ssel";
+
 const LOADED: &str = "Loaded new kms encryption config content";
 const REJECTED: &str = "error processing encryption config file";
 
@@ -396,6 +404,42 @@ impl Kubernetes {
     /// from its cache.
     pub async fn get(&self, n: usize, path: &str) -> Result<Value> {
         self.call(n, "GET", path, &Value::Null).await
+    }
+
+    /// Creates an object from JSON text, without normalizing its numbers or the order of its fields.
+    pub async fn create_verbatim(&self, n: usize, path: &str, json: String) -> Result {
+        let request = self.http.post(format!("https://{}{path}", self.address(n)));
+        let request = request.header("Content-Type", "application/json").body(json);
+        request.send().await?.error_for_status()?;
+        Ok(())
+    }
+
+    /// Reads a built-in object in protobuf. Unlike JSON, that format can hold text that is not
+    /// UTF-8.
+    pub async fn get_protobuf(&self, n: usize, path: &str) -> Result<Vec<u8>> {
+        let request = self.http.get(format!("https://{}{path}", self.address(n)));
+        let response = request.header("Accept", PROTOBUF).send().await?.error_for_status()?;
+        Ok(response.bytes().await?.into())
+    }
+
+    /// Updates a built-in object over protobuf, so that each [`LATIN_1_PLACEHOLDER`] in it becomes
+    /// text that is not valid UTF-8.
+    pub async fn insert_latin_1(&self, n: usize, path: &str) -> Result {
+        let mut object = self.get_protobuf(n, path).await?;
+        for start in 0..object.len() {
+            if object[start..].starts_with(LATIN_1_PLACEHOLDER.as_bytes()) {
+                object[start..][..LATIN_1_TEXT.len()].copy_from_slice(LATIN_1_TEXT);
+            }
+        }
+        let request = self.http.put(format!("https://{}{path}", self.address(n)));
+        request.header("Content-Type", PROTOBUF).body(object).send().await?.error_for_status()?;
+        Ok(())
+    }
+
+    /// How often a built-in object contains the text from [`Kubernetes::insert_latin_1`].
+    pub async fn count_latin_1(&self, n: usize, path: &str) -> Result<usize> {
+        let object = self.get_protobuf(n, path).await?;
+        Ok(object.windows(LATIN_1_TEXT.len()).filter(|part| *part == LATIN_1_TEXT).count())
     }
 
     /// A kubeconfig for the first kube-apiserver, with the certificate of an administrator.

@@ -47,7 +47,9 @@ impl Process {
         command.stdout(out.try_clone()?).stderr(out);
         // The servers are written in Go. With more memory for each, they collect garbage less
         // often.
-        command.env("GOGC", "400");
+        if command.get_envs().all(|(name, _)| name != "GOGC") {
+            command.env("GOGC", "400");
+        }
         let child = command.spawn().context(format!("cannot start {name} ({program})"))?;
         reaper(&format!("pid {}", child.id()));
         Ok(Self { name: name.to_owned(), log: log.to_owned(), child: Mutex::new(child) })

@@ -7,6 +7,7 @@
 //! | `site`, `host`, `clients` | The servers, the nodes, and the clients of the Kubernetes API |
 //! | `sequence`, `command` | Performing the steps, and running the commands |
 //! | `state`, `invariants` | Reading etcd and the nodes' files, and checking what a command did |
+//! | `load` | Measuring the load that a command puts on etcd |
 //! | `recovery`, `advice` | Following the commands' advice until the cluster is healthy |
 //!
 //! The checks share no code with the product. A seed determines the steps but not their timing, so
@@ -33,6 +34,7 @@ mod command;
 mod host;
 mod invariants;
 mod layout;
+mod load;
 mod recovery;
 mod sequence;
 mod site;

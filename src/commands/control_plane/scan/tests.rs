@@ -1,13 +1,16 @@
 //! Tests of the scan against a fake etcd.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::*;
-use crate::commands::etcd::Entry;
+use crate::commands::encryption_config::hash;
 
 /// A fake etcd whose objects all have the same size.
 struct FakeEtcd {
-    objects: u64,
+    /// The keys, in order.
+    keys: Vec<Bytes>,
     /// The size of each value, in bytes.
     size: usize,
     /// The number of pages that have been requested.
@@ -18,30 +21,41 @@ struct FakeEtcd {
     requests: Vec<(u32, Option<Revision>)>,
     /// The number of objects that are reported, but never returned.
     missing: u64,
-    /// The prefix of the keys.
-    directory: &'static str,
+    /// The total number of keys that were counted for all pages.
+    counted: usize,
+    is_kine: bool,
+    /// How long each page takes.
+    latency: Duration,
 }
 
 impl FakeEtcd {
     fn new(objects: u64, size: usize) -> Self {
+        Self::with_keys((0..objects).map(|n| format!("/registry/secrets/a/{n:08}")), size)
+    }
+
+    fn with_keys(keys: impl IntoIterator<Item = String>, size: usize) -> Self {
+        let sorted: BTreeSet<_> = keys.into_iter().collect();
         Self {
-            objects,
+            keys: sorted.into_iter().map(Bytes::from).collect(),
             size,
             pages: 0,
             compacted_at: Vec::new(),
             requests: Vec::new(),
             missing: 0,
-            directory: "/registry/secrets/a/",
+            counted: 0,
+            is_kine: false,
+            latency: Duration::ZERO,
         }
     }
 }
 
 impl Source for FakeEtcd {
     async fn header(&mut self) -> Result<Header, EtcdError> {
-        Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: false })
+        Ok(Header { revision: Revision(100 + i64::from(self.pages)), is_kine: self.is_kine })
     }
 
     async fn page(&mut self, range: Range<'_>) -> Result<Page, EtcdError> {
+        tokio::time::sleep(self.latency).await;
         let number = self.pages;
         self.pages += 1;
         self.requests.push((range.limit, range.revision));
@@ -52,22 +66,20 @@ impl Source for FakeEtcd {
             return Err(EtcdError::TooLarge);
         }
         let revision = Revision(100 + i64::from(number));
-        if !self.directory.as_bytes().starts_with(range.prefix) {
-            return Ok(Page { entries: Vec::new(), more: false, count: 0, revision });
-        }
-        let key = |n: u64| format!("{}{n:08}", self.directory);
-        let is_in_range = |n: &u64| range.from.is_none_or(|from| key(*n).as_bytes() >= from);
-        let from = (0..self.objects).find(is_in_range).unwrap_or(self.objects);
-        let to = self.objects.min(from + u64::from(range.limit));
-        let entries = (from..to).map(|n| Entry {
-            key: key(n).into(),
+        assert!(!self.is_kine || range.prefix.ends_with(b"/"));
+        let from = range.from.unwrap_or(range.prefix);
+        let following = &self.keys[self.keys.partition_point(|key| &key[..] < from)..];
+        let in_range = &following[..following.partition_point(|key| key.starts_with(range.prefix))];
+        self.counted += in_range.len();
+        let entries = in_range.iter().take(range.limit as usize).map(|key| Entry {
+            key: key.clone(),
             value: Bytes::from(vec![b'x'; self.size]),
             mod_revision: Revision(1),
         });
         Ok(Page {
             entries: entries.collect(),
-            more: to < self.objects,
-            count: self.objects - from + self.missing,
+            more: in_range.len() > range.limit as usize,
+            count: in_range.len() as u64 + self.missing,
             revision,
         })
     }
@@ -82,14 +94,39 @@ async fn counts_every_object_once_at_one_revision() {
     let mut etcd = FakeEtcd::new(2_501, 100);
     let (inventory, revision) = run(&mut etcd).await.unwrap();
     assert_eq!((inventory.total, revision), (2_501, Revision(100)));
-    let requested: Vec<_> = etcd.requests.iter().map(|(_, revision)| *revision).collect();
-    assert_eq!(requested, [Some(Revision(100)); 4]);
+    let requested: BTreeSet<_> = etcd.requests.iter().map(|(_, revision)| *revision).collect();
+    assert_eq!(requested, [Some(Revision(100))].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_work_of_etcd_grows_only_linearly() {
+    const OBJECTS: usize = 100_000;
+    let layouts: [fn(usize) -> String; 3] = [
+        // Many keys are prefixes of others.
+        |n| format!("/registry/secrets/default/{n}"),
+        |n| format!("/registry/secrets/team-{}/{}", n % 1_000, hash(n.to_string())),
+        |n| format!("/registry/{}/a/sh.helm.release.v1.app.v{n}", ["pods", "secrets"][n % 2]),
+    ];
+    for layout in layouts {
+        let mut etcd = FakeEtcd::with_keys((0..OBJECTS).map(layout), 10);
+        assert_eq!(run(&mut etcd).await.unwrap().0.total, OBJECTS as u64);
+        // With a single range, etcd would count each key 780 times.
+        assert!(etcd.counted < 100 * OBJECTS, "{}: {}", layout(0), etcd.counted);
+        assert!(etcd.pages < 2_500, "{}: {}", layout(0), etcd.pages);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn kine_is_read_in_a_single_range() {
+    let mut kine = FakeEtcd { is_kine: true, ..FakeEtcd::new(2_501, 100) };
+    assert_eq!(run(&mut kine).await.unwrap().0.total, 2_501);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_prefix_without_kubernetes_objects_is_an_error() {
     for directory in ["/other/secrets/a/", "/registry/nested/secrets/a/"] {
-        let error = run(&mut FakeEtcd { directory, ..FakeEtcd::new(10, 100) }).await.unwrap_err();
+        let error =
+            run(&mut FakeEtcd::with_keys([format!("{directory}b")], 100)).await.unwrap_err();
         assert!(matches!(error, EtcdError::NoObjects(_)), "{directory}: {error}");
     }
 }
@@ -109,12 +146,28 @@ async fn restarts_after_up_to_three_compactions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_smaller_pages_when_objects_are_large() {
-    let mut etcd = FakeEtcd::new(100, 1 << 20);
-    let (inventory, _) = run(&mut etcd).await.unwrap();
-    assert_eq!(inventory.total, 100);
-    let limits: Vec<_> = etcd.requests.iter().map(|(limit, _)| *limit).collect();
-    assert_eq!(limits[..4], [500, 125, 31, 4]);
+async fn does_not_restart_on_a_slow_etcd() {
+    let latency = Duration::from_secs(30);
+    let mut etcd = FakeEtcd { latency, compacted_at: vec![11], ..FakeEtcd::new(2_501, 100) };
+    let error = run(&mut etcd).await.unwrap_err();
+    assert!(matches!(error, EtcdError::Compacted), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_grow_gradually_and_shrink_for_large_objects() {
+    for (size, expected) in [
+        (100, [8, 16, 32, 64, 64, 64]),
+        (1 << 20, [8, 4, 4, 4, 4, 4]),
+        // The first two pages exceed the response limit.
+        (10 << 20, [8, 4, 2, 1, 1, 1]),
+    ] {
+        let objects = expected.iter().sum::<u32>().into();
+        let mut etcd = FakeEtcd::new(objects, size);
+        let (inventory, _) = run(&mut etcd).await.unwrap();
+        assert_eq!(inventory.total, objects);
+        let limits: Vec<_> = etcd.requests.iter().map(|(limit, _)| *limit).collect();
+        assert_eq!(limits[..6], expected);
+    }
 
     // A single object that exceeds the 32 MiB response limit cannot be read at all.
     let mut etcd = FakeEtcd::new(1, 40 << 20);

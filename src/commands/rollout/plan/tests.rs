@@ -161,8 +161,6 @@ fn ambiguous_files_are_rejected() {
         (file("aai"), prefix("aescbc:v1:key1")),
         // Another plugin already has the daemon's default provider name.
         (file("ki").replace("name: other", "name: vault-v2"), prefix("kms:v2:vault-v2")),
-        // Two entries use the same KMS provider name.
-        (yaml_from_shorthand("secrets: V2 | configmaps: V2"), DuplicateName("vault-v2".into())),
         (yaml_from_shorthand("'*.*': AES"), Wildcard(ResourceList::parse(SECRETS))),
     ] {
         assert_eq!(plan_error(&text, Removals::default()), Some(expected));
@@ -174,6 +172,16 @@ fn ambiguous_files_are_rejected() {
         None,
         "a repair changes no entry"
     );
+}
+
+#[test]
+fn the_socket_must_survive_in_a_url() {
+    let resources = &ResourceList::parse(SECRETS);
+    for socket in ["kms.sock", "/run/kms#1.sock", "/run/kms%20.sock"] {
+        let goal = Goal { direction: Direction::Enable, resources, socket, provider_name: None };
+        let error = RolloutPlan::new(UNENCRYPTED, goal).err();
+        assert_eq!(error, Some(PlanError::InvalidSocket(socket.to_owned())));
+    }
 }
 
 /// The output must be byte-identical across releases, because nodes compare files by hash. Also,

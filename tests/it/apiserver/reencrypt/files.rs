@@ -8,7 +8,7 @@ use super::{OBJECTS, all, run};
 use crate::DAEMON;
 
 /// Returns a command that runs `inner` on a node with this kube-apiserver manifest.
-pub(super) fn with_manifest(inner: Command, manifest: &str) -> Command {
+pub(in crate::apiserver) fn with_manifest(inner: Command, manifest: &str) -> Command {
     let script = r#"mount -t tmpfs tmpfs /etc && mkdir -p /etc/kubernetes/manifests &&
         echo "$0" >/etc/kubernetes/manifests/kube-apiserver.yaml && exec "$@""#;
     let inner = inner.into_std();

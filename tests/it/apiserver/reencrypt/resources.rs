@@ -12,6 +12,7 @@ async fn only_encrypted_or_selected_resources_are_written() -> lab::Result {
     lab::with_kubernetes(async || {
         let bed = Testbed::start(DAEMON, 2, "secrets: PLAIN").await?;
         bed.create(OBJECTS).await?;
+        a_scan_recommends_reencrypt_only_where_it_runs(&bed).await?;
         bed.configure("secrets: V2, PLAIN").await?;
         unencrypted_resources_are_not_written(&bed).await?;
         only_the_selected_resources_are_written(&bed).await?;
@@ -20,6 +21,19 @@ async fn only_encrypted_or_selected_resources_are_written() -> lab::Result {
         an_object_without_an_api_is_reported(&bed).await
     })
     .await
+}
+
+async fn a_scan_recommends_reencrypt_only_where_it_runs(bed: &Testbed) -> lab::Result {
+    for (providers, remedy) in [
+        ("AES, PLAIN", "see \"Re-encrypt with kubectl\""),
+        ("V2, PLAIN", "run `vault-kms-proxy re"),
+    ] {
+        bed.configure(&format!("secrets: {providers}")).await?;
+        let mut scan = bed.command("scan");
+        let (code, text) = run(scan.arg("--file").arg(bed.kubernetes.encryption_file(0))).await?;
+        assert!(code == 2 && text.contains(&format!("To re-encrypt them, {remedy}")), "{text}");
+    }
+    Ok(())
 }
 
 async fn unencrypted_resources_are_not_written(bed: &Testbed) -> lab::Result {

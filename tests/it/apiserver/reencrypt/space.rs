@@ -56,8 +56,12 @@ async fn the_etcd_quota_is_not_exhausted() -> lab::Result {
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn room_is_left_for_other_clients_and_for_the_compaction() -> lab::Result {
     lab::with_kubernetes(async || {
-        let options =
-            EtcdOptions { version_3_6: true, tls: false, quota: QUOTA, separate_http_port: true };
+        let options = EtcdOptions {
+            version_3_6: true,
+            quota: QUOTA,
+            separate_http_port: true,
+            ..Default::default()
+        };
         let etcd = Etcd::start_with(options).await?;
         let flags = ["--etcd-compaction-interval=0"];
         let bed = Testbed::start_with_flags(etcd, DAEMON, 1, "secrets: V2, PLAIN", &flags).await?;
@@ -155,6 +159,59 @@ async fn a_rescue_is_limited_even_if_the_size_of_etcd_is_unknown() -> lab::Resul
         assert_eq!(bed.etcd.client().status().await?.errors, Vec::<String>::new());
         assert!(text.contains("Re-encrypted secrets: "), "{text}");
         assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn the_fullest_member_limits_reencryption() -> lab::Result {
+    lab::with_kubernetes(async || {
+        // As with kubeadm, kube-apiserver and the command list only the first member.
+        let options = [8 * QUOTA, QUOTA, 8 * QUOTA]
+            .map(|quota| EtcdOptions { quota, ..EtcdOptions::default() });
+        let mut others = Etcd::start_cluster(&options).await?;
+        let local = others.remove(0);
+        let flags = ["--etcd-compaction-interval=0"];
+        let bed = Testbed::start_with_flags(local, DAEMON, 1, "secrets: V2, PLAIN", &flags).await?;
+        fill_and_rotate(&bed).await?;
+
+        let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
+        let fullest = others[0].client().status().await?;
+        assert_eq!(fullest.errors, Vec::<String>::new());
+        assert!(fullest.db_size_in_use as u64 <= QUOTA / 5 * 4, "{fullest:?}");
+        assert!(code == 2 && text.contains("etcd is close to its quota"), "{text}");
+        assert!(text.contains("Re-encrypted secrets: ") && !text.contains("Warning"), "{text}");
+
+        others[0].kill();
+        let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
+        let warning = format!("cannot read the size of the etcd member {}", others[0].endpoint());
+        assert!(code == 0 && text.contains(&warning) && text.contains("2.00 GiB"), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn a_silent_member_does_not_stop_a_rescue() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let mut others = Etcd::start_cluster(&[EtcdOptions::default(); 3]).await?;
+        let bed = Testbed::start_on(others.remove(0), DAEMON, 1, "secrets: V2, PLAIN").await?;
+        create_secret(&bed, "lost", 1_000).await?;
+        lose_first_version(&bed).await?;
+        // Suspending the leader would fail requests during the election.
+        let follower = match others[0].metric("etcd_server_is_leader").await? {
+            0.0 => &others[0],
+            _ => &others[1],
+        };
+        follower.signal(lab::Signal::STOP)?;
+
+        let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
+        assert!(code == 0 && text.contains("Re-encrypted secrets: 1"), "{text}");
+        let warning = format!("{}). Continuing because a key is lost", follower.endpoint());
+        assert!(text.contains(&warning), "{text}");
         Ok(())
     })
     .await

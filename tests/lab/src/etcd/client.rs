@@ -60,6 +60,18 @@ impl EtcdClient {
         Ok(())
     }
 
+    /// Writes `count` values of `size` bytes, which must not exceed 1 MB. Each key is `prefix`,
+    /// followed by a number.
+    pub async fn fill(&self, prefix: &str, count: usize, size: usize) -> Result {
+        let values: Vec<_> =
+            (0..count).map(|number| (format!("{prefix}{number:06}"), vec![b'x'; size])).collect();
+        // etcd limits a request to 1.5 MiB.
+        for batch in values.chunks(1_000_000 / size) {
+            self.put_all(batch).await?;
+        }
+        Ok(())
+    }
+
     /// Deletes a key.
     pub async fn delete(&self, key: &str) -> Result {
         let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: key.into() });

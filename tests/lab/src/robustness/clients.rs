@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::NODES;
 use super::host::ENCRYPTION_CONFIG;
-use super::layout::{CONFIG_MAPS, DEPLOYMENTS, RESOURCES, Resource, SECRETS, WIDGETS};
+use super::layout::{BrokenApi, CONFIG_MAPS, DEPLOYMENTS, RESOURCES, Resource, SECRETS, WIDGETS};
 use super::site::Site;
-use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail};
+use crate::{Context, LATIN_1_PLACEHOLDER, Result, WAIT_TIMEOUT, eventually, fail};
 
 /// The text that every object contains, and that no command may print.
 pub(super) const PAYLOAD: &str = "robustness-payload";
@@ -19,7 +19,14 @@ pub(super) const PAYLOAD: &str = "robustness-payload";
 pub(super) const COUNTER: &str = "counter";
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const LATIN_1_PATH: &str = "/api/v1/namespaces/default/configmaps/latin-1";
 const LARGE_SECRET_BYTES: usize = 400_000;
+
+/// The number and the size of the Secrets that stand in for Helm's releases. Real ones are up to ten
+/// times as large, which would only make a sequence slower.
+pub(super) const RELEASES: usize = 600;
+pub(super) const RELEASE_BYTES: usize = 100_000;
 
 /// How often a write is attempted, alternating between the kube-apiservers.
 const WRITE_ATTEMPTS: usize = 6;
@@ -44,6 +51,12 @@ impl Clients {
         site.kubernetes.call(0, "POST", DEFINITIONS, &widget_definition(true)).await?;
         wait_for_widgets(site, true).await?;
         clients.create_fixtures(site).await?;
+        for api in &site.layout.broken_apis {
+            add_broken_api(site, *api).await?;
+        }
+        if site.layout.has_latin_1 {
+            clients.create_latin_1(site).await?;
+        }
         if site.layout.has_older_objects {
             clients.write(site, 0).await?;
             site.install_file(&site.layout.encryption_config()).await?;
@@ -56,7 +69,27 @@ impl Clients {
         for _ in 0..half_quota / LARGE_SECRET_BYTES {
             clients.create(site, 0, SECRETS, &payload).await?;
         }
+        if let Some(small_objects) = site.layout.objects_before_releases {
+            for _ in 0..small_objects {
+                clients.create(site, 0, CONFIG_MAPS, PAYLOAD).await?;
+            }
+            let release = PAYLOAD.repeat(RELEASE_BYTES / PAYLOAD.len());
+            for _ in 0..RELEASES {
+                clients.create(site, 0, SECRETS, &release).await?;
+            }
+        }
         Ok(clients)
+    }
+
+    async fn create_latin_1(&mut self, site: &Site) -> Result {
+        let (path, name) = LATIN_1_PATH.rsplit_once('/').context("no name")?;
+        let object =
+            json!({ "metadata": { "name": name }, "data": { "value": LATIN_1_PLACEHOLDER } });
+        site.kubernetes.call(0, "POST", path, &object).await?;
+        site.kubernetes.insert_latin_1(0, LATIN_1_PATH).await?;
+        let stored = site.kubernetes.get(0, LATIN_1_PATH).await?;
+        self.acknowledged.insert(LATIN_1_PATH.to_owned(), content(stored));
+        Ok(())
     }
 
     /// Creates [`COUNTER`] and kubeadm's objects, unless they exist.
@@ -134,6 +167,10 @@ impl Clients {
     /// Reads every acknowledged object through a kube-apiserver, and compares its content.
     pub(super) async fn verify(&self, site: &Site, node: usize) -> Result {
         for (path, expected) in &self.acknowledged {
+            // JSON cannot represent these bytes.
+            if path == LATIN_1_PATH && site.kubernetes.count_latin_1(node, path).await? != 1 {
+                fail!("{path} has lost its Latin-1 text");
+            }
             let actual = content(site.kubernetes.get(node, path).await?);
             if actual != *expected {
                 fail!(
@@ -173,6 +210,43 @@ async fn wait_for_widgets(site: &Site, served: bool) -> Result {
         eventually("discovery reflects the custom resource", WAIT_TIMEOUT, || async {
             let (code, _) = site.kubernetes.send(node, "GET", &path, &Value::Null).await?;
             Ok(((code == 200) == served).then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Adds a broken API, and waits until every kube-apiserver lists it.
+async fn add_broken_api(site: &Site, api: BrokenApi) -> Result {
+    let (group, version) = match api {
+        BrokenApi::ConflictingDefinition => (WIDGETS.group(), "v2"),
+        BrokenApi::UnservedService => ("removed.example.org", "v1"),
+        BrokenApi::AggregatedServer => ("metrics.k8s.io", "v1beta1"),
+    };
+    if api == BrokenApi::ConflictingDefinition {
+        let mut definition = widget_definition(true);
+        definition["metadata"]["name"] = format!("gadgets.{group}").into();
+        definition["spec"]["names"]["plural"] = "gadgets".into();
+        definition["spec"]["versions"][0]["name"] = version.into();
+        site.kubernetes.call(0, "POST", DEFINITIONS, &definition).await?;
+    } else {
+        let backend = json!({ "namespace": "kube-system", "name": "metrics-server" });
+        let service = json!({
+            "metadata": { "name": format!("{version}.{group}") },
+            "spec": {
+                "group": group,
+                "version": version,
+                "groupPriorityMinimum": 100,
+                "versionPriority": 100,
+                "service": (api == BrokenApi::AggregatedServer).then_some(backend),
+            },
+        });
+        site.kubernetes.call(0, "POST", API_SERVICES, &service).await?;
+    }
+    for node in NODES {
+        eventually("discovery lists the broken API", WAIT_TIMEOUT, || async {
+            let groups = site.kubernetes.get(node, "/apis").await?.to_string();
+            Ok(groups.contains(&format!("{group}/{version}")).then_some(()))
         })
         .await?;
     }

@@ -9,7 +9,8 @@ use base64::prelude::BASE64_STANDARD;
 use tokio::time::{Instant, sleep};
 
 use super::clients::PAYLOAD;
-use super::layout::{RESOURCES, Resource, SECRETS, STATIC_KEY};
+use super::invariants::Invariant;
+use super::layout::{INVALID_RESOURCES, RESOURCES, Resource, SECRETS, STATIC_KEY};
 use super::site::Site;
 use crate::process::{Process, temporary_directory};
 use crate::{Result, Signal, fail};
@@ -94,6 +95,11 @@ impl CommandLine {
         let lists = self.0.split("--resource ").skip(1).filter_map(|rest| rest.split(' ').next());
         let names: Vec<_> = lists.flat_map(|list| list.split(',')).collect();
         RESOURCES.into_iter().filter(|resource| names.contains(&resource.name)).collect()
+    }
+
+    /// Whether the command must refuse its `--resource`.
+    pub(super) fn has_invalid_resource(&self) -> bool {
+        self.value("--resource").is_some_and(|list| INVALID_RESOURCES.contains(&list))
     }
 
     pub(super) fn is_rollout(&self) -> bool {
@@ -190,7 +196,11 @@ impl Run {
             outputs.push(output);
         }
         if is_running() {
-            fail!("`{}` did not end within {COMMAND_TIMEOUT:?}", self.line);
+            fail!(
+                "{} by `{}`: it did not end within {COMMAND_TIMEOUT:?}",
+                Invariant::Bounded,
+                self.line
+            );
         }
         outputs.truncate(self.nodes.len());
         Ok(outputs)

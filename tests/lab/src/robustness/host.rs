@@ -25,6 +25,10 @@ const PRIVATE_MANIFEST: &str = "/etc/kube-apiserver.yaml";
 
 /// The common prefix of the two encryption flags.
 const ENCRYPTION_FLAG: &str = "--encryption-provider-config";
+const RELOAD_FLAG: &str = "--encryption-provider-config-automatic-reload";
+
+/// The key that lets the daemon's local keys survive its restart. The package provides such a file.
+pub(super) const STATE_KEY: &str = "/run/state-key";
 
 /// Runs a command with the host name `$0` and the directories below `$1`.
 const ENTER: &str = r#"hostname "$0" && mount -n --bind "$1/run" /run && mount -n --bind "$1/etc" /etc &&
@@ -60,6 +64,14 @@ spec:
     name: vault-kms-proxy
 ";
 
+/// The encryption flags that a kube-apiserver has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Flags {
+    None,
+    WithoutReload,
+    All,
+}
+
 /// The files and the daemon of a node.
 pub(super) struct Host {
     /// `None` while the daemon is stopped.
@@ -89,12 +101,13 @@ impl Host {
             .with("stateDir", host.path("/state").display().to_string())
             .with("admin", json!({ "listen": format!("127.0.0.1:{}", free_port()?) }));
         host.write(DAEMON_CONFIG, &own_config.to_string())?;
+        host.write(STATE_KEY, &index.to_string().repeat(32))?;
         let kubeconfig = fs::read_to_string(kubernetes.kubeconfig())?;
         host.write(
             KUBECONFIG,
             &kubeconfig.replace(&kubernetes.address(0), &kubernetes.address(index)),
         )?;
-        host.write_manifest(kubernetes, true)?;
+        host.write_manifest(kubernetes, Flags::All)?;
         Ok(host)
     }
 
@@ -121,14 +134,16 @@ impl Host {
         self.daemon.insert(daemon).wait_ready(WAIT_TIMEOUT).await
     }
 
-    /// Writes kube-apiserver's manifest, with or without the encryption flags.
-    pub(super) fn write_manifest(&self, kubernetes: &Kubernetes, has_flags: bool) -> Result {
+    /// Writes kube-apiserver's manifest.
+    pub(super) fn write_manifest(&self, kubernetes: &Kubernetes, flags: Flags) -> Result {
         let mut arguments = vec![kubernetes.program().display().to_string()];
         arguments.extend(kubernetes.flags(self.index));
         arguments.retain(|argument| !argument.starts_with(ENCRYPTION_FLAG));
-        if has_flags {
+        if flags != Flags::None {
             arguments.push(format!("{ENCRYPTION_FLAG}={ENCRYPTION_CONFIG}"));
-            arguments.push(format!("{ENCRYPTION_FLAG}-automatic-reload=true"));
+        }
+        if flags == Flags::All {
+            arguments.push(format!("{RELOAD_FLAG}=true"));
         }
         self.write(
             self.manifest,
@@ -154,6 +169,10 @@ impl Host {
     /// The EncryptionConfiguration, or `None` if the manifest does not pass it to kube-apiserver.
     pub(super) fn file_in_use(&self) -> Result<Option<String>> {
         self.manifest()?.contains(ENCRYPTION_FLAG).then(|| self.read(ENCRYPTION_CONFIG)).transpose()
+    }
+
+    pub(super) fn reloads_automatically(&self) -> Result<bool> {
+        Ok(self.manifest()?.contains(RELOAD_FLAG))
     }
 
     /// Makes the EncryptionConfiguration look old. The commands tolerate differences between the

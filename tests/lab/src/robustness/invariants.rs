@@ -14,6 +14,7 @@ pub(super) enum Invariant {
     Available,
     Truthful,
     Recoverable,
+    Bounded,
 }
 
 /// A violated invariant, and the evidence.
@@ -54,6 +55,10 @@ pub(super) fn check_changes(line: &CommandLine, before: &State, after: &State) -
     if line.is_read_only() && after.differs_from(before) {
         violations.push((Invariant::Truthful, "a read-only command made a change".to_owned()));
     }
+    let mut nodes = before.nodes.iter().zip(&after.nodes);
+    if line.has_invalid_resource() && nodes.any(|(old, new)| old.text != new.text) {
+        violations.push((Invariant::Available, "an invalid resource changed a file".to_owned()));
+    }
     // One example is enough.
     violations.dedup_by_key(|(invariant, _)| *invariant);
     violations
@@ -65,13 +70,18 @@ fn may_decrypt(line: &CommandLine, state: &State, object: &Object) -> bool {
     line.name() == "disable" && line.resources().into_iter().any(shares_entry)
 }
 
-/// Checks that a command left a fifth of etcd's quota free. The sizes are bytes in use.
-pub(super) fn check_reserve(quota: u64, initial: u64, peak: u64) -> Option<Violation> {
+/// Checks that a command left a fifth of an etcd member's quota free. The sizes are bytes in use.
+pub(super) fn check_reserve(
+    member: usize,
+    quota: u64,
+    initial: u64,
+    peak: u64,
+) -> Option<Violation> {
     // Allows for the writes of the other clients.
     const TOLERANCE: u64 = 1 << 20;
     let limit = initial.max(quota / 5 * 4) + TOLERANCE;
     let evidence = format!(
-        "etcd grew from {}% to {}% of its quota",
+        "etcd member {member} grew from {}% to {}% of its quota",
         100 * initial / quota,
         100 * peak / quota
     );
@@ -84,10 +94,16 @@ pub(super) fn check_output(output: &Output, state: &State) -> Option<Violation> 
         return Some((Invariant::Encrypted, "the output contains a secret".to_owned()));
     }
     let has_line = |start| output.text.lines().any(|line| line.starts_with(start));
+    // The second API for Events exists, and is invalid only as a name in the file.
+    let is_covered_by_wildcard = state.nodes[output.node].text.contains("*.*")
+        && output.line.value("--resource").is_some_and(|list| list.ends_with(".events.k8s.io"));
     let code = output.code?;
     let contradiction = match code {
         0 if has_line("Not tested:") => "a check was skipped".to_owned(),
         0 if has_line("Drift:") => "it reported drift".to_owned(),
+        0 if output.line.has_invalid_resource() && !is_covered_by_wildcard => {
+            "the resource is invalid".to_owned()
+        }
         0 => {
             let mut resources = output.line.resources().into_iter();
             resources.find_map(|selected| refute_success(output, state, selected))?

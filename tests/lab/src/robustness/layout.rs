@@ -38,6 +38,38 @@ pub(super) const WIDGETS: Resource = Resource {
 };
 pub(super) const RESOURCES: [Resource; 4] = [SECRETS, CONFIG_MAPS, DEPLOYMENTS, WIDGETS];
 
+/// Values of `--resource` that kube-apiserver rejects in an EncryptionConfiguration, or that name a
+/// resource that the cluster does not have.
+pub(super) const INVALID_RESOURCES: [&str; 7] = [
+    "events,events.events.k8s.io",
+    "configmaps,events.events.k8s.io",
+    "serviceipallocations",
+    "deployments.extensions",
+    "ConfigMaps",
+    "secrets,configmap",
+    "gizmos.example.org",
+];
+
+/// An API group that discovery lists, but that does not work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BrokenApi {
+    /// A CRD that never becomes established, because [`WIDGETS`] already has its kind.
+    ConflictingDefinition,
+    /// A local APIService that nothing serves.
+    UnservedService,
+    /// An aggregated API server that is down.
+    AggregatedServer,
+}
+
+/// The members of the etcd cluster. kube-apiserver lists only the first, as with kubeadm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Members {
+    One,
+    Three,
+    /// Three members, the first of which has four times the quota of the others.
+    UnequalQuotas,
+}
+
 /// The properties of a cluster.
 #[derive(Debug)]
 pub(super) struct Layout {
@@ -54,6 +86,14 @@ pub(super) struct Layout {
     /// A small etcd quota in MiB, half of which is filled with Secrets.
     pub(super) quota_mib: Option<u64>,
     pub(super) separate_http_port: bool,
+    pub(super) members: Members,
+    pub(super) has_outage_protection: bool,
+    /// If set, the cluster has many large Secrets, like Helm's releases. This many additional small
+    /// objects precede them in etcd, so that the pages of a scan end at different objects.
+    pub(super) objects_before_releases: Option<usize>,
+    /// Whether a ConfigMap contains text that is not valid UTF-8.
+    pub(super) has_latin_1: bool,
+    pub(super) broken_apis: Vec<BrokenApi>,
 }
 
 // === impl Resource ===
@@ -87,15 +127,48 @@ impl Layout {
         };
         let neighbor =
             if random.percent(50) { "/other".to_owned() } else { format!("{etcd_prefix}-2") };
+        let quota_mib = random.percent(16).then(|| random.pick(&[48, 128]));
+        let has_releases = quota_mib.is_none() && random.percent(12);
+        let members = match quota_mib {
+            Some(_) => random.pick(&[
+                Members::One,
+                Members::One,
+                Members::Three,
+                Members::UnequalQuotas,
+                Members::UnequalQuotas,
+            ]),
+            None if !has_releases && random.percent(30) => Members::Three,
+            None => Members::One,
+        };
+        let broken_apis = [
+            BrokenApi::ConflictingDefinition,
+            BrokenApi::UnservedService,
+            BrokenApi::AggregatedServer,
+        ];
         Self {
             entries,
             has_older_objects: has_identity && random.percent(50),
             is_kubeadm: random.percent(80),
             etcd_prefix,
             neighbor: (etcd_prefix != "/registry" && random.percent(60)).then_some(neighbor),
-            quota_mib: random.percent(16).then(|| random.pick(&[48, 128])),
+            quota_mib,
             separate_http_port: random.percent(50),
+            members,
+            has_outage_protection: random.percent(70),
+            objects_before_releases: has_releases.then(|| 300 + random.below(300)),
+            has_latin_1: random.percent(50),
+            broken_apis: broken_apis.into_iter().filter(|_| random.percent(20)).collect(),
         }
+    }
+
+    /// Whether etcd holds so much data that every re-encryption is slow.
+    pub(super) fn is_large(&self) -> bool {
+        self.quota_mib.is_some() || self.objects_before_releases.is_some()
+    }
+
+    /// Whether `enable` and `disable` can change the entry for Secrets.
+    pub(super) fn can_roll_out(&self) -> bool {
+        !self.entries.contains(", '*") && !self.encrypts_everything()
     }
 
     /// Whether kube-apiserver's own records are encrypted, so that it cannot run without its key.
@@ -103,13 +176,22 @@ impl Layout {
         self.entries.contains("*.*")
     }
 
-    pub(super) fn etcd_options(&self) -> EtcdOptions {
+    /// The options of each etcd member.
+    pub(super) fn etcd_options(&self) -> Vec<EtcdOptions> {
         let default = EtcdOptions::default();
-        EtcdOptions {
+        let member = EtcdOptions {
             version_3_6: true,
             quota: self.quota_mib.map_or(default.quota, |mib| mib << 20),
             separate_http_port: self.separate_http_port,
+            short_log: self.objects_before_releases.is_some(),
             ..default
+        };
+        match self.members {
+            Members::One => vec![member],
+            Members::Three => vec![member; 3],
+            Members::UnequalQuotas => {
+                vec![EtcdOptions { quota: 4 * member.quota, ..member }, member, member]
+            }
         }
     }
 

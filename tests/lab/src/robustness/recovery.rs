@@ -98,7 +98,11 @@ async fn follow(sequence: &mut Sequence, action: &Action) -> Result<Vec<Output>>
             site.rotate().await?;
             site.reload().await?;
         }
-        Action::DefragmentEtcd => site.etcd.client().defragment().await?,
+        Action::DefragmentEtcd => {
+            for (_, member) in site.members() {
+                member.client().defragment().await?;
+            }
+        }
     }
     sequence.observe().await?;
     sequence.statistics.record(&kind, sequence.state.differs_from(&before));

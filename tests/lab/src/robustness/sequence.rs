@@ -9,14 +9,14 @@ use tokio::time::{Instant, sleep};
 
 use super::clients::{self, Clients};
 use super::command::{CommandLine, Output, Run};
-use super::host::Host;
+use super::host::{Flags, Host};
 use super::invariants::{self, Invariant, Violation};
 use super::layout::{Layout, SECRETS};
 use super::site::Site;
 use super::state::State;
 use super::statistics::Statistics;
 use super::step::Step;
-use super::{NODES, advice, recovery};
+use super::{NODES, advice, load, recovery};
 use crate::{Context, Result, fail};
 
 /// The `--wait` of a command that is allowed to give up.
@@ -25,6 +25,10 @@ pub(super) const SHORT_WAIT: Duration = Duration::from_secs(6);
 /// The `--wait` of a command that should finish. It covers the 20 seconds that precede
 /// a restart on the other node.
 pub(super) const LONG_WAIT: Duration = Duration::from_secs(30);
+
+/// The `--wait` of a command that stays blocked. It exceeds the 30 seconds for which a rollout relies
+/// on a scan.
+pub(super) const PATIENT_WAIT: Duration = Duration::from_secs(35);
 
 /// The interval between two writes, and two measurements of etcd, while a command runs.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(300);
@@ -51,8 +55,14 @@ impl Sequence {
         let site = Box::pin(Site::start(daemon, layout)).await?;
         let clients = Clients::populate(&site).await?;
         site.kubernetes.wait_listed(NODES.len()).await?;
+        // This comes first, because reading the state grows etcd's heap too.
+        let scan = Run::new("scan", &[0]);
+        let violation = match site.layout.objects_before_releases {
+            Some(_) => load::check_heap(&site, &scan).await?,
+            None => None,
+        };
         let state = State::read(&site).await?;
-        Ok(Self {
+        let mut sequence = Self {
             site,
             clients,
             state,
@@ -60,7 +70,9 @@ impl Sequence {
             statistics: Statistics::default(),
             violations: Vec::new(),
             started_at,
-        })
+        };
+        sequence.report(&scan.line, violation);
+        Ok(sequence)
     }
 
     /// Performs the steps, and then reads every object through a restarted kube-apiserver.
@@ -70,7 +82,7 @@ impl Sequence {
     pub(super) async fn run(&mut self, steps: &[Step]) -> Result {
         for step in steps {
             let before = self.state.clone();
-            if !matches!(step, Step::Run(_)) {
+            if !matches!(step, Step::Run(_) | Step::RunPatiently(_)) {
                 self.log(format_args!("{step:?}"));
             }
             Box::pin(self.perform(step)).await?;
@@ -89,6 +101,8 @@ impl Sequence {
         let site = &mut self.site;
         match *step {
             Step::Run(ref run) => return self.command(run, SHORT_WAIT).await.map(drop),
+            Step::RunPatiently(ref run) => return self.command(run, PATIENT_WAIT).await.map(drop),
+            Step::CountScans(node) => load::count_scans(self, node).await?,
             Step::RollBack(ref line) => return self.roll_back(line).await,
             Step::Recover => return recovery::recover(self).await.context(Invariant::Recoverable),
             Step::Write(node) => self.write(node).await,
@@ -111,13 +125,25 @@ impl Sequence {
                 self.site.restore_key(&backup).await?;
                 self.site.reload().await?;
             }
-            Step::LoseFlags(node) => site.hosts[node].write_manifest(&site.kubernetes, false)?,
-            Step::RestoreFlags(node) => site.hosts[node].write_manifest(&site.kubernetes, true)?,
+            Step::LoseFlags(node) => {
+                site.hosts[node].write_manifest(&site.kubernetes, Flags::None)?
+            }
+            Step::RestoreFlags(node) => {
+                site.hosts[node].write_manifest(&site.kubernetes, Flags::All)?
+            }
+            Step::ReloadAutomatically(node, reloads) => {
+                let flags = if reloads { Flags::All } else { Flags::WithoutReload };
+                if self.state.nodes[node].has_flags {
+                    site.hosts[node].write_manifest(&site.kubernetes, flags)?;
+                }
+            }
             Step::RestartApiserver(node) => site.restart_apiserver(node)?,
             Step::ServeWidgets(served) => clients::serve_widgets(site, served).await?,
             Step::StopDaemon(node) => site.hosts[node].daemon = None,
             Step::StopVault => site.stop_vault().await?,
             Step::EndOutage => site.end_outage().await?,
+            Step::StopEtcdMember => site.stop_member().await?,
+            Step::StartEtcdMember => site.start_member().await?,
         }
         self.observe().await
     }
@@ -156,15 +182,18 @@ impl Sequence {
         let traffic = check_availability(&self.site, &mut self.clients, &before, &is_done);
         let (outputs, mut violations) = tokio::try_join!(execution, Box::pin(traffic))?;
 
+        self.site.settle().await.context(format!("{} by `{}`", Invariant::Available, run.line))?;
         self.observe().await?;
         violations.extend(invariants::check_changes(&run.line, &before, &self.state));
         violations.extend(
             outputs.iter().find_map(|output| invariants::check_output(output, &self.state)),
         );
         self.report(&run.line, violations);
-        let alarms = self.site.etcd.client().status().await?.errors;
-        if !alarms.is_empty() {
-            fail!("{} by `{}`: etcd raised {alarms:?}", Invariant::Available, run.line);
+        for (_, member) in self.site.members() {
+            let alarms = member.client().status().await?.errors;
+            if !alarms.is_empty() {
+                fail!("{} by `{}`: etcd raised {alarms:?}", Invariant::Available, run.line);
+            }
         }
         Ok(outputs)
     }
@@ -183,7 +212,11 @@ impl Sequence {
         Ok(())
     }
 
-    fn report(&mut self, line: &CommandLine, violations: impl IntoIterator<Item = Violation>) {
+    pub(super) fn report(
+        &mut self,
+        line: &CommandLine,
+        violations: impl IntoIterator<Item = Violation>,
+    ) {
         for (invariant, evidence) in violations {
             let message = format!("{invariant} by `{line}`: {evidence}");
             self.log(&message);
@@ -203,17 +236,14 @@ async fn check_availability(
     before: &State,
     is_done: &Cell<bool>,
 ) -> Result<Vec<Violation>> {
-    let size_in_use = async || -> Result<u64> {
-        Ok(site.etcd.client().status().await?.db_size_in_use.try_into()?)
-    };
     // If an injected fault can fail a write, the failure shows nothing about the command.
     let must_accept_writes = before.is_readable()
         && before.nodes.iter().all(|writer| {
             let provider = writer.write_provider(SECRETS);
             before.nodes.iter().all(|reader| reader.providers(SECRETS).contains(provider))
         });
-    let initial = size_in_use().await?;
-    let mut peak = initial;
+    let initial = sizes_in_use(site).await?;
+    let mut peaks = initial.clone();
     let mut violations = Vec::new();
     while !is_done.get() {
         if must_accept_writes
@@ -223,15 +253,30 @@ async fn check_availability(
             violations.push((Invariant::Available, error.to_string()));
         }
         sleep(TRAFFIC_INTERVAL).await;
-        peak = peak.max(size_in_use().await?);
+        for (peak, size) in peaks.iter_mut().zip(sizes_in_use(site).await?) {
+            *peak = size.max(*peak);
+        }
     }
     // A rescue may use the reserve.
     if before.find(|object| object.is_key_lost).is_none() {
-        violations.extend(invariants::check_reserve(
-            site.layout.etcd_options().quota,
-            initial,
-            peak,
-        ));
+        let options = site.layout.etcd_options();
+        for (((member, _), initial), peak) in site.members().zip(initial).zip(peaks) {
+            violations.extend(invariants::check_reserve(
+                member,
+                options[member].quota,
+                initial,
+                peak,
+            ));
+        }
     }
     Ok(violations)
+}
+
+/// The bytes in use in the database of each running etcd member.
+async fn sizes_in_use(site: &Site) -> Result<Vec<u64>> {
+    let mut sizes = Vec::new();
+    for (_, member) in site.members() {
+        sizes.push(member.client().status().await?.db_size_in_use.try_into()?);
+    }
+    Ok(sizes)
 }

@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::json;
 
 use super::NODES;
-use super::host::{ENCRYPTION_CONFIG, Host, OTHER_SOCKET, SOCKET};
+use super::host::{ENCRYPTION_CONFIG, Host, OTHER_SOCKET, SOCKET, STATE_KEY};
 use super::layout::Layout;
 use crate::apiserver::sample;
 use crate::{
@@ -39,7 +39,11 @@ pub(super) struct Site {
     pub(super) binary: PathBuf,
     pub(super) kubernetes: Kubernetes,
     pub(super) hosts: Vec<Host>,
+    /// The etcd member that kube-apiserver lists.
     pub(super) etcd: Etcd,
+    other_members: Vec<Etcd>,
+    /// The index in `other_members` of the member that is down.
+    stopped_member: Option<usize>,
     /// The key ID with which the daemons encrypt.
     pub(super) key_id: String,
     /// The key IDs of the versions that Vault still has.
@@ -62,13 +66,19 @@ pub(super) struct Site {
 impl Site {
     /// Starts all servers. If the layout has older objects, nothing is encrypted yet.
     pub(super) async fn start(binary: &Path, layout: Layout) -> Result<Self> {
-        let etcd = Etcd::start_with(layout.etcd_options()).await?;
+        let mut other_members = Etcd::start_cluster(&layout.etcd_options()).await?;
+        let etcd = other_members.remove(0);
         let bao = DevNode::start().await?;
         bao.create_keys(&[KEY, OTHER_KEY]).await?;
         let proxy = FaultProxy::start(bao.address()).await?;
         let rotation = json!({ "refresh": "2s", "activationDelay": "4s" });
-        let config =
-            bao.config(&[KEY]).await?.addresses(&[proxy.https()]).with("rotation", rotation);
+        let granted = if layout.has_outage_protection {
+            let outage = json!({ "enabled": true, "stateKeyFile": STATE_KEY });
+            bao.config_with_outage_protection(&[KEY]).await?.with("outage", outage)
+        } else {
+            bao.config(&[KEY]).await?
+        };
+        let config = granted.addresses(&[proxy.https()]).with("rotation", rotation);
 
         let prefix_flag = format!("--etcd-prefix={}", layout.etcd_prefix);
         let mut flags = vec![DISABLE_HISTOGRAMS];
@@ -98,6 +108,8 @@ impl Site {
             kubernetes,
             hosts,
             etcd,
+            other_members,
+            stopped_member: None,
             key_id: String::new(),
             intact_key_ids: BTreeSet::new(),
             has_unnoticed_key: false,
@@ -126,6 +138,29 @@ impl Site {
             (format!("{prefix}/secrets/default/next-door"), encrypted),
         ];
         self.etcd.client().put_all(&objects).await
+    }
+
+    // --- etcd
+
+    /// The etcd members that are running, each with its index.
+    pub(super) fn members(&self) -> impl Iterator<Item = (usize, &Etcd)> {
+        let stopped = self.stopped_member.map(|index| index + 1);
+        let members = std::iter::once(&self.etcd).chain(&self.other_members).enumerate();
+        members.filter(move |(index, _)| Some(*index) != stopped)
+    }
+
+    /// Kills a follower. During an election, writes would fail through no fault of a command.
+    pub(super) async fn stop_member(&mut self) -> Result {
+        let is_first_leader = self.other_members[0].metric("etcd_server_is_leader").await? > 0.0;
+        let follower = usize::from(is_first_leader);
+        self.other_members[follower].kill();
+        self.stopped_member = Some(follower);
+        Ok(())
+    }
+
+    pub(super) async fn start_member(&mut self) -> Result {
+        let stopped = self.stopped_member.take().context("no member is down")?;
+        self.other_members[stopped].restart().await
     }
 
     /// Compacts etcd, which kube-apiserver does only every five minutes.
@@ -173,7 +208,7 @@ impl Site {
     }
 
     /// Waits until every kube-apiserver runs with the manifest and the EncryptionConfiguration on its
-    /// node. During an outage, a kube-apiserver rejects a new file and keeps the old one.
+    /// node. During an outage, a kube-apiserver may reject a new file and keep the old one.
     pub(super) async fn settle(&self) -> Result {
         self.apply_manifests()?;
         for node in NODES {
@@ -188,7 +223,7 @@ impl Site {
 
     async fn wait_until_loaded(&self, node: usize) -> Result {
         let Some(text) = self.hosts[node].file_in_use()? else { return Ok(()) };
-        if self.loaded_files.borrow()[node] == text {
+        if self.loaded_files.borrow()[node] == text || !self.hosts[node].reloads_automatically()? {
             return Ok(());
         }
         let sum = digest(&SHA256, text.as_bytes());

@@ -37,7 +37,8 @@ pub(super) struct Object {
     pub(super) key_id: Option<String>,
     /// Whether Vault no longer has the object's key version.
     pub(super) is_key_lost: bool,
-    /// Whether neither Vault nor the cache of a kube-apiserver can supply the object.
+    /// Whether neither Vault, nor the cache of a kube-apiserver, nor a daemon's local key can supply
+    /// the object.
     pub(super) is_unrecoverable: bool,
 }
 
@@ -58,6 +59,8 @@ pub(super) struct NodeState {
     pub(super) has_flags: bool,
     /// Whether the daemon runs and can reach Vault.
     pub(super) reaches_vault: bool,
+    /// Whether the daemon runs with outage protection, and so decrypts without Vault.
+    has_local_keys: bool,
     entries: Vec<Entry>,
 }
 
@@ -89,7 +92,7 @@ impl State {
                 let (provider, key_id) = parse_value(&entry.value).context(&key)?;
                 let is_key_lost =
                     key_id.as_ref().is_some_and(|id| !site.intact_key_ids.contains(id));
-                let is_unrecoverable = is_key_lost && !is_cached(site, &path).await?;
+                let is_unrecoverable = is_key_lost && !is_served(site, &path).await?;
                 let revision = entry.mod_revision;
                 objects.insert(
                     key,
@@ -114,6 +117,7 @@ impl State {
                 text,
                 has_flags: host.file_in_use()?.is_some(),
                 reaches_vault: host.daemon.is_some() && !site.is_vault_down,
+                has_local_keys: host.daemon.is_some() && site.layout.has_outage_protection,
             });
         }
 
@@ -135,7 +139,8 @@ impl State {
     /// Whether every kube-apiserver could read every object after a restart.
     pub(super) fn is_readable(&self) -> bool {
         self.nodes.iter().all(|node| {
-            node.reaches_vault && self.objects.values().all(|object| node.can_read(object))
+            (node.reaches_vault || node.has_local_keys)
+                && self.objects.values().all(|object| node.can_read(object))
         })
     }
 
@@ -202,7 +207,8 @@ impl NodeState {
         self.providers(object.resource).contains(&object.provider)
     }
 
-    /// Whether this node's kube-apiserver can read `object` without its caches.
+    /// Whether this node's kube-apiserver can read `object` without its caches. A local key that
+    /// outlives its version does not count, because the next reboot erases it.
     pub(super) fn can_read(&self, object: &Object) -> bool {
         self.has_provider_of(object) && !object.is_key_lost
     }
@@ -229,12 +235,16 @@ impl NodeState {
     }
 }
 
-/// Whether any kube-apiserver has the object in its watch cache.
-async fn is_cached(site: &Site, path: &str) -> Result<bool> {
+/// Whether any kube-apiserver has the object in its watch cache, or can read it from etcd with the
+/// help of a local key.
+async fn is_served(site: &Site, path: &str) -> Result<bool> {
     let from_cache = format!("{path}?resourceVersion=0");
-    for node in NODES {
-        if let (200, _) = site.kubernetes.send(node, "GET", &from_cache, &Value::Null).await? {
-            return Ok(true);
+    let from_etcd = site.layout.has_outage_protection.then_some(path);
+    for source in std::iter::once(from_cache.as_str()).chain(from_etcd) {
+        for node in NODES {
+            if let (200, _) = site.kubernetes.send(node, "GET", source, &Value::Null).await? {
+                return Ok(true);
+            }
         }
     }
     Ok(false)

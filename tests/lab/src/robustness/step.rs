@@ -6,7 +6,7 @@
 
 use super::NODES;
 use super::command::{CommandLine, Interruption, Moment, Run};
-use super::layout::{Layout, RESOURCES, Resource};
+use super::layout::{INVALID_RESOURCES, Layout, Members, RESOURCES, Resource};
 use crate::Signal;
 use crate::random::Random;
 
@@ -14,6 +14,10 @@ use crate::random::Random;
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Run(Run),
+    /// Runs a command with a `--wait` that is long enough for it to repeat its work.
+    RunPatiently(Run),
+    /// Stops a node's daemon, and counts the scans of `reencrypt` on the other node.
+    CountScans(usize),
     /// Previews a rollout, applies it, and runs the rollback command that the preview quotes.
     RollBack(CommandLine),
     /// Creates one object of each resource through a kube-apiserver.
@@ -30,6 +34,8 @@ pub(super) enum Step {
     LoseFlags(usize),
     /// Adds the flags again by hand.
     RestoreFlags(usize),
+    /// Restarts a kube-apiserver with or without the flag for automatic reloads.
+    ReloadAutomatically(usize, bool),
     RestartApiserver(usize),
     /// Sets `served` in the definition of the custom resource.
     ServeWidgets(bool),
@@ -37,6 +43,9 @@ pub(super) enum Step {
     StopVault,
     /// Starts the daemons and Vault again.
     EndOutage,
+    /// Kills an etcd member that kube-apiserver does not list.
+    StopEtcdMember,
+    StartEtcdMember,
     /// Follows the commands' advice until they report no problem.
     Recover,
 }
@@ -49,15 +58,21 @@ struct Generator<'a> {
 
 /// Generates the steps for a cluster. The last one is [`Step::Recover`].
 pub(super) fn random_steps(random: &mut Random, layout: &Layout) -> Vec<Step> {
-    // With a small quota, every re-encryption waits for compactions.
-    let episodes = if layout.quota_mib.is_some() { 2 } else { 3 + random.below(3) };
+    let episodes = if layout.is_large() { 2 } else { 3 + random.below(3) };
     let mut generator = Generator { random, layout, steps: Vec::new() };
     generator.beginning();
+    if layout.can_roll_out() && layout.entries.contains("PLAIN") && generator.random.percent(15) {
+        generator.missing_reload();
+    }
     for episode in 1..=episodes {
         generator.episode();
         if episode == episodes || generator.random.percent(40) {
             generator.steps.push(Step::Recover);
         }
+    }
+    // In the other clusters, a kube-apiserver that cannot decrypt reads much of etcd repeatedly.
+    if !layout.is_large() && !layout.encrypts_everything() && generator.random.percent(12) {
+        generator.unready_apiserver();
     }
     // This comes last, because it may leave nothing encrypted for other episodes.
     if !layout.entries.contains('*') && generator.random.percent(35) {
@@ -72,7 +87,7 @@ impl Step {
     /// The name under which the step is counted.
     pub(super) fn kind(&self) -> String {
         match self {
-            Self::Run(run) => run.kind(),
+            Self::Run(run) | Self::RunPatiently(run) => run.kind(),
             other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
         }
     }
@@ -99,7 +114,7 @@ impl Generator<'_> {
         let has = |text| usize::from(layout.entries.contains(text));
         let can_lose_key = usize::from(!layout.encrypts_everything());
         let can_lose_flags = can_lose_key * usize::from(layout.is_kubeadm);
-        let can_roll_out = 1 - has(", '*").max(has("*.*"));
+        let can_roll_out = usize::from(layout.can_roll_out());
         let weighted = [
             (2, Self::rotation as fn(&mut Self)),
             (3, Self::outage),
@@ -111,8 +126,13 @@ impl Generator<'_> {
         ];
         let episodes: Vec<_> =
             weighted.into_iter().flat_map(|(weight, episode)| vec![episode; weight]).collect();
+        // A member that catches up does not wait for compactions, and could exceed a small quota.
+        let stops_member =
+            layout.members != Members::One && layout.quota_mib.is_none() && self.random.percent(25);
+        self.steps.extend(stops_member.then_some(Step::StopEtcdMember));
         self.random.pick(&episodes)(self);
         self.inspect();
+        self.steps.extend(stops_member.then_some(Step::StartEtcdMember));
     }
 
     fn rotation(&mut self) {
@@ -204,6 +224,35 @@ impl Generator<'_> {
         }
     }
 
+    /// Blocks a rollout at its last step, the removal of a provider.
+    fn missing_reload(&mut self) {
+        let mut line = "enable --remove-identity --apply --no-flags".to_owned();
+        if self.layout.entries.contains("OTHER") {
+            line += " --remove-old-plugins";
+        }
+        // In the other clusters, the beginning has already taken the earlier steps.
+        if self.layout.entries.contains("V2") {
+            let mut run = Run::new(&line, &NODES);
+            let moment = Moment::Updates(2);
+            run.interruption =
+                Some(Interruption { moment, signal: Signal::INT, spared_node: None });
+            self.steps.push(Step::Run(run));
+        }
+        let node = self.random.pick(&NODES);
+        let nodes = self.random.pick(&[&[0][..], &[1], &NODES]);
+        self.steps.extend([
+            Step::ReloadAutomatically(node, false),
+            Step::RunPatiently(Run::new(&line, nodes)),
+            Step::ReloadAutomatically(node, true),
+        ]);
+    }
+
+    /// This must follow [`Step::Recover`], so that nothing needs re-encryption.
+    fn unready_apiserver(&mut self) {
+        let node = self.random.pick(&NODES);
+        self.steps.extend([Step::CountScans(node), Step::EndOutage, Step::Recover]);
+    }
+
     /// Adds a command that changes something.
     fn any_change(&mut self) {
         if self.random.percent(70) {
@@ -216,7 +265,7 @@ impl Generator<'_> {
 
     /// Adds a command that must not change anything.
     fn inspect(&mut self) {
-        let line = match self.random.below(12) {
+        let line = match self.random.below(13) {
             0..=3 => "scan".to_owned(),
             4 => "scan --verify".to_owned(),
             5 => "scan --require-none-on identity".to_owned(),
@@ -226,6 +275,7 @@ impl Generator<'_> {
                 .random
                 .pick(&["status", "check", "enable --print", "disable --print"])
                 .to_owned(),
+            10 => format!("enable --resource {} --apply", self.random.pick(&INVALID_RESOURCES)),
             _ => self.rollout_line(),
         };
         // Consecutive commands run on different nodes.
