@@ -81,6 +81,9 @@ pub(crate) enum Drift {
     ManifestLostFlags,
     /// The kube-apiservers on these nodes run without an EncryptionConfiguration.
     ServersWithoutFlags(Vec<String>),
+    /// Like [`Self::ServersWithoutFlags`], but only static keys or other plugins need the flags.
+    /// `enable` is not the repair, because it would also start to encrypt with the daemon.
+    OtherProvidersLostFlags(Vec<String>),
     /// kubeadm's ClusterConfiguration does not pass an EncryptionConfiguration.
     KubeadmLostFlags,
     /// The kube-apiservers on these nodes have loaded a different EncryptionConfiguration than this
@@ -108,10 +111,11 @@ pub(crate) enum Drift {
 pub(crate) fn detect(facts: Facts<'_>) -> Vec<Drift> {
     let Facts { node, file, cluster, objects } = facts;
     let is_enabled = file.encrypts_with_daemon(&node.socket);
-    let has_daemon_objects = objects.is_some_and(|objects| {
-        objects.count(|category| needs_daemon(category, &file.config, &node.socket)).objects > 0
-    });
-    let needs_flags = is_enabled || has_daemon_objects;
+    let has_objects = |wanted: &dyn Fn(&Category) -> bool| {
+        objects.is_some_and(|objects| objects.count(wanted).objects > 0)
+    };
+    let needs_flags =
+        is_enabled || has_objects(&|category| needs_daemon(category, &file.config, &node.socket));
 
     let mut drift = Vec::new();
     let has_lost_flags =
@@ -134,11 +138,16 @@ pub(crate) fn detect(facts: Facts<'_>) -> Vec<Drift> {
     };
     let own_address = node.apiserver_address().map(|address| address.to_string());
     let without_flags = server_names(&|server| {
-        let is_already_reported = has_lost_flags && Some(&server.address) == own_address.as_ref();
+        let is_own = Some(&server.address) == own_address.as_ref();
+        let is_already_reported = is_own && drift.contains(&Drift::ManifestLostFlags);
         server.file_hash.is_none() && !is_already_reported
     });
-    if needs_flags && !without_flags.is_empty() {
-        drift.push(Drift::ServersWithoutFlags(without_flags));
+    if !without_flags.is_empty() {
+        if needs_flags {
+            drift.push(Drift::ServersWithoutFlags(without_flags));
+        } else if has_objects(&|category| !category.is_unencrypted()) {
+            drift.push(Drift::OtherProvidersLostFlags(without_flags));
+        }
     }
     if needs_flags && cluster.kubeadm_has_flags == Some(false) {
         drift.push(Drift::KubeadmLostFlags);
@@ -340,7 +349,9 @@ impl Drift {
     /// the daemon reads and publishes.
     pub(crate) fn to_report(&self) -> ReportedDrift {
         let kind = match self {
-            Self::ManifestLostFlags | Self::ServersWithoutFlags(_) => DriftKind::ManifestLostFlags,
+            Self::ManifestLostFlags
+            | Self::ServersWithoutFlags(_)
+            | Self::OtherProvidersLostFlags(_) => DriftKind::ManifestLostFlags,
             Self::KubeadmLostFlags => DriftKind::KubeadmLostFlags,
             Self::FilesDiffer(_) => DriftKind::FilesDiffer,
             Self::HalfEnabled { .. } | Self::UnfinishedRepair => DriftKind::HalfEnabled,
@@ -369,6 +380,13 @@ impl fmt::Display for Drift {
                 "kube-apiserver runs without the encryption flags on {0}, where it cannot read \
                  encrypted Secrets and writes new ones unencrypted. To repair it, run \
                  {ENABLE_COMMAND} on {0}.",
+                nodes.join(", ")
+            ),
+            Self::OtherProvidersLostFlags(nodes) => write!(
+                f,
+                "kube-apiserver runs without the encryption flags on {0}, where it cannot read the \
+                 objects that static keys or other KMS plugins have encrypted. To repair it, \
+                 restore its flag --{ENCRYPTION_CONFIG_FLAG} on {0}.",
                 nodes.join(", ")
             ),
             Self::KubeadmLostFlags => write!(

@@ -76,6 +76,17 @@ fn other_nodes_and_kubeadm_can_lose_the_flags() {
 }
 
 #[test]
+fn a_static_key_needs_the_flags_after_the_daemon_is_disabled() {
+    let file = file("secrets: PLAIN");
+    let mut facts = cluster(&file);
+    facts.servers[1] = server("cp2", None);
+    let expected = Drift::OtherProvidersLostFlags(vec!["cp2".into()]);
+    let drift = |value| facts.check(&node(true), &file, Some(&one_secret(value))).found;
+    assert!(drift(b"k8s:enc:secretbox:v1:key1:ciphertext").contains(&expected));
+    assert_eq!(drift(b"k8s\0"), []);
+}
+
+#[test]
 fn different_files_are_drift_unless_recently_modified() {
     let mut file = file(ENABLED);
     let mut facts = cluster(&file);

@@ -14,6 +14,8 @@ pub(super) enum Action {
     MergeFiles,
     /// Copies the EncryptionConfiguration of this node to the other one, and runs the command.
     CopyFileAndRun(usize, Run),
+    /// Adds the encryption flags to the manifest of every kube-apiserver that lacks them.
+    RestoreFlags,
     ServeWidgets,
     RotateKey,
     DefragmentEtcd,
@@ -23,6 +25,7 @@ pub(super) enum Action {
 const MANUAL_ADVICE: &[(&str, Action)] = &[
     ("run the command in the first line of the newer file", Action::FinishRollout),
     ("merge the files so that each provider appears exactly once", Action::MergeFiles),
+    ("restore its flag --encryption-provider-config", Action::RestoreFlags),
     ("Make kube-apiserver serve their API", Action::ServeWidgets),
     ("`served: true`", Action::ServeWidgets),
     ("rotate the key with `vault write", Action::RotateKey),

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::advice::{self, Action};
 use super::command::{Output, Run};
+use super::host::Flags;
 use super::sequence::{LONG_WAIT, SHORT_WAIT, Sequence};
 use super::{NODES, clients, invariants};
 use crate::{Context, Result, fail};
@@ -92,6 +93,11 @@ async fn follow(sequence: &mut Sequence, action: &Action) -> Result<Vec<Output>>
         }
         Action::MergeFiles => {
             site.install_file(&merge(&before.nodes[0].text, &before.nodes[1].text)?).await?
+        }
+        Action::RestoreFlags => {
+            for node in NODES.into_iter().filter(|node| !before.nodes[*node].has_flags) {
+                site.hosts[node].write_manifest(&site.kubernetes, Flags::All)?;
+            }
         }
         Action::ServeWidgets => clients::serve_widgets(site, true).await?,
         Action::RotateKey => {
