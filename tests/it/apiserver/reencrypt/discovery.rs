@@ -25,6 +25,29 @@ async fn a_broken_api_group_affects_only_its_own_objects() -> lab::Result {
     .await
 }
 
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd and user namespaces"]
+async fn a_server_that_is_starting_does_not_make_an_api_look_unserved() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 2, &all("V2, PLAIN")).await?;
+        bed.create(OBJECTS).await?;
+        rotate(&bed).await?;
+
+        // kube-apiserver does not finish starting until it can read every CRD.
+        let key = "/registry/apiextensions.k8s.io/customresourcedefinitions/damaged.example.org";
+        bed.etcd.client().put_all(&[(key.to_owned(), b"damaged".to_vec())]).await?;
+        bed.kubernetes.spawn(0, &[])?;
+        wait_for_response(&bed, "example.com/v1", 503).await?;
+
+        let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
+        assert!(code == 2 && text.contains("on node-0 is not ready"), "{text}");
+        assert!(!text.contains("does not serve"), "{text}");
+        assert_eq!(bed.outdated().await?, Vec::<String>::new(), "{text}");
+        Ok(())
+    })
+    .await
+}
+
 /// Waits until `/apis` lists a group version, and its discovery document has this status code.
 async fn wait_for_response(bed: &Testbed, api: &str, status: u16) -> lab::Result {
     eventually(&format!("{api} responds with {status}"), WAIT_TIMEOUT, || async {

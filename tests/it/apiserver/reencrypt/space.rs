@@ -31,6 +31,18 @@ async fn fill_and_rotate(bed: &Testbed) -> lab::Result {
     rotate(bed).await
 }
 
+/// Starts a proxy for those of etcd's gRPC services that match the regular expression `services`.
+/// Also returns the option with which a command uses that proxy.
+async fn expose_services(etcd: &Etcd, services: &str) -> lab::Result<(ReverseProxy, String)> {
+    let address = format!("127.0.0.1:{}", lab::free_port()?);
+    let upstream = etcd.endpoint().replace("http", "grpc");
+    let directives = format!(
+        "listen {address} http2; location ~ ^/etcdserverpb.({services})/ {{ grpc_pass {upstream}; }}"
+    );
+    let proxy = ReverseProxy::nginx("http://127.0.0.1:1", &directives).await?;
+    Ok((proxy, format!("--endpoints=http://{address}")))
+}
+
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd and user namespaces"]
 async fn the_etcd_quota_is_not_exhausted() -> lab::Result {
@@ -144,16 +156,9 @@ async fn a_rescue_is_limited_even_if_the_size_of_etcd_is_unknown() -> lab::Resul
         }
         lose_first_version(&bed).await?;
 
-        // The proxy passes on only etcd's key-value service.
-        let address = format!("127.0.0.1:{}", lab::free_port()?);
-        let upstream = bed.etcd.endpoint().replace("http", "grpc");
-        let directives = format!(
-            "listen {address} http2; location /etcdserverpb.KV/ {{ grpc_pass {upstream}; }}"
-        );
-        let _proxy = ReverseProxy::nginx("http://127.0.0.1:1", &directives).await?;
-
+        let (_proxy, endpoints) = expose_services(&bed.etcd, "KV").await?;
         let mut command = reencrypt(&bed);
-        command.args([format!("--endpoints=http://{address}"), format!("--etcd-quota={quota}")]);
+        command.args([endpoints, format!("--etcd-quota={quota}")]);
         let (code, text) = run(command.arg("--wait=1s")).await?;
         assert!(text.contains("cannot read the size of etcd's database"), "{text}");
         assert_eq!(bed.etcd.client().status().await?.errors, Vec::<String>::new());
@@ -188,6 +193,24 @@ async fn the_fullest_member_limits_reencryption() -> lab::Result {
         let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
         let warning = format!("cannot read the size of the etcd member {}", others[0].endpoint());
         assert!(code == 0 && text.contains(&warning) && text.contains("2.00 GiB"), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kube-apiserver, etcd, nginx and user namespaces"]
+async fn members_that_cannot_be_listed_count_with_the_default_quota() -> lab::Result {
+    lab::with_kubernetes(async || {
+        let bed = Testbed::start(DAEMON, 1, "secrets: V2, PLAIN").await?;
+        create_secret(&bed, "small", 1_000).await?;
+        rotate(&bed).await?;
+
+        let (_proxy, endpoints) = expose_services(&bed.etcd, "KV|Maintenance").await?;
+        let (code, text) = run(reencrypt(&bed).arg(endpoints)).await?;
+        let warning = text.lines().find(|line| line.contains("cannot list the other etcd members"));
+        assert!(warning.is_some_and(|line| line.contains("2.00 GiB")), "{text}");
+        assert!(code == 0 && text.contains("Re-encrypted secrets: 1"), "{text}");
         Ok(())
     })
     .await
