@@ -74,11 +74,10 @@ def unwrap(ciphertext, mount, transit_key):
     # With outage protection, the daemon encrypts the DEK with a local key instead of calling Vault.
     # The ciphertext includes the local key, wrapped by the Transit key.
     format_name, wrapped_local_key, _fingerprint, encoded_payload = rest
-    if format_name not in ("local1", "local2"):
+    if format_name != "local2":
         raise ValueError("the DEK has an unknown format")
-    local_key = transit_decrypt(mount, transit_key or name, f"vault:{version}:{wrapped_local_key}")
-    if format_name == "local2":
-        local_key = local_key[len(LOCAL_KEY_MARKER) :]
+    marked_key = transit_decrypt(mount, transit_key or name, f"vault:{version}:{wrapped_local_key}")
+    local_key = marked_key[len(LOCAL_KEY_MARKER) :]
 
     header = ciphertext[: -len(encoded_payload)]
     payload = base64.b64decode(encoded_payload)

@@ -41,7 +41,7 @@ use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{self, Metric};
 use crate::transit::{RequiredNode, VaultCiphertext};
 use envelope::{Ciphertext, Envelope, MAX_CIPHERTEXT_LEN_V1, MAX_CIPHERTEXT_LEN_V2};
-use kek::Kek;
+use kek::{Kek, VersionCheck};
 use recent_calls::RecentCalls;
 
 pub use error::{KeyLoss, KeyringError};
@@ -487,7 +487,8 @@ async fn decrypt_with_vault(
     match purpose {
         DecryptPurpose::Serve => kek.decrypt(ciphertext, RequiredNode::Any, deadline).await,
         DecryptPurpose::Verify => {
-            kek.decrypt_on_active_node(ciphertext, None, Duration::MAX, deadline).await
+            kek.decrypt_on_active_node(ciphertext, VersionCheck::None, Duration::MAX, deadline)
+                .await
         }
     }
 }

@@ -59,16 +59,21 @@ pub(super) struct History {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct KeyRecord {
-    /// The recorded versions and their creation times. A version is removed from this map if it
+    /// The recorded versions and their creation times. A version moves from here to `lost` if it
     /// disappears when Vault is restored from a backup.
     pub versions: BTreeMap<u32, UnixSeconds>,
     /// The version that was most recently selected to encrypt, called the active version.
     pub active: Option<u32>,
+    /// The highest version number with which this control plane node has encrypted or decrypted.
+    pub newest_used: Option<u32>,
     /// When the active version last encrypted and decrypted a value, according to this control
     /// plane node's clock.
     pub last_success: Option<UnixSeconds>,
-    /// Set if the key has changed in a way that may lose data.
-    pub fault: Option<KeyFault>,
+    /// Whether Vault has none of the recorded versions.
+    pub is_replaced: bool,
+    /// The lost versions, in ascending order. Each stays here until Vault lists it again or the
+    /// `retired` setting names it, whatever else happens to the key.
+    pub lost: Vec<LostVersion>,
     /// The versions that kube-apiserver has used while they were archived, or may have been.
     pub needed: BTreeSet<u32>,
     /// When a Decrypt call last required Vault even though outage protection (see
@@ -80,34 +85,28 @@ pub struct KeyRecord {
     pub canaries: BTreeMap<u32, String>,
 }
 
-/// A change to the key that can make existing data unreadable.
+/// A version that disappeared when Vault was restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum KeyFault {
-    /// Vault was restored from a backup that does not contain this version. The fault is reported
-    /// until the version reappears or is listed in the `retired` setting.
-    VersionLost {
-        /// The newest version that was lost.
-        version: u32,
-        /// When the version was created, according to Vault's clock.
-        created: UnixSeconds,
-        /// When this control plane node detected the loss, according to its own clock.
-        noticed: UnixSeconds,
-    },
-    /// Vault has none of the versions that this control plane node has seen.
-    Replaced,
+pub struct LostVersion {
+    pub version: KeyVersion,
+    /// When this control plane node detected the loss, according to its own clock.
+    pub noticed: UnixSeconds,
+    /// Whether the version was still waiting for its activation when the loss was detected, and
+    /// this control plane node has never used it. No object should need such a version.
+    pub was_pending: bool,
 }
 
 /// The result of comparing the versions that Vault lists with the recorded ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// The newest recorded version is still listed.
+    /// Every recorded version is still listed, except those that were archived or trimmed.
     Healthy,
     /// Every listed version is newer than the recorded ones, which have been archived or trimmed.
     Trimmed,
-    /// The newest recorded version is lost, but an older one is unchanged, as happens when Vault is
+    /// Some recorded versions are lost, but another one is unchanged, as happens when Vault is
     /// restored from an older backup.
-    RolledBack { lost: u32 },
+    RolledBack { newest_lost: u32 },
     /// No recorded version is listed, and the list is empty or reuses old version numbers.
     Replaced,
 }
@@ -143,26 +142,62 @@ impl History {
         }
         record.active = record.active.max(earlier.active);
         record.last_success = record.last_success.max(earlier.last_success);
-        record.fault = record.fault.or(earlier.fault);
+        record.newest_used = record.newest_used.max(earlier.newest_used);
+        record.is_replaced |= earlier.is_replaced;
         record.vault_needed = record.vault_needed.max(earlier.vault_needed);
         record.cluster_id = earlier.cluster_id.or(record.cluster_id.take());
 
         let earlier_canary =
             earlier.canaries.values().next_back().and_then(|text| VaultCiphertext::parse(text));
         self.canary = earlier_canary.or(self.canary.take());
+
+        for lost in earlier.lost {
+            self.add_lost(lost);
+        }
     }
 
     pub(super) fn is_replaced(&self) -> bool {
-        self.record.fault == Some(KeyFault::Replaced)
+        self.record.is_replaced
     }
 
-    /// Returns the version that was lost when Vault was restored from a backup, if any.
-    pub(super) fn lost_version(&self) -> Option<KeyVersion> {
-        match self.record.fault {
-            Some(KeyFault::VersionLost { version: number, created, .. }) => {
-                Some(KeyVersion { number, created })
-            }
-            _ => None,
+    /// Whether Vault has lost neither the key nor any of its versions.
+    pub(super) fn is_intact(&self) -> bool {
+        !self.is_replaced() && self.record.lost.is_empty()
+    }
+
+    /// Whether Vault has lost the key, or a version that objects may need.
+    pub(super) fn is_data_at_risk(&self) -> bool {
+        self.is_replaced() || self.record.lost.iter().any(|lost| !lost.was_pending)
+    }
+
+    /// Returns the versions that were lost when Vault was restored from a backup, in ascending
+    /// order.
+    pub(super) fn lost_versions(&self) -> impl Iterator<Item = KeyVersion> {
+        self.record.lost.iter().map(|lost| lost.version)
+    }
+
+    fn add_lost(&mut self, lost: LostVersion) {
+        let all = &mut self.record.lost;
+        match all.binary_search_by_key(&lost.version, |known| known.version) {
+            Ok(index) => all[index].was_pending &= lost.was_pending,
+            Err(index) => all.insert(index, lost),
+        }
+    }
+
+    /// Returns the recorded version with this number.
+    pub(super) fn version(&self, number: u32) -> Option<KeyVersion> {
+        Some(KeyVersion { number, created: *self.record.versions.get(&number)? })
+    }
+
+    /// Records that this control plane node has encrypted or decrypted with version `number`.
+    pub(super) fn mark_used(&mut self, number: u32) {
+        self.record.newest_used = self.record.newest_used.max(Some(number));
+    }
+
+    /// Records that an object needs the lost versions that `is_needed` selects.
+    pub(super) fn mark_lost_as_needed(&mut self, is_needed: impl Fn(KeyVersion) -> bool) {
+        for lost in self.record.lost.iter_mut().filter(|lost| is_needed(lost.version)) {
+            lost.was_pending = false;
         }
     }
 
@@ -197,23 +232,22 @@ impl History {
     /// Stops reporting versions as lost or needed if the operator has declared them obsolete in the
     /// `retired` setting.
     pub(super) fn retire(&mut self, is_retired: impl Fn(KeyVersion) -> bool) {
-        if self.lost_version().is_some_and(&is_retired) {
-            self.record.fault = None;
-        }
-        for (&number, &created) in &self.record.versions {
-            if is_retired(KeyVersion { number, created }) {
-                self.record.needed.remove(&number);
-            }
-        }
+        self.record.lost.retain(|lost| !is_retired(lost.version));
+        let KeyRecord { versions, needed, .. } = &mut self.record;
+        needed.retain(|&number| {
+            versions.get(&number).is_none_or(|&created| !is_retired(KeyVersion { number, created }))
+        });
     }
 
     /// Updates the history with the result of a metadata request that was sent to `node` at
-    /// `requested_at`. `listed` is `None` if the key was not found.
+    /// `requested_at`. `listed` is `None` if the key was not found. `is_due` is whether the
+    /// activation delay of a version has passed.
     pub(super) fn observe(
         &mut self,
         mut listed: Option<KeyMetadata>,
         node: RequiredNode,
         requested_at: Instant,
+        is_due: impl Fn(KeyVersion) -> bool,
     ) {
         if node == RequiredNode::Active {
             self.active_node_missing_since = None;
@@ -242,7 +276,7 @@ impl History {
         if is_new_loss && !self.confirm_loss(comparison, requested_at) {
             return;
         }
-        self.apply(comparison, listed);
+        self.apply(comparison, listed, is_due);
     }
 
     /// Returns whether a metadata request that was sent at `requested_at` confirms an already
@@ -259,65 +293,73 @@ impl History {
         }
     }
 
-    /// Accepts `listed` as the current metadata, and updates the fault to match `comparison`.
-    fn apply(&mut self, comparison: Comparison, listed: Option<KeyMetadata>) {
+    /// Accepts `listed` as the current metadata, and records the loss that `comparison` shows.
+    fn apply(
+        &mut self,
+        comparison: Comparison,
+        listed: Option<KeyMetadata>,
+        is_due: impl Fn(KeyVersion) -> bool,
+    ) {
         self.suspected_loss = None;
+        self.record.is_replaced = comparison == Comparison::Replaced;
         self.metadata = None;
-        if comparison == Comparison::Replaced {
-            self.record.fault = Some(KeyFault::Replaced);
-            return;
-        }
-        if self.is_replaced() {
-            // The original key has been restored.
-            self.record.fault = None;
-        }
+        let Some(listed) = listed.filter(|_| !self.is_replaced()) else { return };
 
-        // If the key is missing, this point is reached only if no version has ever been recorded.
-        let Some(listed) = listed else { return };
-        if let Comparison::RolledBack { lost } = comparison {
-            self.record.fault = Some(KeyFault::VersionLost {
-                version: lost,
-                created: self.record.versions[&lost],
-                noticed: node_time(),
-            });
-            self.record.active = None;
-            self.canary = None;
-        }
-
+        self.move_to_lost(self.missing_from(&listed), is_due);
+        self.record.lost.retain(|lost| !lost.version.is_listed_in(&listed));
         self.record_versions(&listed);
-        if self.lost_version().is_some_and(|lost| self.is_recorded(lost.number, lost.created)) {
-            // The lost version has reappeared.
-            self.record.fault = None;
-        }
         self.metadata = Some(listed);
     }
 
     /// Compares the listed versions with the recorded ones.
     fn compare(&self, listed: Option<&KeyMetadata>) -> Comparison {
-        let is_listed = |(number, created): (&u32, &UnixSeconds)| {
-            listed.is_some_and(|listed| listed.versions.get(number) == Some(created))
-        };
-        let oldest_listed = listed.and_then(|listed| listed.versions.keys().next());
-        match self.record.versions.last_key_value() {
-            None => Comparison::Healthy,
-            Some(newest) if is_listed(newest) => Comparison::Healthy,
-            Some((newest, _)) if oldest_listed.is_some_and(|oldest| oldest > newest) => {
-                Comparison::Trimmed
-            }
-            Some((newest, _)) if self.record.versions.iter().any(is_listed) => {
-                Comparison::RolledBack { lost: *newest }
-            }
-            Some(_) => Comparison::Replaced,
+        if self.record.versions.is_empty() {
+            return Comparison::Healthy;
+        }
+        let Some(listed) = listed else { return Comparison::Replaced };
+
+        let is_same_key = self.versions_from(0).any(|version| version.is_listed_in(listed));
+        match (self.missing_from(listed).last(), is_same_key) {
+            (None, true) => Comparison::Healthy,
+            (None, false) => Comparison::Trimmed,
+            (Some(newest), true) => Comparison::RolledBack { newest_lost: newest.number },
+            (Some(_), false) => Comparison::Replaced,
+        }
+    }
+
+    /// Returns the recorded versions that `listed` lacks, although they are not archived.
+    fn missing_from(&self, listed: &KeyMetadata) -> Vec<KeyVersion> {
+        let oldest_listed = listed.versions.keys().next().copied().unwrap_or_default();
+        self.versions_from(oldest_listed).filter(|version| !version.is_listed_in(listed)).collect()
+    }
+
+    /// Returns the recorded versions with the number `first` or a higher one.
+    fn versions_from(&self, first: u32) -> impl Iterator<Item = KeyVersion> {
+        let versions = self.record.versions.range(first..);
+        versions.map(|(&number, &created)| KeyVersion { number, created })
+    }
+
+    /// Records `versions` as lost, and forgets what was recorded under their numbers, because Vault
+    /// will use those numbers again.
+    fn move_to_lost(&mut self, versions: Vec<KeyVersion>, is_due: impl Fn(KeyVersion) -> bool) {
+        let newest_used = self.record.newest_used.max(self.record.active);
+        for version in versions {
+            let was_pending = !is_due(version) && Some(version.number) > newest_used;
+            self.add_lost(LostVersion { version, noticed: node_time(), was_pending });
+
+            self.record.versions.remove(&version.number);
+            self.record.needed.remove(&version.number);
+            self.record.active.take_if(|active| *active == version.number);
+            self.canary.take_if(|canary| canary.version() == version.number);
+
+            let newest_recorded = self.record.versions.keys().next_back().copied();
+            self.record.newest_used = newest_used.min(newest_recorded);
         }
     }
 
     /// Records the versions from a trusted list.
     fn record_versions(&mut self, listed: &KeyMetadata) {
         let KeyRecord { versions, needed, .. } = &mut self.record;
-        let newest_listed = listed.versions.keys().next_back();
-        // Drop recorded versions that are newer than every listed one. They disappeared when Vault
-        // was restored from a backup.
-        versions.retain(|number, _| Some(number) <= newest_listed);
         needed.retain(|number| {
             versions.contains_key(number) && !listed.versions.contains_key(number)
         });
@@ -331,11 +373,13 @@ impl History {
     /// Removes lost versions from `listed`, because a standby may still list them. A version that
     /// was created later with the same number is kept.
     fn remove_lost_versions(&self, listed: &mut KeyMetadata) {
-        let Some(KeyFault::VersionLost { version: lost, noticed, .. }) = self.record.fault else {
+        if self.record.lost.is_empty() {
             return;
-        };
+        }
         listed.versions.retain(|number, created| {
-            *number < lost || *created > noticed || self.is_recorded(*number, *created)
+            let may_be_lost =
+                |lost: &LostVersion| *number >= lost.version.number && *created <= lost.noticed;
+            self.is_recorded(*number, *created) || !self.record.lost.iter().any(may_be_lost)
         });
         listed.latest_version = listed.versions.keys().next_back().copied().unwrap_or_default();
     }
@@ -415,7 +459,7 @@ impl History {
         let key = self.metadata.as_ref().ok_or(None)?;
         let previous = self.record.active.filter(|number| key.may_encrypt(*number));
         let required = pinned.or(previous.filter(|_| is_metadata_stale));
-        let is_due = |version: KeyVersion| version.created.plus(activation_delay) <= now;
+        let is_due = |version: KeyVersion| version.is_due(activation_delay, now);
 
         Ok(rotation::select_version(key, previous, required, is_due)?)
     }
@@ -433,8 +477,7 @@ impl History {
         if self.metadata.is_some() {
             return None;
         }
-        let number = pinned.or(self.record.active)?;
-        Some(KeyVersion { number, created: *self.record.versions.get(&number)? })
+        self.version(pinned.or(self.record.active)?)
     }
 
     /// Records that `version` encrypted and decrypted a value. Objects may depend on this version

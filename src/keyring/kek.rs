@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::envelope::Ciphertext;
 use super::history::{History, KeyRecord};
-use super::outage::{LocalKeys, OutageProtection, StoredKey};
+use super::outage::{LastCopies, LocalKeys, OutageProtection, StoredKeys};
 use super::rotation::KeyVersion;
 use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError};
 use crate::clock::{Deadline, UnixSeconds, node_time};
@@ -141,7 +141,17 @@ pub struct StoredKek {
     pub record: KeyRecord,
     /// The saved local keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    sealed_keys: Vec<StoredKey>,
+    sealed_keys: StoredKeys,
+}
+
+/// Whether Vault must still list a version for a decryption to count as successful.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum VersionCheck {
+    None,
+    /// The version is checked, unless Vault rejects the request for the key's metadata. Oracle's
+    /// policy does not allow that request.
+    IfReadable(KeyVersion),
+    Required(KeyVersion),
 }
 
 /// Counts metadata fetches, so that a caller can wait for the next one to finish.
@@ -207,12 +217,12 @@ impl Kek {
 
     /// Returns the state that must survive a restart or a reload.
     pub fn to_stored(&self) -> StoredKek {
-        let state = self.state.lock();
+        let state = &mut *self.state.lock();
         StoredKek {
             name: self.name().to_string(),
             epoch: self.settings.epoch.clone(),
             record: state.history.to_record(),
-            sealed_keys: self.records_with_key_ids(&state),
+            sealed_keys: self.records_with_key_ids(state),
         }
     }
 
@@ -221,7 +231,8 @@ impl Kek {
     pub fn restore(&self, stored: StoredKek) {
         let state = &mut *self.state.lock();
         state.history.restore(stored.record);
-        state.local_keys.restore(stored.sealed_keys, &mut state.history.record.active);
+        state.local_keys.restore(&stored.sealed_keys, &mut state.history.record.active);
+        state.update_last_copies();
     }
 
     /// Checks which local keys would survive a restart, given the `saved` entry that was read back
@@ -263,11 +274,11 @@ impl Kek {
         })
     }
 
-    /// Returns the key_ids of the version that was lost when Vault was restored from a backup, and
+    /// Returns the key_ids of the versions that were lost when Vault was restored from a backup, and
     /// of any archived versions that kube-apiserver still needs.
     pub fn lost_key_ids(&self) -> Vec<String> {
         let history = &self.state.lock().history;
-        let lost = history.lost_version().into_iter().chain(history.needed_archived_versions());
+        let lost = history.lost_versions().chain(history.needed_archived_versions());
         lost.map(|version| self.key_id(version, Encrypter::Vault).as_str().to_owned()).collect()
     }
 
@@ -287,6 +298,22 @@ impl Kek {
         // cached metadata may still list a version that is now archived.
         let is_metadata_stale = state.metadata_error.is_some() || is_archived;
         state.history.mark_needed(version, is_metadata_stale);
+
+        if error.is_none() || state.history.version(version).is_some() {
+            state.history.mark_used(version);
+        }
+        // Vault reuses the number of a lost version, so the number alone does not identify it.
+        let is_wrong_key = error.is_some_and(KeyringError::is_wrong_key);
+        state.history.mark_lost_as_needed(|lost| {
+            let is_of_its_local_key = match (ciphertext, state.local_keys.get(lost)) {
+                (Ciphertext::Local(local), Some(entry)) => {
+                    local.fingerprint() == entry.key.fingerprint
+                }
+                _ => false,
+            };
+            is_of_its_local_key || (is_wrong_key && lost.number == version)
+        });
+
         if needs_vault && state.local_keys.protection.is_some() {
             state.history.record.vault_needed = Some(node_time());
         }
@@ -332,7 +359,10 @@ impl Kek {
         let mut delay = Duration::ZERO;
         loop {
             let result = match self.activate_version_for(caller) {
-                Ok(version) => self.encrypt_and_verify(version, plaintext, deadline).await,
+                Ok(version) => {
+                    let is_read_required = *caller != EncryptCaller::V1;
+                    self.encrypt_and_verify(version, is_read_required, plaintext, deadline).await
+                }
                 Err(error) => Err(error),
             };
             let is_stale = result.as_ref().is_err_and(KeyringError::is_stale_metadata);
@@ -348,9 +378,13 @@ impl Kek {
 
     /// Encrypts with `version`, or with the latest version if it is `None`, and then verifies that
     /// the ciphertext decrypts to `plaintext`.
+    ///
+    /// With `is_read_required`, this fails unless the key's metadata confirms the version. KMS v2
+    /// and local keys require that, because any number of objects depend on one such ciphertext.
     async fn encrypt_and_verify(
         &self,
         version: Option<KeyVersion>,
+        is_read_required: bool,
         plaintext: &Plaintext,
         deadline: Deadline,
     ) -> Result<(VaultCiphertext, KeyId), KeyringError> {
@@ -365,8 +399,14 @@ impl Kek {
             None => format!("{}:v{}:unread", self.name(), ciphertext.version()).into(),
         };
 
+        let expected = version.or_else(|| self.state.lock().history.version(ciphertext.version()));
+        let check = match expected {
+            Some(expected) if is_read_required => VersionCheck::Required(expected),
+            Some(expected) => VersionCheck::IfReadable(expected),
+            None => VersionCheck::None,
+        };
         let hedge_delay = VERIFY_HEDGE_FACTOR * started.elapsed();
-        match self.decrypt_on_active_node(&ciphertext, version, hedge_delay, deadline).await {
+        match self.decrypt_on_active_node(&ciphertext, check, hedge_delay, deadline).await {
             Ok(decrypted) if decrypted == *plaintext => {
                 self.record_success(version);
                 Ok((ciphertext, key_id))
@@ -407,7 +447,7 @@ impl Kek {
         })
     }
 
-    /// Decrypts `ciphertext`, and checks that Vault has not replaced `version`.
+    /// Decrypts `ciphertext`, and checks that Vault has not replaced the version in `check`.
     ///
     /// The request goes to the active node first, because a standby may still hold a version that
     /// was removed when Vault was restored from a backup. If the active node is unavailable or does
@@ -415,12 +455,12 @@ impl Kek {
     pub(super) async fn decrypt_on_active_node(
         &self,
         ciphertext: &VaultCiphertext,
-        version: Option<KeyVersion>,
+        check: VersionCheck,
         hedge_delay: Duration,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let mut active_request =
-            pin!(self.decrypt_unless_replaced(ciphertext, version, RequiredNode::Active, deadline));
+            pin!(self.decrypt_unless_replaced(ciphertext, check, RequiredNode::Active, deadline));
         let wait = MIN_HEDGE_DELAY.max(hedge_delay).min(deadline.remaining() / 2);
         let first_response = timeout(wait, &mut active_request).await;
         let is_still_pending = first_response.is_err();
@@ -433,7 +473,7 @@ impl Kek {
         // The active node may just be slow. Keep its request running, because starting over could
         // double the latency of the call.
         let mut hedged_request =
-            pin!(self.decrypt_unless_replaced(ciphertext, version, RequiredNode::Any, deadline));
+            pin!(self.decrypt_unless_replaced(ciphertext, check, RequiredNode::Any, deadline));
         tokio::select! {
             result = &mut active_request, if is_still_pending => match result {
                 Err(error) if error.is_outage() => hedged_request.await,
@@ -443,8 +483,8 @@ impl Kek {
         }
     }
 
-    /// Decrypts `ciphertext`, provided that Vault still lists `version` with the same creation
-    /// time.
+    /// Decrypts `ciphertext`, provided that Vault still lists the version in `check` with the same
+    /// creation time.
     ///
     /// This check rejects ciphertexts from a recreated key. If the original key were restored
     /// later, it could not decrypt those ciphertexts. kube-apiserver would nevertheless keep
@@ -452,7 +492,7 @@ impl Kek {
     async fn decrypt_unless_replaced(
         &self,
         ciphertext: &VaultCiphertext,
-        version: Option<KeyVersion>,
+        check: VersionCheck,
         node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
@@ -461,26 +501,26 @@ impl Kek {
         let read = self.transit.read(node, deadline);
         let decrypt = self.decrypt(ciphertext, node, deadline);
         let (read_result, decrypt_result) = future::join(read, decrypt).await;
-        let metadata = match read_result {
-            Ok(metadata) => Some(metadata),
-            Err(error) if error.is_outage() => return Err(self.transit_error(error)),
-            // Skip the check if, for example, the token is not allowed to fetch the metadata.
-            Err(_) => None,
+        let (metadata, version) = match (read_result, check) {
+            (Err(error), _) if error.is_outage() => return Err(self.transit_error(error)),
+            (Err(error), VersionCheck::Required(_)) => {
+                return decrypt_result.and(Err(self.not_ready_error(unconfirmed_reason(&error))));
+            }
+            (Err(_), _) | (_, VersionCheck::None) => return decrypt_result,
+            (Ok(metadata), VersionCheck::IfReadable(version) | VersionCheck::Required(version)) => {
+                (metadata, version)
+            }
         };
 
-        if let (Some(metadata), Some(version)) = (metadata, version)
-            && version.number >= metadata.min_decryption_version
-        {
-            let is_replaced = match metadata.versions.get(&version.number) {
-                Some(created) => *created != version.created,
-                // A new version may not have reached the standbys yet, so a missing version counts
-                // as replaced only on the active node.
-                None => node == RequiredNode::Active,
-            };
-            if is_replaced {
-                let reason = format!("Vault has replaced version v{} of the key", version.number);
-                return Err(self.verification_error(reason, Some(VaultRefusal::WrongKey)));
-            }
+        let is_replaced = match metadata.versions.get(&version.number) {
+            Some(created) => *created != version.created,
+            // A new version may not have reached the standbys yet, so a missing version counts as
+            // replaced only on the active node.
+            None => node == RequiredNode::Active,
+        };
+        if is_replaced && version.number >= metadata.min_decryption_version {
+            let reason = format!("Vault has replaced version v{} of the key", version.number);
+            return Err(self.verification_error(reason, Some(VaultRefusal::WrongKey)));
         }
         decrypt_result
     }
@@ -608,6 +648,15 @@ impl Kek {
 // === impl State ===
 
 impl State {
+    /// Exempts the local keys that Vault can no longer supply from `outage.maxAge`.
+    fn update_last_copies(&mut self) {
+        self.local_keys.last_copies = if self.history.is_data_at_risk() {
+            LastCopies::All
+        } else {
+            LastCopies::Versions(self.history.lost_versions().collect())
+        };
+    }
+
     /// Whether the metadata is still missing but worth waiting for. That is the case if Vault has
     /// been unavailable so far, or if only a standby has responded.
     fn is_metadata_pending(&self) -> bool {
@@ -639,6 +688,13 @@ pub(super) fn record_associated_data(settings: &KekSettings) -> String {
         optional(epoch),
     ];
     format!("({})", fields.join(", "))
+}
+
+/// Explains why KMS v2 does not encrypt through Vault after a metadata fetch failed with `error`.
+fn unconfirmed_reason(error: &TransitError) -> String {
+    format!(
+        "the key may have been replaced unnoticed, because its metadata cannot be read: {error}"
+    )
 }
 
 /// Whether there is enough time before `deadline` to wait for [`RETRY_DELAY`] and try again.

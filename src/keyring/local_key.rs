@@ -18,7 +18,6 @@
 //! Each ciphertext has its own AES key, which is derived from the local key with HKDF-SHA256, using
 //! the random bytes as the salt. The nonce can therefore be zero. Everything before `sealed` is the
 //! associated data. This format must never change. The test `the_format_is_frozen` enforces this.
-//! The form `local1`, which omits the marker from `wrapped`, is read but never written.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
@@ -33,8 +32,8 @@ use crate::config::settings::KekName;
 use crate::secret::Plaintext;
 use crate::transit::VaultCiphertext;
 
-/// The tags that start the payload of a local ciphertext. Only the first one is written.
-const FORMAT_TAGS: [&str; 2] = ["local2", "local1"];
+/// The tag that starts the payload of a local ciphertext.
+const FORMAT_TAG: &str = "local2";
 
 /// Precedes the local key in the plaintext that Vault wraps, so that Decrypt can recognize a local
 /// key and never return it.
@@ -78,7 +77,7 @@ pub(crate) fn hmac_input(created: UnixSeconds) -> Vec<u8> {
 
 /// Whether `payload` belongs to a ciphertext that was produced by a local key.
 pub(crate) fn is_local(payload: &str) -> bool {
-    payload.split_once(':').is_some_and(|(tag, _)| FORMAT_TAGS.contains(&tag))
+    payload.split_once(':').is_some_and(|(tag, _)| tag == FORMAT_TAG)
 }
 
 /// Whether `plaintext` starts with [`MARKER`], which identifies it as a local key.
@@ -105,11 +104,11 @@ impl LocalKey {
         Plaintext::new([&MARKER[..], self.secret.expose()].concat())
     }
 
-    /// Parses a local key that Vault has decrypted. Returns `None` if it does not match
-    /// `fingerprint`.
+    /// Parses a local key that Vault has decrypted. Returns `None` if it lacks [`MARKER`] or does
+    /// not match `fingerprint`.
     pub(crate) fn from_plaintext(plaintext: &Plaintext, fingerprint: &str) -> Option<Self> {
-        let bytes = plaintext.expose();
-        let key = Self::new(Plaintext::new(bytes.strip_prefix(MARKER).unwrap_or(bytes).to_vec()));
+        let secret = plaintext.expose().strip_prefix(MARKER)?;
+        let key = Self::new(Plaintext::new(secret.to_vec()));
         (key.fingerprint == fingerprint).then_some(key)
     }
 
@@ -136,8 +135,7 @@ impl LocalKey {
     ) -> Option<LocalCiphertext> {
         let version = wrapped.version();
         let payload = wrapped.payload();
-        let [tag, _] = FORMAT_TAGS;
-        let mut text = format!("{kek}:v{version}:{tag}:{payload}:{}:", self.fingerprint);
+        let mut text = format!("{kek}:v{version}:{FORMAT_TAG}:{payload}:{}:", self.fingerprint);
         let sealed = seal_with_salt(&self.secret, salt, text.as_bytes(), plaintext)?;
         text.push_str(&sealed);
         let ciphertext = LocalCiphertext { text, wrapped: wrapped.clone() };
@@ -236,7 +234,7 @@ impl LocalCiphertext {
             && fingerprint.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let min_sealed_len = SALT_LEN + AES_256_GCM.tag_len() + 1;
         let is_sealed = STANDARD.decode(sealed).is_ok_and(|sealed| sealed.len() >= min_sealed_len);
-        if !FORMAT_TAGS.contains(&tag) || !is_fingerprint || !is_sealed {
+        if tag != FORMAT_TAG || !is_fingerprint || !is_sealed {
             return None;
         }
 
@@ -264,10 +262,6 @@ mod tests {
     const FROZEN: &str = "kube:v12:local2:AAEC:c12736950ddf5e48:AgICAgICAgICAgICAgICAgICAgICAgIC\
         AgICAgICAgL9HT2Am3AVccxe/l1BTfKPaFl5jgUx3BizlQBMXQpMk6ZWJx2HTGWcV6x/x4mFBc4=";
 
-    /// The same value in the earlier `local1` format.
-    const FROZEN_LOCAL1: &str = "kube:v12:local1:AAEC:c12736950ddf5e48:AgICAgICAgICAgICAgICAgICAgICAgIC\
-        AgICAgICAgL9HT2Am3AVccxe/l1BTfKPaFl5jgUx3BizlQBMXQpMkwdoMQpOydFrvClKjB3ObMg=";
-
     fn key() -> LocalKey {
         LocalKey::derive(&Plaintext::new(vec![1; 32]))
     }
@@ -292,10 +286,7 @@ mod tests {
         let parsed = LocalCiphertext::parse(FROZEN).unwrap();
         assert_eq!((&parsed, &parsed.wrapped), (&sealed, &wrapped()));
         assert_eq!(parsed.fingerprint(), key().fingerprint);
-        let legacy = LocalCiphertext::parse(FROZEN_LOCAL1).unwrap();
-        for ciphertext in [parsed, legacy] {
-            assert_eq!(key().open(&ciphertext), Some(dek_seed()));
-        }
+        assert_eq!(key().open(&parsed), Some(dek_seed()));
         assert_eq!(hmac_input(UnixSeconds(7)), b"vault-kms-proxy/local-key/v2/7");
     }
 
@@ -318,14 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn from_plaintext_checks_the_fingerprint() {
+    fn from_plaintext_checks_the_marker_and_the_fingerprint() {
         let key = key();
         let unmarked_key = Plaintext::new(key.secret.expose().to_vec());
         assert!(has_key_marker(&key.to_plaintext()) && !has_key_marker(&unmarked_key));
-        for plaintext in [key.to_plaintext(), unmarked_key] {
-            assert!(LocalKey::from_plaintext(&plaintext, &key.fingerprint).is_some());
-            assert!(LocalKey::from_plaintext(&plaintext, "0000000000000000").is_none());
-        }
+        assert!(LocalKey::from_plaintext(&key.to_plaintext(), &key.fingerprint).is_some());
+        assert!(LocalKey::from_plaintext(&key.to_plaintext(), "0000000000000000").is_none());
+        assert!(LocalKey::from_plaintext(&unmarked_key, &key.fingerprint).is_none());
     }
 
     #[test]

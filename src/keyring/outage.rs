@@ -16,7 +16,7 @@
 //! A local key expires, and is erased, `outage.maxAge` after Vault last decrypted it. A timeout, a
 //! sealed Vault node and a failed login are all inconclusive. While the Transit key or one of its
 //! versions is reported as lost, local keys keep decrypting indefinitely, unless a policy denies
-//! the test request.
+//! the test request. A version that was lost before its activation exempts only its own local key.
 //!
 //! All control plane nodes derive the same local key from a given version of the Transit key. Every
 //! ciphertext also embeds its local key, *wrapped* (encrypted) by Vault, so the daemon can decrypt
@@ -27,6 +27,7 @@
 //! that is saved in this way is called a *sealed record*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -73,8 +74,7 @@ pub(super) struct LocalKeys {
     /// The associated data of the sealed records. It identifies the Transit key, so a record that
     /// was saved for one Transit key cannot be used for another.
     associated_data: String,
-    /// Whether the Transit key or one of its versions is reported as lost.
-    pub(super) is_loss_reported: bool,
+    pub(super) last_copies: LastCopies,
     /// The local keys in memory. They are indexed by fingerprint, because a version number can be
     /// reused after Vault is restored from a backup.
     entries: BTreeMap<String, LocalKeyEntry>,
@@ -86,12 +86,38 @@ pub(super) struct LocalKeys {
     /// file, because the next process may have the state key.
     /// While outage protection is disabled, keeping a record is a placeholder's only effect.
     missing: Vec<StoredKey>,
+    /// The last result of [`Self::seal`]. Every method that changes `protection`, `entries` or
+    /// `missing` must discard it.
+    sealed: Option<SealedKeys>,
+    /// The entries that were last read back from the state file with the current state key.
+    checked: Option<StoredKeys>,
     /// The fingerprints of the local keys that the next process could read from the state file.
     saved_fingerprints: BTreeSet<String>,
     /// When the last test of the local keys started.
     last_test: Option<Instant>,
     /// The error with which Vault rejected the last attempt to derive a local key.
     pub(super) derive_error: Option<String>,
+}
+
+/// The local keys that keep decrypting after they have expired, because of a reported loss.
+#[derive(Debug)]
+pub(super) enum LastCopies {
+    All,
+    /// Only the local keys of these versions.
+    Versions(Vec<KeyVersion>),
+}
+
+/// The entries of a KEK's local keys in the state file. The daemon compares them with the file five
+/// times per second. Because they are shared, that takes constant time while they are unchanged.
+pub(super) type StoredKeys = Arc<Vec<StoredKey>>;
+
+/// The entries for the state file, and what they depend on besides the local keys.
+#[derive(Debug)]
+struct SealedKeys {
+    keys: StoredKeys,
+    active: Option<u32>,
+    /// When a local key becomes older than its record states.
+    valid_until: Option<Instant>,
 }
 
 /// A local key in memory, with the results of its tests.
@@ -179,6 +205,24 @@ impl OutageProtection {
     }
 }
 
+// === impl LastCopies ===
+
+impl LastCopies {
+    fn contains(&self, entry: &LocalKeyEntry) -> bool {
+        let Self::Versions(versions) = self else { return true };
+        match entry.version {
+            Some(version) => versions.contains(&version),
+            None => versions.iter().any(|version| version.number == entry.wrapped.version()),
+        }
+    }
+}
+
+impl Default for LastCopies {
+    fn default() -> Self {
+        Self::Versions(Vec::new())
+    }
+}
+
 // === impl LocalKeys: persistence and reloads ===
 
 impl LocalKeys {
@@ -197,8 +241,9 @@ impl LocalKeys {
             return;
         }
         self.protection = protection.cloned();
+        self.checked = None;
         let missing = std::mem::take(&mut self.missing);
-        self.restore(missing, active);
+        self.restore(&missing, active);
         if protection.is_none() {
             self.entries.clear();
         }
@@ -212,8 +257,32 @@ impl LocalKeys {
         self.protection.as_ref()?.state_key.volatile_id()
     }
 
-    /// Returns the entries for the state file. `active` is the number of the active version.
-    pub(super) fn to_stored(&self, active: Option<u32>) -> Vec<StoredKey> {
+    /// Returns the entries for the state file, each with the result of `key_id`. `active` is the
+    /// number of the active version. The local keys are encrypted again only after a change.
+    pub(super) fn seal(
+        &mut self,
+        active: Option<u32>,
+        key_id: impl Fn(&StoredKey) -> String,
+    ) -> StoredKeys {
+        if let Some(sealed) = &self.sealed
+            && sealed.active == active
+            && sealed.valid_until.is_none_or(|time| Instant::now() < time)
+        {
+            return Arc::clone(&sealed.keys);
+        }
+
+        let entries = self.entries.values();
+        let valid_until = entries.map(|entry| entry.last_success + entry.rounded_age()).min();
+        let mut keys = self.to_stored(active);
+        for stored in &mut keys {
+            stored.key_id = Some(key_id(stored));
+        }
+        let keys = Arc::new(keys);
+        self.sealed = Some(SealedKeys { keys: Arc::clone(&keys), active, valid_until });
+        keys
+    }
+
+    fn to_stored(&self, active: Option<u32>) -> Vec<StoredKey> {
         let mut stored_keys = self.missing.clone();
         for entry in self.entries.values() {
             // Do not save a denied local key, because it must not start working again after a
@@ -246,10 +315,11 @@ impl LocalKeys {
     /// `active` is the number of the active version. If a sealed record contains a higher number,
     /// `active` is raised to that number. The number in the sealed record takes precedence because,
     /// unlike the rest of the file, it is protected against tampering.
-    pub(super) fn restore(&mut self, stored_keys: Vec<StoredKey>, active: &mut Option<u32>) {
+    pub(super) fn restore(&mut self, stored_keys: &[StoredKey], active: &mut Option<u32>) {
+        self.sealed = None;
         let volatile_key_id = self.volatile_key_id();
         for stored in stored_keys {
-            let stored = stored.discard_if_from_earlier_boot(volatile_key_id.as_deref());
+            let stored = stored.clone().discard_if_from_earlier_boot(volatile_key_id.as_deref());
 
             // If the state file could not be read until after startup, this process may have
             // already derived the local key. In that case, ignore the saved copy.
@@ -281,10 +351,13 @@ impl LocalKeys {
 
     /// Simulates a restart to determine which local keys can be recovered from `stored_keys`, which
     /// were read back from the state file.
-    pub(super) fn check_saved(&mut self, stored_keys: Vec<StoredKey>) {
-        let mut restarted = Self::new(self.protection.clone(), self.associated_data.clone());
-        restarted.restore(stored_keys, &mut None);
-        self.saved_fingerprints = restarted.entries.into_keys().collect();
+    pub(super) fn check_saved(&mut self, stored_keys: StoredKeys) {
+        if self.checked.as_ref() != Some(&stored_keys) {
+            let mut restarted = Self::new(self.protection.clone(), self.associated_data.clone());
+            restarted.restore(&stored_keys, &mut None);
+            self.saved_fingerprints = restarted.entries.into_keys().collect();
+        }
+        self.checked = Some(stored_keys);
     }
 
     /// Whether every local key would survive a restart.
@@ -303,8 +376,8 @@ impl LocalKeys {
     /// Copies the local keys from before a reload, provided that the Transit key is the same.
     pub(super) fn inherit_from(&mut self, previous: &Self) {
         if self.protection.is_some() && self.associated_data == previous.associated_data {
+            self.sealed = None;
             self.entries.extend(previous.entries.clone());
-            self.is_loss_reported = previous.is_loss_reported;
             if self.state_key() == previous.state_key() {
                 self.saved_fingerprints.clone_from(&previous.saved_fingerprints);
             }
@@ -348,6 +421,7 @@ impl LocalKeys {
     }
 
     pub(super) fn remove_records(&mut self, records: &[StoredKey]) {
+        self.sealed = None;
         self.missing.retain(|missing| !records.contains(missing));
     }
 }
@@ -409,7 +483,8 @@ impl LocalKeys {
     }
 
     fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
-        let is_needed_for_recovery = self.is_loss_reported && entry.verdict != Verdict::Denied;
+        let is_needed_for_recovery =
+            self.last_copies.contains(entry) && entry.verdict != Verdict::Denied;
         !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
     }
 
@@ -431,6 +506,7 @@ impl LocalKeys {
         tested: &LocalKeyEntry,
         result: &Result<Plaintext, KeyringError>,
     ) -> bool {
+        self.sealed = None;
         // The key may have been erased while the test was running.
         let entry = self.entries.get_mut(&tested.key.fingerprint);
         entry.is_some_and(|entry| entry.record_test(result) == Some(Verdict::Decrypted))
@@ -488,6 +564,7 @@ impl LocalKeys {
             _ => LocalKeyEntry::new(key.clone(), wrapped.clone(), version),
         };
 
+        self.sealed = None;
         // Only one local key may encrypt for each version.
         for entry in self.entries.values_mut().filter(|entry| entry.version == new_entry.version) {
             entry.version = None;
@@ -501,11 +578,13 @@ impl LocalKeys {
     /// Removes the placeholder for `version`. After that, Encrypt falls back to Vault if the
     /// version has no local key.
     pub(super) fn clear_missing(&mut self, version: KeyVersion) {
+        self.sealed = None;
         self.missing.retain(|missing| missing.version != Some(version));
     }
 
     /// Erases the local keys that are no longer allowed to decrypt.
     pub(super) fn erase_expired(&mut self) {
+        self.sealed = None;
         let entries = std::mem::take(&mut self.entries);
         let (valid, expired): (BTreeMap<_, _>, BTreeMap<_, _>) =
             entries.into_iter().partition(|(_, entry)| self.can_decrypt(entry));
@@ -584,15 +663,20 @@ impl LocalKeyEntry {
         Some(Self { verdict, last_error, is_unconfirmed: true, last_success, ..entry })
     }
 
+    /// Returns the time since Vault last decrypted the key, rounded up to the next step.
+    fn rounded_age(&self) -> Duration {
+        let steps = self.last_success.elapsed().as_secs() / AGE_STEP_SECONDS + 1;
+        Duration::from_secs(steps * AGE_STEP_SECONDS)
+    }
+
     /// Serializes this entry as a [`LocalKeyRecord`], ready to be sealed.
     fn encode_record(&self, active: Option<u32>) -> Plaintext {
-        let age_steps = self.last_success.elapsed().as_secs() / AGE_STEP_SECONDS + 1;
         let record = LocalKeyRecord {
             key: hex::encode(self.key.secret.expose()),
             wrapped: self.wrapped.to_vault(),
             verdict: self.verdict,
             last_error: self.last_error.clone(),
-            age: age_steps * AGE_STEP_SECONDS,
+            age: self.rounded_age().as_secs(),
             version: self.version,
             active,
         };

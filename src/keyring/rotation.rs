@@ -14,13 +14,25 @@ use crate::transit::KeyMetadata;
 
 /// Identifies a version of a key. After Vault is restored from a backup, a version number can be
 /// reused, but with a different creation time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyVersion {
     pub number: u32,
     /// The creation time according to Vault's clock. The versions of an HSM-backed key have no
     /// creation time, so for them this is a hash of the version's name. The hash is negative, so
     /// that it cannot collide with a real time.
     pub created: UnixSeconds,
+}
+
+impl KeyVersion {
+    /// Whether the activation delay has passed at `now`, which is a time on Vault's clock.
+    pub(super) fn is_due(self, activation_delay: Duration, now: UnixSeconds) -> bool {
+        self.created.plus(activation_delay) <= now
+    }
+
+    /// Whether `key` has this version, and not merely another one with the same number.
+    pub(super) fn is_listed_in(self, key: &KeyMetadata) -> bool {
+        key.versions.get(&self.number) == Some(&self.created)
+    }
 }
 
 /// Transit's authenticated symmetric key types. With these types, decrypting with the wrong key
@@ -144,7 +156,7 @@ mod tests {
     }
 
     fn is_due(version: KeyVersion) -> bool {
-        version.created.plus(DELAY) <= NOW
+        version.is_due(DELAY, NOW)
     }
 
     fn active_number(key: &KeyMetadata, previous: Option<u32>) -> u32 {

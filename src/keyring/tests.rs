@@ -19,6 +19,7 @@ mod intervals;
 mod key_identity;
 mod key_loss;
 mod last_copy;
+mod lost_versions;
 mod outage;
 mod persistence;
 mod reload;

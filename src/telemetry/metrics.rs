@@ -155,8 +155,8 @@ metrics! {
     /// is `unknown_key` if the ciphertext names a KEK that is not configured, or `wrong_key` if
     /// Vault rejects the ciphertext.
     Undecryptable = Kind::Counter, "vault_kms_proxy.undecryptable", "{request}", ["reason"];
-    /// 1 if the KEK's Transit key was replaced or is missing a version that this control plane node
-    /// has used, otherwise 0.
+    /// 1 if the KEK's Transit key was replaced or is missing a version that objects may need,
+    /// otherwise 0. The loss of a version that was still waiting for its activation does not count.
     KeyLost = Kind::Gauge, "vault_kms_proxy.kek.lost", "{state}", ["kek"];
     /// Whether the last configuration reload succeeded (1) or was rejected (0).
     LastReloadOk = Kind::Gauge, "vault_kms_proxy.config.last_reload_successful", "{state}", [];

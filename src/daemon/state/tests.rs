@@ -11,7 +11,7 @@ use crate::server::NotServing;
 
 /// The state file entry of a KEK named `kube`.
 const KEK_ENTRY: &str = r#"{"name":"kube","epoch":null,"record":{"versions":{"1":1767225600},"active":1,
-        "lastSuccess":1767225700,"fault":null}}"#;
+        "lastSuccess":1767225700}}"#;
 
 /// Creates a directory with a state file whose `machine` field is the JSON value `machine`.
 fn directory_with_state(machine: &str) -> tempfile::TempDir {

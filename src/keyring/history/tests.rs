@@ -16,7 +16,7 @@ enum Outcome {
 
 impl Outcome {
     fn from_history(history: &History) -> Self {
-        match history.lost_version() {
+        match history.lost_versions().last() {
             _ if history.suspected_loss.is_some() => Self::Suspected,
             _ if history.is_replaced() => Self::Replaced,
             Some(lost) => Self::Lost(lost.number),
@@ -51,7 +51,7 @@ fn after_restart(record: KeyRecord) -> History {
 /// Observes `list` from Vault's active node. An empty list means that the key was not found.
 fn observe_active(history: &mut History, list: &[(u32, i64)]) -> Outcome {
     let listed = (!list.is_empty()).then(|| key(list));
-    history.observe(listed, RequiredNode::Active, Instant::now());
+    history.observe(listed, RequiredNode::Active, Instant::now(), |_| true);
     Outcome::from_history(history)
 }
 
@@ -103,7 +103,7 @@ async fn restoring_a_backup_loses_the_newest_version() {
         assert_eq!(active_version(&mut history), Some(2));
         assert_eq!(observe_until_confirmed(&mut history, restored).await, Outcome::Lost(2));
         let lost = KeyVersion { number: 2, created: UnixSeconds(20 * DAY) };
-        assert_eq!(history.lost_version(), Some(lost));
+        assert_eq!(Vec::from_iter(history.lost_versions()), [lost]);
         assert_eq!(active_version(&mut history), restored.last().map(|(number, _)| *number));
         assert_eq!(
             observe_active(&mut history, restored),
@@ -114,17 +114,43 @@ async fn restoring_a_backup_loses_the_newest_version() {
         tokio::time::advance(Duration::from_secs(30 * 24 * 3600)).await;
         let mut later = after_restart(history.to_record());
         observe_active(&mut later, restored);
-        assert_eq!(later.lost_version(), Some(lost));
+        assert_eq!(Vec::from_iter(later.lost_versions()), [lost]);
         let reused = KeyVersion { number: 2, created: UnixSeconds(25 * DAY) };
         later.retire(|version| version == reused);
-        assert_eq!(later.lost_version(), Some(lost));
+        assert_eq!(Vec::from_iter(later.lost_versions()), [lost]);
         later.retire(|version| version == lost);
-        assert_eq!(later.lost_version(), None);
+        assert_eq!(later.lost_versions().next(), None);
     }
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
     observe_until_confirmed(&mut history, &[(1, 10)]).await;
     observe_active(&mut history, &[(1, 10), (2, 20)]);
-    assert_eq!(history.lost_version(), None, "the version has reappeared");
+    assert_eq!(history.lost_versions().next(), None, "the version has reappeared");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_lost_version_stays_lost_until_it_is_back() {
+    let lost = |history: &History| -> Vec<(u32, i64)> {
+        history.lost_versions().map(|lost| (lost.number, lost.created.0 / DAY)).collect()
+    };
+    let mut history = history_with(&[&[(1, 10), (2, 20), (3, 30)]]);
+    for (list, expected) in [
+        (&[(1, 10), (2, 40)][..], &[(2, 20), (3, 30)][..]),
+        (&[], &[(2, 20), (3, 30)]),
+        (&[(1, 10)], &[(2, 20), (2, 40), (3, 30)]),
+    ] {
+        observe_until_confirmed(&mut history, list).await;
+        assert_eq!(lost(&history), expected, "{list:?}");
+    }
+    observe_active(&mut history, &[(1, 10), (2, 20)]);
+    assert_eq!(lost(&history), [(2, 40), (3, 30)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_number_of_a_lost_version_no_longer_counts_as_used() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    history.mark_used(2);
+    observe_until_confirmed(&mut history, &[(1, 10), (2, 30)]).await;
+    assert_eq!(history.record.newest_used, Some(1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +227,7 @@ async fn delayed_response_does_not_confirm_a_loss() {
     let requested_at = Instant::now();
     observe_active(&mut history, &[(1, 10)]);
     tokio::time::advance(CONFIRMATION_DELAY * 2).await;
-    history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, requested_at);
+    history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, requested_at, |_| true);
     assert_eq!(Outcome::from_history(&history), Outcome::Suspected);
     assert_eq!(active_version(&mut history), Some(2));
 }
@@ -211,7 +237,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
     let mut history = history_with(&[&[(1, 10)]]);
     for list in [&[(1, 10), (2, 20)][..], &[(1, 30)], &[]] {
         let listed = (!list.is_empty()).then(|| key(list));
-        history.observe(listed, RequiredNode::Any, Instant::now());
+        history.observe(listed, RequiredNode::Any, Instant::now(), |_| true);
         assert_eq!(Outcome::from_history(&history), Outcome::Healthy);
         assert_eq!(active_version(&mut history), Some(1));
     }
@@ -221,7 +247,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
 async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
     let mut history = after_restart(history_with(&[&[(1, 10)]]).to_record());
     let observe_standby = |history: &mut History, list: &[(u32, i64)]| {
-        history.observe(Some(key(list)), RequiredNode::Any, Instant::now());
+        history.observe(Some(key(list)), RequiredNode::Any, Instant::now(), |_| true);
         Outcome::from_history(history)
     };
     observe_standby(&mut history, &[(1, 10)]);
@@ -244,21 +270,27 @@ async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
     tokio::time::advance(CONFIRMATION_DELAY).await;
     assert_eq!(observe_standby(&mut history, &[(1, 30)]), Outcome::Replaced);
     assert!(history.is_replaced() && active_version(&mut history).is_none());
-    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, now)]), Outcome::Healthy);
+    // Restoring the key does not bring the first version 2 back.
+    assert_eq!(observe_standby(&mut history, &[(1, 10), (2, now)]), Outcome::Lost(2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn restart_without_an_active_node_uses_recorded_versions() {
     let record = history_with(&[&[(1, 10), (2, 20)]]).to_record();
     let mut history = after_restart(record.clone());
-    history.observe(Some(key(&[(1, 10), (2, 20), (3, 30)])), RequiredNode::Any, Instant::now());
+    history.observe(
+        Some(key(&[(1, 10), (2, 20), (3, 30)])),
+        RequiredNode::Any,
+        Instant::now(),
+        |_| true,
+    );
     assert_eq!(active_version(&mut history), Some(2));
     let mut other = after_restart(record);
-    other.observe(Some(key(&[(1, 30)])), RequiredNode::Any, Instant::now());
+    other.observe(Some(key(&[(1, 30)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!(active_version(&mut other), None);
     // A daemon that has no record of the key accepts the list from any Vault node.
     let mut first = History::default();
-    first.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
+    first.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!((active_version(&mut first), first.to_record().versions.len()), (Some(1), 0));
 }
 
@@ -279,7 +311,8 @@ async fn stale_metadata_does_not_change_the_active_version() {
 #[tokio::test(start_paused = true)]
 async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
     let encrypt_with_v2 = |history: &mut History| {
-        history.observe(Some(key(&[(1, 10), (2, 20)])), RequiredNode::Any, Instant::now());
+        history
+            .observe(Some(key(&[(1, 10), (2, 20)])), RequiredNode::Any, Instant::now(), |_| true);
         history.record_success(Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }));
     };
     let mut history = History::default();
@@ -296,7 +329,13 @@ fn full_record() -> KeyRecord {
         versions: key(&[(1, 10), (2, 20)]).versions,
         active: Some(2),
         last_success: Some(UnixSeconds(30 * DAY)),
-        fault: Some(KeyFault::Replaced),
+        newest_used: Some(2),
+        is_replaced: true,
+        lost: vec![LostVersion {
+            version: KeyVersion { number: 3, created: UnixSeconds(21 * DAY) },
+            noticed: UnixSeconds(22 * DAY),
+            was_pending: true,
+        }],
         needed: [1].into(),
         vault_needed: Some(UnixSeconds(25 * DAY)),
         cluster_id: Some("original".into()),
@@ -352,10 +391,10 @@ async fn a_different_loss_needs_its_own_confirmation() {
 #[tokio::test(start_paused = true)]
 async fn only_lost_versions_are_removed_from_the_list_of_a_standby() {
     let mut history = history_with(&[&[(2, 20), (3, 35)]]);
-    history.record.fault = Some(KeyFault::VersionLost {
-        version: 3,
-        created: UnixSeconds(30 * DAY),
+    history.add_lost(LostVersion {
+        version: KeyVersion { number: 3, created: UnixSeconds(30 * DAY) },
         noticed: UnixSeconds(40 * DAY),
+        was_pending: false,
     });
     for (case, version, is_kept) in [
         ("older than the lost version", (1, 10), true),
@@ -373,7 +412,7 @@ async fn only_lost_versions_are_removed_from_the_list_of_a_standby() {
 #[tokio::test(start_paused = true)]
 async fn a_lagging_standby_does_not_bring_back_an_older_version() {
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
-    history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
+    history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!(active_version(&mut history), Some(2));
 }
 
@@ -382,7 +421,7 @@ async fn the_list_of_a_standby_is_accepted_after_ten_minutes() {
     let mut history = history_with(&[&[(1, 10)]]);
     for (seconds, is_accepted) in [(0, false), (599, false), (1, true)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now());
+        history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
         assert_eq!(history.was_last_list_accepted(), is_accepted, "{seconds}");
     }
 }

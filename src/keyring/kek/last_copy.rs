@@ -7,17 +7,19 @@
 //! records in the state file without using them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures_util::future::{join_all, select_ok};
 use tokio::time::sleep;
 
 use super::{
-    Kek, METADATA_TIMEOUT, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, has_time_to_retry,
-    record_associated_data,
+    Kek, METADATA_TIMEOUT, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, VersionCheck,
+    has_time_to_retry, record_associated_data,
 };
 use crate::clock::{Deadline, UnixSeconds};
+use crate::keyring::history::History;
 use crate::keyring::local_key::LocalKey;
-use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, Verdict};
+use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, StoredKeys, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyringError};
 use crate::telemetry::findings::{Finding, Level};
@@ -55,7 +57,9 @@ impl Kek {
         let entries = self.state.lock().local_keys.discarded_by(protection, &next_associated_data);
         let checks = entries.iter().map(|entry| async move {
             let number = entry.wrapped.version();
-            let version = entry.version.unwrap_or_else(|| self.state.lock().version(number));
+            let version = entry
+                .version
+                .unwrap_or_else(|| version_or_placeholder(&self.state.lock().history, number));
             if self.is_local_key_retired(version, retired) {
                 return None;
             }
@@ -124,7 +128,7 @@ impl Kek {
     pub fn pass_on_records(&self, next: StoredKek) -> StoredKek {
         let state = self.state.lock();
         let records = state.local_keys.missing().iter().filter_map(StoredKey::for_new_epoch);
-        StoredKek { sealed_keys: records.collect(), ..next }
+        StoredKek { sealed_keys: Arc::new(records.collect()), ..next }
     }
 
     /// Asks Vault to decrypt the local key in `entry`. Retries until Vault gives a conclusive
@@ -135,15 +139,21 @@ impl Kek {
         deadline: Deadline,
     ) -> Result<LocalKey, KeyringError> {
         // A standby may still decrypt with a version that the active node has lost.
-        let lost_version = self.state.lock().history.lost_version();
-        if let Some(lost) = lost_version.filter(|lost| entry.version == Some(*lost)) {
+        let lost_version =
+            self.state.lock().history.lost_versions().find(|lost| entry.version == Some(*lost));
+        if let Some(lost) = lost_version {
             let kek = self.name().clone();
             return Err(KeyringError::VersionMissing { kek, version: lost.number });
         }
 
         let plaintext = loop {
             match self
-                .decrypt_on_active_node(&entry.wrapped, None, SELF_TEST_TIMEOUT, deadline)
+                .decrypt_on_active_node(
+                    &entry.wrapped,
+                    VersionCheck::None,
+                    SELF_TEST_TIMEOUT,
+                    deadline,
+                )
                 .await
             {
                 Err(error) if error.refusal().is_none() && has_time_to_retry(deadline) => {
@@ -171,16 +181,14 @@ impl Kek {
 
 impl Kek {
     /// Returns the entries for the state file.
-    pub(super) fn records_with_key_ids(&self, state: &State) -> Vec<StoredKey> {
-        let mut records = state.local_keys.to_stored(state.history.record.active);
-        for record in &mut records {
-            record.key_id = Some(self.record_key_id(state, record));
-        }
-        records
+    pub(super) fn records_with_key_ids(&self, state: &mut State) -> StoredKeys {
+        let history = &state.history;
+        let key_id = |record: &StoredKey| self.record_key_id(history, record);
+        state.local_keys.seal(history.record.active, key_id)
     }
 
-    fn record_key_id(&self, state: &State, record: &StoredKey) -> String {
-        record.key_id.clone().unwrap_or_else(|| self.local_key_id(state.version_of(record)))
+    fn record_key_id(&self, history: &History, record: &StoredKey) -> String {
+        record.key_id.clone().unwrap_or_else(|| self.local_key_id(version_of(history, record)))
     }
 
     /// Removes the unused sealed records whose versions are retired, or still exist in Vault.
@@ -189,13 +197,12 @@ impl Kek {
         let history = &state.history;
         let key = history.metadata.as_ref().filter(|key| is_metadata_current && !key.soft_deleted);
         let is_released = |record: &&StoredKey| {
-            let version = state.version_of(record);
-            let is_listed =
-                key.is_some_and(|key| key.versions.get(&version.number) == Some(&version.created));
+            let version = version_of(history, record);
+            let is_listed = key.is_some_and(|key| version.is_listed_in(key));
             // After a loss, a number alone does not identify a version, because Vault reuses it.
-            let is_identified = record.version.is_some()
-                || (history.record.fault.is_none() && !record.is_from_other_epoch);
-            let is_retired = state.retired.contains(&self.record_key_id(state, record))
+            let is_identified =
+                record.version.is_some() || (history.is_intact() && !record.is_from_other_epoch);
+            let is_retired = state.retired.contains(&self.record_key_id(history, record))
                 || (!record.is_from_other_epoch
                     && self.is_local_key_retired(version, &state.retired));
             (is_listed && is_identified) || is_retired
@@ -209,7 +216,7 @@ impl Kek {
     pub(super) fn unused_records_finding(&self, state: &State) -> Option<Finding> {
         let records = state.local_keys.unused_records();
         let key_ids: BTreeSet<_> =
-            records.map(|record| self.record_key_id(state, record)).collect();
+            records.map(|record| self.record_key_id(&state.history, record)).collect();
         // The first metadata fetch normally releases all records.
         if key_ids.is_empty() || self.refresh_progress.borrow().finished == 0 {
             return None;
@@ -233,21 +240,17 @@ impl StoredKek {
     /// Returns what a restart with a new epoch keeps: the sealed records, but not the history.
     pub fn for_new_epoch(&self) -> Self {
         let records = self.sealed_keys.iter().filter_map(StoredKey::for_new_epoch);
-        Self { sealed_keys: records.collect(), ..Self::default() }
+        Self { sealed_keys: Arc::new(records.collect()), ..Self::default() }
     }
 }
 
-// === impl State ===
+/// Returns the recorded version with this number. If there is none, the creation time is zero,
+/// which matches no version in Vault but still yields a key_id for the `retired` setting.
+fn version_or_placeholder(history: &History, number: u32) -> KeyVersion {
+    history.version(number).unwrap_or(KeyVersion { number, created: UnixSeconds(0) })
+}
 
-impl State {
-    /// Returns the recorded version with this number. If there is none, the creation time is zero,
-    /// which matches no version in Vault but still yields a key_id for the `retired` setting.
-    fn version(&self, number: u32) -> KeyVersion {
-        let created = self.history.record.versions.get(&number).copied();
-        KeyVersion { number, created: created.unwrap_or(UnixSeconds(0)) }
-    }
-
-    fn version_of(&self, record: &StoredKey) -> KeyVersion {
-        record.version.unwrap_or_else(|| self.version(record.number.unwrap_or_default()))
-    }
+fn version_of(history: &History, record: &StoredKey) -> KeyVersion {
+    let number = record.number.unwrap_or_default();
+    record.version.unwrap_or_else(|| version_or_placeholder(history, number))
 }

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 
 use futures_util::future::join_all;
 
-use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT};
+use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck};
 use crate::clock::Deadline;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
 use crate::keyring::outage::{LocalKeyEntry, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
-use crate::transit::{RequiredNode, TransitError};
+use crate::transit::RequiredNode;
 
 // === impl Kek: Encrypt and Decrypt ===
 
@@ -121,7 +121,8 @@ impl Kek {
 
         let wrapped = &ciphertext.wrapped;
         let key_bytes = if purpose == DecryptPurpose::Verify {
-            self.decrypt_on_active_node(wrapped, None, deadline.remaining(), deadline).await?
+            self.decrypt_on_active_node(wrapped, VersionCheck::None, deadline.remaining(), deadline)
+                .await?
         } else {
             self.decrypt(wrapped, RequiredNode::Any, deadline).await?
         };
@@ -144,10 +145,12 @@ impl Kek {
 
     async fn test_local_key(&self, entry: &LocalKeyEntry) {
         let version = entry.version;
+        // The result identifies the local key, so a denied read does not make the test fail.
+        let check = version.map_or(VersionCheck::None, VersionCheck::IfReadable);
         let hedge_delay = SELF_TEST_TIMEOUT / 2;
         let deadline = Deadline::after(SELF_TEST_TIMEOUT);
         let result =
-            self.decrypt_on_active_node(&entry.wrapped, version, hedge_delay, deadline).await;
+            self.decrypt_on_active_node(&entry.wrapped, check, hedge_delay, deadline).await;
 
         let passed = self.state.lock().local_keys.record_test(entry, &result);
         if passed && version.is_some() && version == self.activate_status_version().ok() {
@@ -156,32 +159,37 @@ impl Kek {
         }
     }
 
-    /// Erases expired local keys, and derives local keys for new versions.
-    pub(super) async fn update_local_keys(&self) {
+    /// Erases expired local keys, and derives local keys for new versions. Returns `false` if a
+    /// derivation failed for a reason that may pass.
+    pub(super) async fn update_local_keys(&self) -> bool {
         {
             let state = &mut *self.state.lock();
-            state.local_keys.is_loss_reported = state.history.record.fault.is_some();
+            state.update_last_copies();
             state.local_keys.erase_expired();
-            let is_outage = state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
-            if state.local_keys.protection.is_none() || is_outage {
-                return;
+            // Without current metadata, the Transit key may have been replaced.
+            if state.local_keys.protection.is_none() || state.metadata_error.is_some() {
+                return true;
             }
         }
 
         // Local keys are saved together with the active version, if there is one.
         let _ = self.activate_due_version();
         let mut derive_error = None;
+        let mut is_settled = true;
         for version in self.versions_needing_local_key() {
-            // If Vault rejects the request, for example because of a policy, fall back to
-            // encrypting through Vault.
-            if let Err(error) = self.derive_if_missing(version).await
-                && error.refusal().is_some()
-            {
-                self.state.lock().local_keys.clear_missing(version);
-                derive_error = Some(error.to_string());
+            match self.derive_if_missing(version).await {
+                Ok(()) => {}
+                // If Vault rejects the request, for example because of a policy, fall back to
+                // encrypting through Vault.
+                Err(error) if error.refusal().is_some() => {
+                    self.state.lock().local_keys.clear_missing(version);
+                    derive_error = Some(error.to_string());
+                }
+                Err(_) => is_settled = false,
             }
         }
         self.state.lock().local_keys.derive_error = derive_error;
+        is_settled
     }
 
     /// Derives the local key of `version` and asks Vault to wrap it. Does nothing if the version
@@ -197,7 +205,7 @@ impl Kek {
         // another Vault node.
         let read_deadline = Deadline::after(METADATA_TIMEOUT / 2);
         let can_derive = match self.transit.read(RequiredNode::Active, read_deadline).await {
-            Ok(metadata) => metadata.versions.get(&version.number) == Some(&version.created),
+            Ok(metadata) => version.is_listed_in(&metadata),
             Err(error) if error.is_outage() => verdict.is_none(),
             Err(error) => return Err(self.transit_error(error)),
         };
@@ -208,8 +216,10 @@ impl Kek {
         let deadline = Deadline::after(METADATA_TIMEOUT);
         let hmac = self.transit.hmac(&hmac_input(version.created), version.number, deadline).await;
         let key = LocalKey::derive(&hmac.map_err(|error| self.transit_error(error))?);
-        let (wrapped, _) =
-            self.encrypt_and_verify(Some(version), &key.to_plaintext(), deadline).await?;
+        let is_read_required = true;
+        let (wrapped, _) = self
+            .encrypt_and_verify(Some(version), is_read_required, &key.to_plaintext(), deadline)
+            .await?;
         self.state.lock().local_keys.insert(&key, &wrapped, Some(version));
         Ok(())
     }

@@ -16,6 +16,7 @@ use crate::clock::{Deadline, backoff, jitter, node_time};
 use crate::config::settings::KekSettings;
 use crate::keyring::KeyLoss;
 use crate::keyring::history::CONFIRMATION_DELAY;
+use crate::keyring::rotation::KeyVersion;
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
@@ -59,12 +60,12 @@ impl Kek {
             self.refresh_progress.send_modify(|progress| progress.started += 1);
             let (is_authoritative, ()) =
                 future::join(self.update_metadata(), self.test_local_keys()).await;
-            failures = if is_authoritative { 0 } else { failures + 1 };
             self.refresh_progress.send_modify(|progress| progress.finished = progress.started);
 
-            self.update_local_keys().await;
+            let are_local_keys_settled = self.update_local_keys().await;
             self.refresh_progress.send_modify(|progress| progress.local_keys_initialized = true);
 
+            failures = if is_authoritative && are_local_keys_settled { 0 } else { failures + 1 };
             let next_test_delay = self.state.lock().local_keys.next_test_delay();
             let delay =
                 self.next_refresh_delay(failures).min(next_test_delay).max(MIN_REFRESH_INTERVAL);
@@ -75,7 +76,8 @@ impl Kek {
         }
     }
 
-    /// Returns the delay before the next metadata fetch, given the number of consecutive failures.
+    /// Returns the delay before the next metadata fetch, given the number of consecutive rounds in
+    /// which the fetch or the derivation of a local key has failed.
     fn next_refresh_delay(&self, failures: u32) -> Duration {
         let history = &self.state.lock().history;
         let interval = self.rotation.refresh;
@@ -124,8 +126,12 @@ impl Kek {
         };
         let is_clone_suspected = self.is_clone_suspected(metadata.as_ref()).await;
 
+        let now = self.transit.vault_now().unwrap_or_else(node_time);
+        let is_due = |version: KeyVersion| version.is_due(self.rotation.activation_delay, now);
+
         let mut state = self.state.lock();
-        let was_lost = state.history.record.fault.is_some();
+        let losses = |state: &State| (state.history.is_replaced(), state.history.record.lost.len());
+        let previous_losses = losses(&state);
         if is_conclusive {
             state.loss_cause = self.classify_loss(&state, is_mount_missing);
             if error.is_none() && self.transit.has_cloned_cluster() {
@@ -135,21 +141,21 @@ impl Kek {
                 state.history.observe_untrusted(metadata);
                 self.hold_active_version(&mut state);
             } else {
-                state.history.observe(metadata, node, requested_at);
+                state.history.observe(metadata, node, requested_at, is_due);
                 let is_metadata_current = state.history.was_last_list_accepted();
                 self.release_unused_records(&mut state, is_metadata_current);
             }
         }
+        let has_loss_changed = losses(&state) != previous_losses;
         let minimum = state.reported_minimum;
         state.history.forbid_versions_below(minimum);
-        self.clear_fault_if_version_retired(&mut state);
+        // A version may have been lost and retired while the daemon was not running.
+        let State { history, retired, .. } = &mut *state;
+        history.record.lost.retain(|lost| !self.is_retired(lost.version, retired));
         // If the capabilities are unknown, keep the previous value until a fetch succeeds.
         state.is_encrypt_only = is_encrypt_only.unwrap_or(state.is_encrypt_only && error.is_some());
         state.metadata_error = error;
-        let is_lost = state.history.record.fault.is_some();
-        drop(state);
-
-        if is_lost != was_lost {
+        if has_loss_changed {
             self.wake_self_test.notify_one();
         }
         node == RequiredNode::Active && is_conclusive && !is_clone_suspected
@@ -220,18 +226,6 @@ impl Kek {
             Some((expected, actual)) if *expected != actual => KeyLoss::Cluster,
             _ if is_mount_missing => KeyLoss::Mount,
             _ => KeyLoss::Key,
-        }
-    }
-
-    /// Clears the lost-version fault if the operator has listed that version in the `retired`
-    /// setting as no longer needed.
-    ///
-    /// [`Kek::retire`] only clears a fault that already exists. If the version was lost and retired
-    /// while the daemon was not running, the fault is raised after that call.
-    fn clear_fault_if_version_retired(&self, state: &mut State) {
-        let lost_version = state.history.lost_version();
-        if lost_version.is_some_and(|version| self.is_retired(version, &state.retired)) {
-            state.history.record.fault = None;
         }
     }
 

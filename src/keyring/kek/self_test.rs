@@ -66,8 +66,8 @@ impl Kek {
         let suspected_loss = self.state.lock().history.suspected_loss;
         match suspected_loss {
             None => Ok(()),
-            Some((Comparison::RolledBack { lost }, _)) => {
-                Err(KeyringError::VersionMissing { kek: self.name().clone(), version: lost })
+            Some((Comparison::RolledBack { newest_lost }, _)) => {
+                Err(KeyringError::VersionMissing { kek: self.name().clone(), version: newest_lost })
             }
             Some(_) => Err(self.replaced_error(&self.state.lock())),
         }

@@ -30,7 +30,7 @@ pub struct KekSnapshot {
     pub creation_times: BTreeMap<String, UnixSeconds>,
     /// See [`Kek::time_since_last_success`].
     pub since_last_success: Option<Duration>,
-    /// Whether the Transit key was replaced, or is missing a version that this node has used.
+    /// Whether the Transit key was replaced, or is missing a version that objects may need.
     pub is_lost: bool,
     /// Whether outage protection is enabled, and supports this type of key.
     pub expects_protection: bool,
@@ -50,7 +50,7 @@ impl Kek {
 
         let state = self.state.lock();
         let last_active_version = active_version.or(state.last_activated);
-        let is_lost = state.history.record.fault.is_some();
+        let is_lost = state.history.is_data_at_risk();
         let protection = state.local_keys.protection.as_ref();
         let metadata = state.history.metadata.as_ref();
         let is_unsupported =

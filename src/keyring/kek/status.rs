@@ -12,14 +12,14 @@
 
 use std::time::Duration;
 
-use super::{Kek, SUSPECTED_LOSS, State};
+use super::{Kek, SUSPECTED_LOSS, State, unconfirmed_reason};
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
 use crate::keyring::error::DO_NOT_RESTART;
 use crate::keyring::outage::Verdict;
 use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
 use crate::keyring::state_key::StateKey;
-use crate::keyring::{HEALTHZ_OK, KeyringError, StatusReport};
+use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
@@ -31,8 +31,8 @@ const READ_DENIED: &str = "the token is not allowed to read the key. KMS v1 encr
 
 /// Reported instead of [`READ_DENIED`] if the daemon was able to fetch the metadata earlier.
 const READ_NO_LONGER_ALLOWED: &str = "the token is no longer allowed to read the key. The daemon \
-    cannot detect a rotation or a lost key, and KMS v2 may stop working after a restart. Check \
-    that the policy grants read on the key's path under keys/";
+    cannot detect a rotation or a lost key, so KMS v2 encrypts only while a local key is valid. \
+    Check that the policy grants read on the key's path under keys/";
 
 /// How to recover the data after a key version is lost. Always follows [`DO_NOT_RESTART`].
 const REENCRYPT_NOW: &str = "Run `vault-kms-proxy reencrypt` now to save the cached objects.";
@@ -90,6 +90,12 @@ impl Kek {
             return EncryptProblem { reason, is_transient: error.refusal().is_none() };
         }
 
+        if let Some(error) = &state.metadata_error
+            && error.refusal() == Some(&VaultRefusal::PolicyDenied)
+        {
+            return EncryptProblem { reason: unconfirmed_reason(error), is_transient: false };
+        }
+
         // Even though Vault is available, Encrypt fails: Status reports the key_id of the local
         // key, and Vault must not produce ciphertexts with that key_id.
         if state.metadata_error.is_none()
@@ -128,13 +134,18 @@ impl Kek {
             return Finding::new(subject, Level::Pending, SUSPECTED_LOSS.to_owned());
         }
         let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
-        let loss = describe_lost_version(&state).or_else(|| self.describe_needed_versions(&state));
+        let loss = describe_lost_versions(&state).or_else(|| self.describe_needed_versions(&state));
         if let (Ok(key_id), Some(loss)) = (&key_id, &loss) {
             return Finding::new(subject, Level::Error, format!("{key_id}; {loss}"));
         }
 
         let (level, text) = self.describe_key(&state, key_id);
-        let finding = Finding::new(subject, level, text);
+        let finding = match self.describe_lost_pending_versions(&state) {
+            Some(warning) if level == Level::Ok => {
+                Finding::new(subject, Level::Warning, format!("{text}; {warning}"))
+            }
+            _ => Finding::new(subject, level, text),
+        };
         let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
             || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
         if is_outage && loss.is_none() {
@@ -173,6 +184,21 @@ impl Kek {
             }
             (Err(error), _) => (Level::Error, error.to_string()),
         }
+    }
+
+    /// Describes the lost versions, if any, on the assumption that none of them was ever activated.
+    fn describe_lost_pending_versions(&self, state: &State) -> Option<String> {
+        let lost = state.history.lost_versions();
+        let key_ids: Vec<_> = lost.map(|version| self.key_id(version, Encrypter::Vault)).collect();
+        let key_ids: Vec<_> = key_ids.iter().map(KeyId::as_str).collect();
+        Some(format!(
+            "{} missing from Vault, probably because of a restore, but no object should be \
+             affected: the activation delay had not passed. Run `vault-kms-proxy scan --verify`. \
+             If it succeeds, add `retired: [{}]` to the configuration on each node, and reload the \
+             daemon",
+            lost_versions_with_verb(state)?,
+            key_ids.join(", ")
+        ))
     }
 
     /// Describes the archived and trimmed versions that kube-apiserver still needs, if any. A
@@ -360,7 +386,7 @@ impl Kek {
 
         let is_key_intact = state.history.metadata.is_some()
             && state.metadata_error.is_none()
-            && state.history.record.fault.is_none()
+            && state.history.is_intact()
             && state.history.needed_archived_versions().is_empty();
         let is_confirmed = |version| {
             let entry = state.local_keys.get(version);
@@ -370,13 +396,25 @@ impl Kek {
     }
 }
 
-/// Describes the version that was lost when Vault was restored from a backup, if any.
-fn describe_lost_version(state: &State) -> Option<String> {
-    let number = state.history.lost_version()?.number;
+/// Describes the versions that were lost when Vault was restored from a backup, if objects may need
+/// any of them.
+fn describe_lost_versions(state: &State) -> Option<String> {
+    let versions = lost_versions_with_verb(state).filter(|_| state.history.is_data_at_risk())?;
     Some(format!(
-        "version v{number} is lost, probably because Vault was restored from an older backup. \
+        "{versions} lost, probably because Vault was restored from an older backup. \
          {DO_NOT_RESTART} {REENCRYPT_NOW}"
     ))
+}
+
+/// Returns `version v2 is` or `versions v2, v3 are`, or `None` if no version is lost.
+fn lost_versions_with_verb(state: &State) -> Option<String> {
+    let mut numbers: Vec<_> = state.history.lost_versions().map(|lost| lost.number).collect();
+    numbers.dedup();
+    match numbers[..] {
+        [] => None,
+        [number] => Some(format!("version v{number} is")),
+        _ => Some(format!("versions {} are", format_versions(&numbers))),
+    }
 }
 
 /// Describes whether outage protection survives a reboot, only a restart of the daemon, or neither.

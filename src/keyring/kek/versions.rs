@@ -169,6 +169,7 @@ impl Kek {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
         let mut state = self.state.lock();
         let version = self.select_version(&state, now)?;
+        state.history.mark_used(version.number);
         if self.settings.pinned_version.is_none() {
             state.history.activate(version);
         }

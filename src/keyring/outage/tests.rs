@@ -192,7 +192,7 @@ async fn a_denial_does_not_extend_the_maximum_age() {
 async fn a_reported_loss_keeps_an_expired_key_unless_it_is_denied() {
     for (refusal, kept) in [(VaultRefusal::WrongKey, 1), (VaultRefusal::PolicyDenied, 0)] {
         let mut keys = one_key(StateKey::Absent);
-        keys.is_loss_reported = true;
+        keys.last_copies = LastCopies::All;
         record_test(&mut keys, &refused(refusal));
         advance(MAX_AGE).await;
         assert_eq!(keys.usable_for_decrypt().count(), kept);
@@ -219,7 +219,7 @@ async fn only_a_derived_key_leaves_a_placeholder() {
 #[test]
 fn a_placeholder_applies_only_to_its_own_version() {
     let mut keys = no_keys(StateKey::Absent);
-    keys.restore(one_key(StateKey::Absent).to_stored(None), &mut None);
+    keys.restore(&one_key(StateKey::Absent).to_stored(None), &mut None);
     assert!(!keys.uses_local_key(V2));
     keys.insert(&key(2), &wrapped(V2), Some(V2));
     assert_eq!(keys.missing().len(), 1);
@@ -234,7 +234,7 @@ fn a_restart_drops_placeholders_that_have_no_effect() {
         ("the key is already derived", one_key(StateKey::Absent), Some(V1)),
         ("the key came from another node", no_keys(StateKey::Absent), None),
     ] {
-        keys.restore(vec![StoredKey { version, ..StoredKey::default() }], &mut None);
+        keys.restore(&[StoredKey { version, ..StoredKey::default() }], &mut None);
         assert_eq!(keys.missing(), [], "{case}");
     }
 }
@@ -243,7 +243,7 @@ fn a_restart_drops_placeholders_that_have_no_effect() {
 fn a_sealed_record_can_only_raise_the_active_version() {
     for (recorded, expected) in [(1, 2), (3, 3)] {
         let mut active = Some(recorded);
-        no_keys(state_key(1)).restore(one_key(state_key(1)).to_stored(Some(2)), &mut active);
+        no_keys(state_key(1)).restore(&one_key(state_key(1)).to_stored(Some(2)), &mut active);
         assert_eq!(active, Some(expected));
     }
 }
@@ -253,7 +253,7 @@ fn rejects_a_record_whose_key_was_wrapped_by_another_version() {
     let mut keys = no_keys(state_key(1));
     keys.insert(&key(1), &wrapped(V1), Some(V2));
     let mut restarted = no_keys(state_key(1));
-    restarted.restore(keys.to_stored(None), &mut None);
+    restarted.restore(&keys.to_stored(None), &mut None);
     assert!(restarted.get(V2).is_none());
 }
 
@@ -265,7 +265,7 @@ fn a_reload_keeps_the_records_of_keys_that_it_does_not_inherit() {
         sealed: Some("unreadable".into()),
         ..StoredKey::default()
     });
-    keys.restore(records.to_vec(), &mut None);
+    keys.restore(&records, &mut None);
     keys.inherit_from(&two_keys(StateKey::Absent));
     assert_eq!(keys.missing(), &records[1..]);
 }
@@ -273,7 +273,7 @@ fn a_reload_keeps_the_records_of_keys_that_it_does_not_inherit() {
 #[test]
 fn inherited_keys_count_as_saved_only_with_the_same_state_key() {
     let mut previous = one_key(state_key(1));
-    previous.check_saved(previous.to_stored(None));
+    previous.check_saved(Arc::new(previous.to_stored(None)));
     for (next_state_key, is_saved) in [(state_key(1), true), (state_key(2), false)] {
         let mut keys = no_keys(next_state_key);
         keys.inherit_from(&previous);
@@ -300,7 +300,7 @@ fn a_reboot_leaves_no_placeholder_for_another_epoch() {
     let volatile_key = |byte| StateKey::Volatile(Plaintext::new(vec![byte; 32]));
     let record = one_key(volatile_key(1)).to_stored(None)[0].for_new_epoch().unwrap();
     let mut rebooted = no_keys(volatile_key(2));
-    rebooted.restore(vec![record], &mut None);
+    rebooted.restore(&[record], &mut None);
     assert_eq!(rebooted.missing(), []);
 }
 
@@ -319,7 +319,49 @@ fn keys_are_not_inherited_from_another_transit_key() {
 #[test]
 fn an_unreadable_record_from_another_node_is_kept_with_its_version_number() {
     let mut keys = no_keys(state_key(2));
-    keys.restore(two_keys(state_key(1)).to_stored(None), &mut None);
+    keys.restore(&two_keys(state_key(1)).to_stored(None), &mut None);
     let numbers: Vec<_> = keys.unused_records().map(|record| record.number).collect();
     assert_eq!(numbers, [Some(2)]);
+}
+
+fn seal(keys: &mut LocalKeys, active: Option<u32>) -> StoredKeys {
+    keys.seal(active, |_| String::new())
+}
+
+#[tokio::test(start_paused = true)]
+async fn unchanged_keys_are_sealed_again_only_when_their_age_reaches_the_next_step() {
+    let mut keys = two_keys(state_key(1));
+    let first = seal(&mut keys, None);
+    advance(Duration::from_secs(AGE_STEP_SECONDS) - SECOND).await;
+    assert!(Arc::ptr_eq(&seal(&mut keys, None), &first));
+
+    advance(SECOND).await;
+    let older = seal(&mut keys, None);
+    assert_ne!(older, first);
+    assert_ne!(seal(&mut keys, Some(2)), older);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_change_reaches_the_sealed_keys() {
+    const V3: KeyVersion = KeyVersion { number: 3, created: UnixSeconds(9) };
+    let changes: [fn(&mut LocalKeys); 8] = [
+        |keys| keys.set_outage_protection(Some(&protection(state_key(2))), &mut None),
+        |keys| keys.restore(&two_keys(state_key(1)).to_stored(None), &mut None),
+        |keys| keys.inherit_from(&two_keys(state_key(1))),
+        |keys| keys.remove_records(&keys.missing.clone()),
+        |keys| assert!(!record_test(keys, &refused(VaultRefusal::WrongKey))),
+        |keys| keys.insert(&key(2), &wrapped(V2), None),
+        |keys| keys.clear_missing(V3),
+        |keys| {
+            keys.protection.as_mut().unwrap().settings.max_age = Duration::ZERO;
+            keys.erase_expired();
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut keys = one_key(state_key(1));
+        keys.restore(&[StoredKey { version: Some(V3), ..StoredKey::default() }], &mut None);
+        let before = seal(&mut keys, None);
+        change(&mut keys);
+        assert_ne!(seal(&mut keys, None), before, "change {index}");
+    }
 }

@@ -59,13 +59,25 @@ async fn an_idle_day_stays_within_the_request_budget() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_derivation_is_retried_before_the_next_refresh() {
+    let harness = start(true, DEFAULTS).await.restart();
+    harness.fake_vault(0).unavailable_operation = Some("hmac");
+    harness.wait_seconds(6).await;
+    harness.encrypt_v2().await.unwrap_err();
+
+    harness.fake_vault(0).unavailable_operation = None;
+    harness.wait_seconds(6).await;
+    harness.encrypt_v2().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_key_is_reported_within_two_minutes() {
     for is_protected in [false, true] {
         let daemons = start_three(is_protected, DEFAULTS).await;
         recreate_key(&daemons[0]);
         daemons[0].wait_seconds(REPORT_SECONDS).await;
         for daemon in &daemons {
-            assert!(daemon.keyring.primary().to_stored().record.fault.is_some());
+            assert!(daemon.keyring.primary().is_replaced());
             daemon.keyring.status().unwrap_err();
         }
     }

@@ -1,8 +1,9 @@
 //! Tests for lost key versions and replaced Transit keys.
 
-use super::{V2, problem_text, recreate_key};
+use super::{HOUR, V2, problem_text, recreate_key, start_protected};
 use crate::keyring::fake::{Harness, dek_seed, key_with_version_count};
 use crate::keyring::{EncryptCaller, KeyringError};
+use crate::transit::VaultRefusal;
 
 #[tokio::test(start_paused = true)]
 async fn detects_a_lost_version_within_30_seconds() {
@@ -95,6 +96,45 @@ async fn recreated_key_never_encrypts_a_dek() {
         let encrypted = harness.encrypt_v2().await.unwrap();
         assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn v2_refuses_a_version_that_it_cannot_confirm() {
+    for harness in [start_protected().await, Harness::start_and_wait(&["kube"]).await] {
+        let key_id = harness.keyring.status().unwrap().key_id;
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+        recreate_key(&harness);
+        harness.wait_seconds(13 * HOUR).await;
+
+        harness.encrypt_v2().await.unwrap_err();
+        let status = harness.keyring.status().unwrap();
+        assert!(status.healthz.contains("its metadata cannot be read"), "{}", status.healthz);
+        assert_eq!(status.key_id, key_id, "with another key_id, kube-apiserver stops writing");
+        harness.encrypt(EncryptCaller::V1).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_read_alone_erases_no_local_key() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+    harness.wait_seconds(13 * HOUR).await;
+    harness.fake_vault(0).is_down = true;
+    assert_eq!(harness.healthz(), "ok");
+    harness.encrypt_v2().await.unwrap();
+}
+
+/// The daemon has not noticed yet that it may read the key again.
+#[tokio::test(start_paused = true)]
+async fn v1_refuses_a_recreated_key_as_soon_as_it_can_be_read() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+    let harness = harness.restart();
+    harness.encrypt(EncryptCaller::V1).await.unwrap();
+
+    recreate_key(&harness);
+    harness.fake_vault(0).metadata_error = None;
+    harness.encrypt(EncryptCaller::V1).await.unwrap_err();
 }
 
 /// Behind some load balancers, the daemon never finds Vault's active node.

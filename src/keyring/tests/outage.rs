@@ -273,10 +273,7 @@ async fn only_v1_without_read_access_falls_back_to_vault_for_a_missing_local_key
         harness.wait_seconds(1).await;
         harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
         harness.fake_vault(0).capabilities = capabilities;
-        // The next attempt to derive the key is rejected too, and removes the placeholder. The
-        // latency lets the calls arrive before that.
-        harness.fake_vault(0).latency = Duration::from_millis(100);
-        harness.keyring.refresh(call_deadline()).await;
+        harness.wait_seconds(30).await;
         harness.encrypt_v2().await.unwrap_err();
         assert_eq!(harness.encrypt(EncryptCaller::V1).await.is_ok(), falls_back);
     }

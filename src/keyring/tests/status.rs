@@ -57,14 +57,14 @@ async fn calls_succeed_without_an_active_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denied_fetch_fails_status_only_if_there_is_no_metadata() {
+async fn a_denied_fetch_fails_status_without_a_local_key() {
     let harness = Harness::start_and_wait(&["kube"]).await;
     harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
     harness.wait_seconds(30).await;
-    assert_eq!(harness.healthz(), "ok");
+    assert!(harness.healthz().contains("its metadata cannot be read"));
     let restarted = harness.restart();
     restarted.wait_seconds(1).await;
-    assert_ne!(restarted.healthz(), "ok");
+    assert!(restarted.healthz().contains("its metadata cannot be read"));
 }
 
 #[tokio::test(start_paused = true)]

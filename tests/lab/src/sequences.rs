@@ -1,15 +1,15 @@
 //! Randomized testing for data loss. Runs short random sequences of writes, restarts, faults and
 //! changes to Transit keys. At the end of each sequence, every object that was written must be
-//! readable.
+//! readable with Vault alone.
 //!
 //! Three control plane nodes share a model of etcd. Each has a daemon and a model of
 //! kube-apiserver. Both are faster than real ones, in about the same proportion: kube-apiserver
 //! calls Status every three steps instead of every minute, and the daemon reads its keys every
 //! second instead of every minute.
 //!
-//! Keys are deleted and replaced by accident, but the simulated operator is otherwise careful. The
-//! operator takes a backup after each rotation, removes only unused key versions, and follows the
-//! daemon's messages and the documentation.
+//! Keys are deleted, replaced and restored from old backups by accident, but the simulated operator
+//! is otherwise careful. The operator takes a backup after each rotation, removes only unused key
+//! versions, and follows the daemon's messages and the documentation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +27,7 @@ mod sequence;
 mod step;
 
 pub use sequence::Site;
-pub use step::{Key, Policy, Step, Stop, random_steps};
+pub use step::{Key, Lost, Policy, Step, Stop, random_steps};
 
 /// The number of sequences that run concurrently. They spend most of their time waiting.
 const CONCURRENT_SEQUENCES: usize = 6;

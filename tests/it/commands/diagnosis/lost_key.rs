@@ -1,6 +1,6 @@
 //! A Transit mount that was moved looks like a lost key, but needs another repair.
 
-use lab::{Daemon, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually, policy_for_mount};
+use lab::{Daemon, RELOAD_SUCCEEDED, WAIT_TIMEOUT, policy_for_mount};
 use serde_json::json;
 
 use super::{
@@ -9,16 +9,6 @@ use super::{
 use crate::DAEMON;
 
 const MOVED: &str = "the mount of the Transit key transit/kube was moved or disabled";
-
-/// Does what `vault secrets move` does.
-async fn move_mount(vault: &DevNode, from: &str, to: &str) -> lab::Result {
-    vault.admin().write("sys/remount", json!({ "from": from, "to": to })).await?;
-    let moved = vault.admin().transit(to);
-    eventually("the mount has moved", WAIT_TIMEOUT, || async {
-        moved.key(KEY).await.map(|_| Some(()))
-    })
-    .await
-}
 
 #[tokio::test]
 #[ignore = "slow: uses a short deadline"]
@@ -36,7 +26,7 @@ async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result 
     daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await?;
     let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
 
-    move_mount(&vault, "transit", "k8s/transit").await?;
+    vault.admin().move_mount("k8s/transit").await?;
     status_with(&daemon, MOVED)
         .await?
         .expect(2, &[MOVED, "move it back", "If it was disabled", "the local keys still decrypt"])
@@ -58,7 +48,7 @@ async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result 
 async fn moving_the_mount_back_clears_the_finding() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;
-    move_mount(&vault, "transit", "k8s/transit").await?;
+    vault.admin().move_mount("k8s/transit").await?;
     status_with(&daemon, MOVED).await?;
 
     // A read that fails for another reason must not change the diagnosis. `status` reads the key again.
@@ -67,6 +57,6 @@ async fn moving_the_mount_back_clears_the_finding() -> lab::Result {
     vault.unseal().await?;
     vault.wait_active().await?;
 
-    move_mount(&vault, "k8s/transit", "transit").await?;
+    vault.admin().transit("k8s/transit").move_mount("transit").await?;
     wait_for_round_trip(&daemon).await
 }

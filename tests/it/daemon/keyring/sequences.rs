@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::Cluster;
-use lab::sequences::{Key, Policy, Site, Step, random_steps};
+use lab::sequences::{Key, Lost, Policy, Site, Step, random_steps};
 
 use crate::DAEMON;
 
@@ -14,6 +14,13 @@ async fn run_sequence(steps: &[(Step, Duration)]) -> lab::Result {
     assert!(!outcome.has_failed(), "{outcome}");
     println!("{outcome:#}");
     Ok(())
+}
+
+/// Turns outage protection off on every node, and then runs `steps`, each followed by `delay`.
+async fn run_unprotected(steps: &[Step], delay: Duration) -> lab::Result {
+    let turn_off = (0..3).map(|node| (Step::Protect(node, false), Duration::ZERO));
+    let steps: Vec<_> = turn_off.chain(steps.iter().map(|step| (*step, delay))).collect();
+    run_sequence(&steps).await
 }
 
 #[tokio::test]
@@ -33,7 +40,7 @@ async fn a_briefly_recreated_key_never_encrypts_a_seed() -> lab::Result {
         Step::SetKey(0, Key::Original),
         Step::Write(0),
     ];
-    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+    run_unprotected(&steps, Duration::ZERO).await
 }
 
 /// Only its state file shows that the key is another one.
@@ -48,7 +55,7 @@ async fn a_restarted_daemon_rejects_a_recreated_key() -> lab::Result {
         Step::SetKey(0, Key::Original),
         Step::Write(0),
     ];
-    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+    run_unprotected(&steps, Duration::ZERO).await
 }
 
 /// Vault no longer decrypts the local key, and an outage begins when the original key has just been restored.
@@ -56,7 +63,6 @@ async fn a_restarted_daemon_rejects_a_recreated_key() -> lab::Result {
 #[ignore = "slow: uses a short deadline"]
 async fn a_recreated_key_does_not_produce_a_local_key() -> lab::Result {
     let steps = [
-        (Step::Protect(0, true), 3_000),
         (Step::SetKey(0, Key::Recreated), 3_000),
         (Step::SetKey(0, Key::Original), 0),
         (Step::CutOff(0, 1), 0),
@@ -78,7 +84,7 @@ async fn a_node_that_missed_a_rotation_loses_no_object() -> lab::Result {
         Step::Trim(0),
         Step::RestartApiserver(2),
     ];
-    run_sequence(&steps.map(|step| (step, Duration::from_secs(1)))).await
+    run_unprotected(&steps, Duration::from_secs(1)).await
 }
 
 /// Outage protection is turned on while a recreated key cannot be noticed.
@@ -95,14 +101,14 @@ async fn no_local_key_is_derived_from_an_undetected_recreated_key() -> lab::Resu
         Step::SetPolicy(Policy::Full),
         Step::Write(1),
     ];
-    run_sequence(&steps.map(|step| (step, Duration::from_millis(300)))).await
+    run_unprotected(&steps, Duration::from_millis(300)).await
 }
 
 /// Old versions are removed although objects need them, and a node comes back that has only those.
 #[tokio::test]
 #[ignore = "needs libfaketime"]
 async fn local_keys_keep_objects_readable_after_a_trim() -> lab::Result {
-    let protect = (0..3).map(|node| Step::Protect(node, true));
+    let persist = (0..3).map(Step::PersistStateKey);
     let steps = [
         Step::PowerCut(0),
         Step::Reencrypt,
@@ -112,6 +118,46 @@ async fn local_keys_keep_objects_readable_after_a_trim() -> lab::Result {
         Step::OffForWeeks(2),
         Step::PowerCut(1),
     ];
-    let steps: Vec<_> = protect.chain(steps).map(|step| (step, Duration::from_secs(1))).collect();
+    let steps: Vec<_> = persist.chain(steps).map(|step| (step, Duration::from_secs(1))).collect();
     run_sequence(&steps).await
+}
+
+/// The delay lets every daemon confirm that the mount is gone.
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_moved_mount_does_not_erase_the_last_copy_of_a_version() -> lab::Result {
+    let steps = [
+        (Step::RestoreOldBackup(Lost::Active), 0),
+        (Step::MoveMount(true), 8),
+        (Step::MoveMount(false), 0),
+        (Step::MaxAgePasses, 0),
+    ];
+    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_secs(delay)))).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn retiring_a_pending_version_does_not_erase_the_last_copy_of_another() -> lab::Result {
+    let steps = [Step::RestoreOldBackup(Lost::Both), Step::Retire, Step::MaxAgePasses];
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn the_loss_of_a_pending_version_raises_no_alarm() -> lab::Result {
+    let steps = [Step::RestoreOldBackup(Lost::Pending), Step::Retire];
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_recreated_key_that_cannot_be_read_never_encrypts_a_seed() -> lab::Result {
+    let steps = [
+        Step::SetPolicy(Policy::NoRead),
+        Step::SetKey(0, Key::Recreated),
+        Step::MaxAgePasses,
+        Step::RestartApiserver(0),
+        Step::Write(0),
+    ];
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
 }

@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use super::{Admin, text};
-use crate::{Context, Result};
+use crate::{Context, Result, WAIT_TIMEOUT, eventually};
 
 /// The metadata of a Transit key.
 #[derive(Debug, Clone)]
@@ -70,6 +70,17 @@ impl Admin {
             crate::fail!("mounting transit at {}: {response}", self.mount);
         }
         Ok(())
+    }
+
+    /// Moves the Transit engine to the path `to`, and waits until it has moved.
+    pub async fn move_mount(&self, to: &str) -> Result {
+        let response = self.write("sys/remount", json!({ "from": self.mount, "to": to })).await?;
+        let id = text(&response["data"]["migration_id"], "migration_id")?;
+        eventually("the mount has moved", WAIT_TIMEOUT, || async {
+            let status = self.read(&format!("sys/remount/status/{id}")).await?;
+            Ok((status["data"]["migration_info"]["status"] == "success").then_some(()))
+        })
+        .await
     }
 
     /// Creates an `aes256-gcm96` key.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::Outcome;
@@ -17,15 +17,19 @@ use crate::{
     RELOAD_FAILED, Result, WAIT_TIMEOUT, eventually, fail, install, policy_for,
 };
 
-/// `/readyz` contains this text while a key is reported as lost or replaced, or while
-/// kube-apiserver needs an archived version.
+mod lost_versions;
+
+/// `/readyz` contains this text while objects may need a lost version, or while kube-apiserver needs
+/// an archived version.
 const ADVICE: &str = "now to save the cached objects";
 
-// Why an object may be lost.
-const REPORTED: &str = "the daemon had reported the loss before";
-const KMS_V1: &str = "KMS v1 used a recreated key";
-const NO_READ: &str = "the token could not read the metadata of a recreated key";
+/// The path to which `Step::MoveMount` moves the Transit mount.
+const MOVED_MOUNT: &str = "moved";
+
+// Why a recreated key may encrypt an object. docs/concepts/security-model.md lists these limits.
+const V1_WITHOUT_READ: &str = "KMS v1 used a recreated key that the token could not read";
 const NO_ACTIVE_NODE: &str = "no active Vault node could tell that the key was recreated";
+const NEW_NODE: &str = "a node without state could not know that the key was recreated";
 
 /// The Vault servers and fault proxies on which sequences run, one at a time.
 #[derive(Debug)]
@@ -58,9 +62,12 @@ struct Sequence<'a> {
     recreated: Vec<String>,
     /// A daemon has advised the operator to re-encrypt all objects.
     must_reencrypt: bool,
-    /// When and where each object was written last, and whether the daemon had reported that its
-    /// key was lost.
-    writes: BTreeMap<String, (String, bool)>,
+    /// The key IDs in the `retired` setting.
+    retired: BTreeSet<String>,
+    /// The DEKs and seeds that only the local key of a lost version decrypts.
+    last_copies: BTreeSet<String>,
+    /// When and where each object was written last.
+    writes: BTreeMap<String, String>,
     /// The known limitation that applied when each DEK and seed was encrypted.
     gaps: BTreeMap<String, Option<&'static str>>,
 }
@@ -71,7 +78,6 @@ impl Site {
     /// Starts a cluster with these options.
     pub async fn start(cluster: ClusterBuilder) -> Result<Self> {
         let cluster = cluster.audit(false).start().await?;
-        cluster.admin().mount_transit().await?;
         let mut proxies = Vec::new();
         for _ in 0..NODES {
             let mut of_daemon = Vec::new();
@@ -101,6 +107,12 @@ impl Site {
         let mut outcome = Outcome::default();
         let result = async {
             self.cluster.heal().await?;
+            // A sequence that failed may have left the mount at another path.
+            self.cluster
+                .admin()
+                .call("DELETE", &format!("sys/mounts/{MOVED_MOUNT}"), Value::Null)
+                .await?;
+            self.cluster.admin().mount_transit().await?;
             for node in 0..NODES {
                 self.cut_off(node, 0).await?;
             }
@@ -152,6 +164,8 @@ impl<'a> Sequence<'a> {
             names,
             recreated: Vec::new(),
             must_reencrypt: false,
+            retired: BTreeSet::new(),
+            last_copies: BTreeSet::new(),
             writes: BTreeMap::new(),
             gaps: BTreeMap::new(),
         };
@@ -159,12 +173,13 @@ impl<'a> Sequence<'a> {
         let mut configs = Vec::new();
         for node in 0..NODES {
             sequence.new_token(node).await?;
-            crate::tls::replace_file(&sequence.file("state-key", node), &"x".repeat(32))?;
+            sequence.new_state_key(node)?;
             configs.push(sequence.config(node));
         }
         sequence.plane =
             ControlPlane::start_with_deadline(binary, &configs, APISERVER_TIMEOUT).await?;
         for node in 0..NODES {
+            sequence.wait_protected(node).await?;
             sequence.probe(node).await;
         }
         Ok(sequence)
@@ -185,7 +200,9 @@ impl<'a> Sequence<'a> {
             self.run_step(step, outcome).await?;
         }
         self.wait_newest_versions().await?;
-        self.read_reports().await;
+
+        // The operator acts only on what the daemons report now.
+        self.must_reencrypt = false;
         self.run_step(Step::RestartApiserver(0), outcome).await?;
         self.read_reports().await;
         if self.must_reencrypt {
@@ -232,7 +249,9 @@ impl<'a> Sequence<'a> {
             Step::RestartApiserver(node) => {
                 self.plane.stop_apiserver(node);
                 self.probe(node).await;
-                let _ = self.plane.list(node).await;
+                for key in self.plane.keys() {
+                    let _ = self.plane.get(node, &key).await;
+                }
             }
             Step::RestartDaemon(node) => self.restart_daemon(node).await?,
             Step::KillDaemon(node) => {
@@ -248,6 +267,14 @@ impl<'a> Sequence<'a> {
             }
             Step::Reencrypt => self.reencrypt().await?,
             Step::SetKey(key, state) => self.set_key(key, before.keys[key], state).await?,
+            Step::RestoreOldBackup(lost) => self.restore_old_backup(lost).await?,
+            Step::Retire => return self.retire().await,
+            Step::MaxAgePasses => self.let_max_age_pass().await?,
+            Step::MoveMount(true) => self.admin.move_mount(MOVED_MOUNT).await?,
+            Step::MoveMount(false) => {
+                self.admin.transit(MOVED_MOUNT).move_mount(self.admin.mount()).await?;
+            }
+            Step::LoseState(node) => self.restart_without_state(node).await?,
             Step::SetPolicy(policy) => self.write_policy(policy).await?,
             Step::SetToken(node, true) => self.new_token(node).await?,
             Step::SetToken(node, _) => {
@@ -274,6 +301,12 @@ impl<'a> Sequence<'a> {
                 self.trim(key, latest).await?;
             }
             Step::OffForWeeks(node) => return self.be_off_for_weeks(node).await,
+            Step::PersistStateKey(node) => {
+                std::fs::remove_file(self.volatile_marker(node))?;
+                // The daemon writes the state file when it stops.
+                self.reload(node).await?;
+                self.restart_daemon(node).await?;
+            }
             Step::PowerCut(node) => self.cut_power(node).await?,
             Step::AnotherVault(node) => {
                 let other = &self.site.other;
@@ -302,6 +335,9 @@ impl Sequence<'_> {
     async fn cut_power(&mut self, node: usize) -> Result {
         self.site.cut_off(node, usize::MAX).await?;
         self.plane.daemon(node).kill();
+        if !self.world.is_state_key_persistent[node] {
+            self.new_state_key(node)?;
+        }
         self.restart_daemon(node).await?;
         if let Err(error) = self.plane.restart_apiserver(node).await {
             let (error, (_, report)) =
@@ -315,6 +351,17 @@ impl Sequence<'_> {
             }
         }
         self.site.cut_off(node, 0).await
+    }
+
+    /// Writes a volatile state key that no daemon has had before.
+    fn new_state_key(&self, node: usize) -> Result {
+        let key = format!("{:032}", self.started_at.elapsed().as_nanos());
+        crate::tls::replace_file(&self.volatile_marker(node), "")?;
+        crate::tls::replace_file(&self.file("state-key", node), &key)
+    }
+
+    fn volatile_marker(&self, node: usize) -> PathBuf {
+        self.file("state-key", node).with_extension("volatile")
     }
 
     /// Gives a node the state file that it had before a rotation, as if it had been off since then.
@@ -359,28 +406,26 @@ impl Sequence<'_> {
 
     async fn write(&mut self, node: usize, key: &str) {
         let gap = self.gap(node, is_config_map(key)).await;
-        let lost = self.reported(node).await;
         if self.plane.put(node, key).await.is_ok()
             && let Ok(ciphertext) = self.plane.ciphertext(key)
         {
-            let is_reported = ciphertext.split(':').next().is_some_and(|name| lost.contains(name));
             self.gaps.entry(ciphertext).or_insert(gap);
             let written = format!("{:.1} s, node {node}", self.started_at.elapsed().as_secs_f32());
-            self.writes.insert(key.to_owned(), (written, is_reported));
+            self.writes.insert(key.to_owned(), written);
         }
     }
 
-    /// The known limitation that applies to an Encrypt now. There is none while all keys are the
-    /// original ones.
+    /// The known limitation that applies to an Encrypt now.
     async fn gap(&self, node: usize, is_v1: bool) -> Option<&'static str> {
+        // A new node keeps the local key of a recreated key for a moment after the restore.
+        if self.world.is_new[node] {
+            return Some(NEW_NODE);
+        }
         if !self.world.keys.contains(&Key::Recreated) {
             return None;
         }
-        if is_v1 {
-            return Some(KMS_V1);
-        }
         if self.world.policy == Policy::NoRead {
-            return Some(NO_READ);
+            return is_v1.then_some(V1_WITHOUT_READ);
         }
         for (vault, server) in self.site.cluster.nodes().iter().enumerate() {
             let is_cut_off = self.world.cut_off[node] >> vault & 1 == 1;
@@ -391,11 +436,11 @@ impl Sequence<'_> {
         Some(NO_ACTIVE_NODE)
     }
 
-    /// Restarts every daemon and kube-apiserver, and returns the objects that cannot be read.
+    /// Restarts every daemon without its local keys, and every kube-apiserver. Returns the objects
+    /// that cannot be read.
     async fn lost_objects(&mut self) -> Result<Vec<(Option<&'static str>, String)>> {
         for node in 0..NODES {
-            self.restart_daemon(node).await?;
-            self.plane.daemon(node).wait_ready(WAIT_TIMEOUT).await?;
+            self.restart_without_state(node).await?;
         }
         let mut unreadable = self.plane.unreadable_after_restart().await;
         for _ in 0..2 {
@@ -407,12 +452,13 @@ impl Sequence<'_> {
         let mut lost = Vec::new();
         for (key, error) in unreadable {
             let ciphertext = self.plane.ciphertext(&key)?;
-            let (written, is_reported) = &self.writes[&key];
+            let written = &self.writes[&key];
             let is_recreated = self.is_of_recreated_key(&ciphertext).await?;
-            // A local key encrypts many objects, so it must never come from a recreated key.
-            let may_be_gap = is_recreated && !ciphertext.contains(":local");
-            let gap = self.gaps[&ciphertext].filter(|_| may_be_gap);
-            let gap = if *is_reported { Some(REPORTED) } else { gap };
+            // A local key encrypts many objects, so a node that knows the original key must never
+            // derive one from a recreated key.
+            let is_local = ciphertext.contains(":local2:");
+            let explains_loss = |gap: &&str| is_recreated && (!is_local || *gap == NEW_NODE);
+            let gap = self.gaps[&ciphertext].filter(explains_loss);
             let version = ciphertext.split(':').take(2).collect::<Vec<_>>().join(":");
             let origin = if is_recreated { "a recreated key" } else { "the original key" };
             lost.push((gap, format!("{key} ({written}), {version} of {origin}: {error}")));
@@ -422,8 +468,7 @@ impl Sequence<'_> {
 
     /// Whether one of the recreated keys produced `ciphertext`.
     async fn is_of_recreated_key(&self, ciphertext: &str) -> Result<bool> {
-        let parts = ciphertext.split(':').skip(1).filter(|part| !part.starts_with("local"));
-        let ciphertext = format!("vault:{}", parts.take(2).collect::<Vec<_>>().join(":"));
+        let ciphertext = to_vault_ciphertext(ciphertext);
         let copy = format!("{}-copy", self.names[0]);
         for backup in &self.recreated {
             self.admin.restore(&copy, backup).await?;
@@ -457,22 +502,41 @@ impl Sequence<'_> {
 
     fn config(&self, node: usize) -> Config {
         let [first, second] = self.names.each_ref().map(String::as_str);
-        let (names, retired) = match self.world.key_changes(node) {
+        let (names, mut retired) = match self.world.key_changes(node) {
             0 => (vec![first], vec![]),
             1 => (vec![first, second], vec![]),
             2 => (vec![second, first], vec![]),
             _ => (vec![second], vec![first]),
         };
+        retired.extend(self.retired.iter().map(String::as_str));
         let proxies: Vec<String> = self.site.proxies[node].iter().map(FaultProxy::https).collect();
-        let outage = json!({
+        let config = self.config.clone().keys(&names).with("retired", json!(retired));
+        let config = config.addresses(&proxies).with("outage", self.outage_settings(node));
+        let config = config.with("stateDir", self.file("state", node).display().to_string());
+        config.with("tokenFile", self.file("token", node).display().to_string())
+    }
+
+    fn outage_settings(&self, node: usize) -> Value {
+        json!({
             "enabled": self.world.is_protected[node],
             "testInterval": "2s",
             "stateKeyFile": self.file("state-key", node),
-        });
-        let config = self.config.clone().keys(&names).with("retired", json!(retired));
-        let config = config.addresses(&proxies).with("outage", outage);
-        let config = config.with("stateDir", self.file("state", node).display().to_string());
-        config.with("tokenFile", self.file("token", node).display().to_string())
+        })
+    }
+
+    async fn wait_protected(&self, node: usize) -> Result {
+        self.plane.daemon(node).wait_readyz("survives a restart of the daemon", WAIT_TIMEOUT).await
+    }
+
+    /// Unless there is a fault, this waits until the daemon has read its keys.
+    async fn restart_without_state(&mut self, node: usize) -> Result {
+        self.plane.daemon(node).stop().await?;
+        std::fs::remove_dir_all(self.file("state", node))?;
+        self.restart_daemon(node).await?;
+        if self.world.is_new[node] {
+            return Ok(());
+        }
+        self.plane.daemon(node).wait_ready(WAIT_TIMEOUT).await
     }
 
     async fn restart_daemon(&mut self, node: usize) -> Result {
@@ -491,7 +555,11 @@ impl Sequence<'_> {
 
     /// Returns the error if the daemon rejects its new configuration.
     async fn reload(&self, node: usize) -> Result<Option<String>> {
-        let line = self.plane.daemon(node).reload(self.config(node), "Reload").await?;
+        self.reload_with(node, &self.config(node)).await
+    }
+
+    async fn reload_with(&self, node: usize, config: &Config) -> Result<Option<String>> {
+        let line = self.plane.daemon(node).reload(config, "Reload").await?;
         Ok(line.split_once(RELOAD_FAILED).map(|(_, reason)| reason.to_owned()))
     }
 
@@ -566,11 +634,16 @@ impl Sequence<'_> {
     /// The versions of a key that objects and kube-apiservers use, as `scan` counts them.
     fn versions_in_use(&self, key: usize) -> BTreeSet<u32> {
         let prefix = format!("{}:v", self.names[key]);
+        let version = |text: String| text.strip_prefix(&prefix)?.split(':').next()?.parse().ok();
+        self.ciphertexts_in_use().into_iter().filter_map(version).collect()
+    }
+
+    /// The encrypted DEKs and seeds of all objects and kube-apiservers.
+    fn ciphertexts_in_use(&self) -> BTreeSet<String> {
         let objects = self.plane.keys();
         let seeds = (0..NODES).filter_map(|node| self.plane.seed(node));
         let ciphertexts = objects.iter().filter_map(|object| self.plane.ciphertext(object).ok());
-        let version = |text: String| text.strip_prefix(&prefix)?.split(':').next()?.parse().ok();
-        seeds.chain(ciphertexts).filter_map(version).collect()
+        seeds.chain(ciphertexts).collect()
     }
 
     /// Forbids the versions that nothing uses, and removes them with `trim`.
@@ -646,6 +719,12 @@ impl Sequence<'_> {
         let token = self.admin.create_token(options).await?;
         crate::tls::replace_file(&self.file("token", node), &token)
     }
+}
+
+/// Returns the part of a daemon's ciphertext that Vault can decrypt, in Transit's format.
+fn to_vault_ciphertext(ciphertext: &str) -> String {
+    let parts = ciphertext.split(':').skip(1).filter(|part| *part != "local2");
+    format!("vault:{}", parts.take(2).collect::<Vec<_>>().join(":"))
 }
 
 /// Waits so that the next key version gets a different creation time, which has a resolution of one

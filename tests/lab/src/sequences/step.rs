@@ -33,6 +33,16 @@ pub enum Step {
     Reencrypt,
     /// Deletes a key, creates another one with its name, or restores the newest backup.
     SetKey(usize, Key),
+    /// Rotates the key that encrypts, and then restores a backup from before that.
+    RestoreOldBackup(Lost),
+    /// Adds the key IDs that the daemons name to `retired`, unless an object needs them.
+    Retire,
+    /// `outage.maxAge` passes.
+    MaxAgePasses,
+    /// Moves the Transit mount to another path, or back (`false`).
+    MoveMount(bool),
+    /// A daemon starts without a state file, as on a node that has been replaced.
+    LoseState(usize),
     /// Changes the policy of the daemons.
     SetPolicy(Policy),
     /// Revokes the token of a daemon, or gives it a new one (`true`).
@@ -51,6 +61,8 @@ pub enum Step {
     /// A node starts before Vault. It was off while the first key was rotated and its older
     /// versions were removed.
     OffForWeeks(usize),
+    /// Makes the state key of a node survive a power cut.
+    PersistStateKey(usize),
     /// After a power cut, a node starts without Vault.
     PowerCut(usize),
     /// The next reload of a daemon applies the address of another Vault, whose key has the same
@@ -72,6 +84,16 @@ pub enum Key {
     Missing,
     /// The key was deleted, and a different key was created with the same name.
     Recreated,
+}
+
+/// The versions that a restore loses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lost {
+    /// The version that encrypts.
+    Active,
+    /// A version that is waiting for its activation.
+    Pending,
+    Both,
 }
 
 /// What the daemons' policy allows.
@@ -102,36 +124,48 @@ pub(super) struct World {
     pub(super) is_vault_up: Vec<bool>,
     pub(super) cut_off: [usize; NODES],
     pub(super) is_protected: [bool; NODES],
+    pub(super) is_state_key_persistent: [bool; NODES],
+    /// Whether a daemon has lost its state during a fault, so that it may not know the right keys.
+    pub(super) is_new: [bool; NODES],
+    is_mount_moved: bool,
     is_archived: [bool; 2],
     /// Whether all objects were written with local keys.
     is_covered: bool,
-    /// Whether objects may need versions that only local keys can decrypt.
-    needs_local_keys: bool,
+    /// Whether objects may need trimmed versions, whose local keys expire.
+    needs_trimmed_versions: bool,
+    /// Whether objects may need lost versions, whose local keys do not expire.
+    needs_lost_versions: bool,
+    /// Whether the daemons may name key IDs that have not been retired.
+    has_key_ids_to_retire: bool,
     /// How many days the clock of each daemon is ahead.
     pub(super) days: [u32; NODES],
     /// How often `keyNames` was changed.
     key_changes: usize,
 }
 
-/// Generates a random sequence of 8 to 25 steps, each with the delay that follows it. With an even
-/// seed, all daemons begin with outage protection.
+/// Generates a random sequence of 8 to 25 steps, each with the delay that follows it. The daemons
+/// begin with outage protection and a volatile state key, as in the shipped configuration. Every
+/// fourth seed turns the protection off first.
 pub fn random_steps(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
     let mut random = Random(seed);
     let mut world = World::new(vaults);
     let favorites = random.next();
     let length = 8 + random.below(18);
     let mut steps = Vec::new();
-    if seed.is_multiple_of(2) {
+    if seed.is_multiple_of(4) {
         for node in 0..NODES {
-            world = world.after(Step::Protect(node, true));
-            steps.push((Step::Protect(node, true), Duration::ZERO));
+            world = world.after(Step::Protect(node, false));
+            steps.push((Step::Protect(node, false), Duration::ZERO));
         }
     }
     for _ in 0..length {
         let step = random.step(favorites, &world);
         world = world.after(step);
         // Most delays are short, because a daemon notices a replaced key after some seconds.
-        let longest = [200, 400, 400, 800, 800, 2_000, 2_000, 6_000][random.below(8)];
+        let longest = match step {
+            Step::MoveMount(true) => 15_000,
+            _ => random.pick(&[200, 400, 400, 800, 800, 2_000, 2_000, 6_000]),
+        };
         steps.push((step, Duration::from_millis(random.below(longest) as u64)));
     }
     steps
@@ -147,10 +181,15 @@ impl World {
             has_token: [true; NODES],
             is_vault_up: vec![true; vaults],
             cut_off: [0; NODES],
-            is_protected: [false; NODES],
+            is_protected: [true; NODES],
+            is_state_key_persistent: [false; NODES],
+            is_new: [false; NODES],
+            is_mount_moved: false,
             is_archived: [false; 2],
             is_covered: false,
-            needs_local_keys: false,
+            needs_trimmed_versions: false,
+            needs_lost_versions: false,
+            has_key_ids_to_retire: false,
             days: [0; NODES],
             key_changes: 0,
         }
@@ -160,15 +199,29 @@ impl World {
     pub(super) fn allows(&self, step: Step) -> bool {
         let up = self.is_vault_up.iter().filter(|up| **up).count();
         let has_leader = 2 * up > self.is_vault_up.len();
+        let can_change_keys = has_leader && !self.is_mount_moved;
+        let needs_local_keys = self.needs_trimmed_versions || self.needs_lost_versions;
         match step {
-            Step::Write(_) | Step::List(_) => true,
+            // The documentation warns against these steps while a key is lost.
+            Step::Protect(_, false) | Step::LoseState(_) if needs_local_keys => false,
+            Step::PowerCut(node) if needs_local_keys && !self.is_state_key_persistent[node] => {
+                false
+            }
+            Step::SetPolicy(Policy::Nothing) if self.needs_lost_versions => false,
+            Step::MaxAgePasses => !self.needs_trimmed_versions && self.is_protected.contains(&true),
+
+            Step::Write(_) | Step::List(_) | Step::LoseState(_) => true,
             Step::RestartApiserver(_) | Step::RestartDaemon(_) | Step::KillDaemon(_) => true,
             Step::AnotherVault(_) | Step::NextDay(_) => true,
             Step::Archive(key, _) => {
                 let is_possible = self.is_in_use(key) && self.keys[key] == Key::Original;
-                has_leader && is_possible && self.after(step) != *self
+                can_change_keys && is_possible && self.after(step) != *self
             }
-            Step::Protect(_, false) if self.needs_local_keys => false,
+            Step::RestoreOldBackup(lost) => {
+                let is_survivable = lost == Lost::Pending || !self.is_protected.contains(&false);
+                is_survivable && self.primary_key().is_some() && self.repairs().is_empty()
+            }
+            Step::Retire => self.has_key_ids_to_retire && self.repairs().is_empty(),
             Step::TrimEarly(key) => {
                 self.is_covered && self.is_in_use(key) && self.repairs().is_empty()
             }
@@ -178,20 +231,23 @@ impl World {
             Step::PowerCut(node) => self.is_protected[node] && self.repairs().is_empty(),
             // A backup of the key would contain the wrong minimum.
             Step::Rotate(key) | Step::SetKey(key, _) if self.is_archived[key] => false,
-            Step::Rotate(key) => has_leader && self.keys[key] != Key::Missing,
-            Step::RaiseEncryption(key) => has_leader && self.keys[key] == Key::Original,
+            Step::Rotate(key) => can_change_keys && self.keys[key] != Key::Missing,
+            Step::RaiseEncryption(key) => can_change_keys && self.keys[key] == Key::Original,
             Step::Reencrypt => self.repairs().is_empty(),
             Step::Trim(key) | Step::RaiseDecryption(key) => {
                 self.is_in_use(key) && self.repairs().is_empty()
             }
             Step::SetKey(key, _) if !self.is_in_use(key) => false,
+            Step::SetKey(..) | Step::ChangeKeyNames if self.is_mount_moved => false,
             Step::StopVault(vault, _) => self.is_vault_up[vault],
             // A node must not see the second key for the first time while it is recreated.
             Step::ChangeKeyNames if self.is_in_use(1) && self.keys[1] != Key::Original => false,
             Step::ChangeKeyNames if self.key_changes >= 2 * NODES => {
                 self.key_changes < 3 * NODES && self.repairs().is_empty()
             }
-            Step::HealVault | Step::CutOff(..) | Step::Protect(..) => self.after(step) != *self,
+            Step::HealVault | Step::CutOff(..) | Step::Protect(..) | Step::PersistStateKey(_) => {
+                self.after(step) != *self
+            }
             _ => has_leader && self.after(step) != *self,
         }
     }
@@ -206,13 +262,30 @@ impl World {
             Step::HealVault => next.is_vault_up.fill(true),
             Step::CutOff(node, vaults) => next.cut_off[node] = vaults,
             Step::Protect(node, on) => {
-                (next.is_protected[node], next.is_covered) = (on, false);
+                next.is_protected[node] = on;
+                next.is_covered = false;
+            }
+            Step::PersistStateKey(node) => next.is_state_key_persistent[node] = true,
+            Step::PowerCut(node) => next.is_covered &= self.is_state_key_persistent[node],
+            Step::MaxAgePasses => next.is_covered = false,
+            Step::LoseState(node) => {
+                next.is_new[node] = !self.repairs_of_vault().is_empty();
+                next.is_covered = false;
+            }
+            Step::MoveMount(is_moved) => next.is_mount_moved = is_moved,
+            Step::RestoreOldBackup(lost) => {
+                next.needs_lost_versions |= lost != Lost::Pending;
+                next.has_key_ids_to_retire = true;
             }
             Step::Archive(key, on) => next.is_archived[key] = on,
-            Step::TrimEarly(_) | Step::OffForWeeks(_) => next.needs_local_keys = true,
+            Step::TrimEarly(_) | Step::OffForWeeks(_) => {
+                next.needs_trimmed_versions = true;
+                next.has_key_ids_to_retire = true;
+            }
             Step::Reencrypt | Step::Trim(_) | Step::RaiseDecryption(_) => {
                 next.is_covered = self.is_protected.iter().all(|is_protected| *is_protected);
-                next.needs_local_keys = false;
+                next.needs_trimmed_versions = false;
+                next.needs_lost_versions = false;
             }
             Step::NextDay(node) => next.days[node] += 1,
             Step::ChangeKeyNames => {
@@ -228,7 +301,14 @@ impl World {
 
     /// The steps that end all faults, in order.
     pub(super) fn repairs(&self) -> Vec<Step> {
-        let mut steps = vec![Step::HealVault, Step::SetPolicy(Policy::Full)];
+        let new_nodes = (0..NODES).filter(|node| self.is_new[*node]);
+        self.repairs_of_vault().into_iter().chain(new_nodes.map(Step::LoseState)).collect()
+    }
+
+    /// The steps after which every daemon can read the original keys.
+    fn repairs_of_vault(&self) -> Vec<Step> {
+        let mut steps =
+            vec![Step::HealVault, Step::MoveMount(false), Step::SetPolicy(Policy::Full)];
         for node in 0..NODES {
             steps.push(Step::CutOff(node, 0));
             steps.push(Step::SetToken(node, true));
@@ -244,6 +324,12 @@ impl World {
     /// Whether a daemon has this key.
     pub(super) const fn is_in_use(&self, key: usize) -> bool {
         key == 0 || self.key_changes > 0
+    }
+
+    /// The key with which all nodes encrypt, unless they use different ones.
+    pub(super) fn primary_key(&self) -> Option<usize> {
+        let key = |node| usize::from(self.key_changes(node) >= 2);
+        (key(0) == key(NODES - 1)).then(|| key(0))
     }
 
     /// How often the `keyNames` of a node were changed: 0 to 3 times.
@@ -265,6 +351,9 @@ impl Random {
         let on = self.below(2) == 0;
         let cut_off = 1 + self.below((1 << vaults) - 1);
         let how = [Stop::Kill, Stop::Freeze, Stop::Seal][self.below(3)];
+        let lost = self.pick(&[Lost::Active, Lost::Pending, Lost::Both]);
+        // These steps matter most while objects need a lost version.
+        let after_loss = if world.needs_lost_versions { 6 } else { 1 };
         let weighted = [
             (8, Step::Write(node)),
             (1, Step::List(node)),
@@ -278,7 +367,13 @@ impl Random {
             (1, Step::Reencrypt),
             (1, Step::SetKey(key, Key::Missing)),
             (6, Step::SetKey(key, Key::Recreated)),
-            (1, Step::SetPolicy(if on { Policy::NoRead } else { Policy::Nothing })),
+            (4, Step::RestoreOldBackup(lost)),
+            (6, Step::Retire),
+            (after_loss, Step::MaxAgePasses),
+            (after_loss, Step::MoveMount(true)),
+            (1, Step::LoseState(node)),
+            (1, Step::PersistStateKey(node)),
+            (2, Step::SetPolicy(if on { Policy::NoRead } else { Policy::Nothing })),
             (1, Step::SetToken(node, false)),
             (1, Step::StopVault(vault, how)),
             (1, Step::CutOff(node, cut_off)),
@@ -288,7 +383,7 @@ impl Random {
             (1, Step::PowerCut(node)),
             (1, Step::AnotherVault(node)),
             (1, Step::NextDay(node)),
-            (2, Step::Protect(node, on)),
+            (1, Step::Protect(node, on)),
             (4, Step::ChangeKeyNames),
         ];
         let weight = |n: usize, weight| if favorites >> n & 1 == 1 { 4 * weight } else { weight };
