@@ -62,14 +62,13 @@ pub(super) fn select_version(
         return Err(reason);
     }
 
-    let usable = usable_versions(key);
-    let find = |wanted: u32| usable.iter().find(|version| version.number == wanted).copied();
-    let newest_due = usable.iter().rfind(|version| is_due(**version)).copied();
-    let newest =
-        newest_due.into_iter().chain(previous.and_then(find)).max_by_key(|version| version.number);
+    let find = |number: u32| {
+        key.may_encrypt(number).then(|| KeyVersion { number, created: key.versions[&number] })
+    };
+    let newest_due = usable_versions(key).rfind(|version| is_due(*version));
     let active = match pinned {
         Some(pinned) => find(pinned),
-        None => newest.or(usable.first().copied()),
+        None => newest_due.max(previous.and_then(find)).or_else(|| usable_versions(key).next()),
     };
 
     active.ok_or_else(|| {
@@ -108,9 +107,9 @@ pub(super) fn scheduled_switch(
 
 /// Returns the versions that are allowed to encrypt, oldest first. The caller must also check
 /// [`unusable_reason`].
-pub(super) fn usable_versions(key: &KeyMetadata) -> Vec<KeyVersion> {
+pub(super) fn usable_versions(key: &KeyMetadata) -> impl DoubleEndedIterator<Item = KeyVersion> {
     let versions = key.versions.iter().filter(|(number, _)| key.may_encrypt(**number));
-    versions.map(|(number, created)| KeyVersion { number: *number, created: *created }).collect()
+    versions.map(|(number, created)| KeyVersion { number: *number, created: *created })
 }
 
 /// Returns a message that explains why the key must not be used to encrypt and how to fix it, or

@@ -271,7 +271,7 @@ impl Kek {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
         let selected = self.active_version().ok().map(|version| version.number);
         let state = self.state.lock();
-        let newest = usable_versions(state.history.metadata.as_ref()?).pop()?;
+        let newest = usable_versions(state.history.metadata.as_ref()?).next_back()?;
         let is_pending = self.settings.pinned_version.is_none()
             && selected
                 .or(state.history.record.active)
@@ -463,8 +463,24 @@ fn missing_local_key_reason(
     }
 }
 
-/// Formats version numbers as `v1, v2`.
+/// Formats ascending version numbers as `v1, v2, v5 to v9`.
 fn format_versions(numbers: &[u32]) -> String {
-    let names: Vec<_> = numbers.iter().map(|number| format!("v{number}")).collect();
-    names.join(", ")
+    let mut parts = Vec::new();
+    for run in numbers.chunk_by(|number, next| number.checked_add(1) == Some(*next)) {
+        match run {
+            [first, _, _, .., last] => parts.push(format!("v{first} to v{last}")),
+            _ => parts.extend(run.iter().map(|number| format!("v{number}"))),
+        }
+    }
+    parts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_run_of_versions_is_formatted_as_a_range() {
+        assert_eq!(format_versions(&[1, 2, 3, 5, 6, 7, 8, 8]), "v1, v2, v3, v5 to v8, v8");
+    }
 }

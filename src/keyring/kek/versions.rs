@@ -203,7 +203,7 @@ impl Kek {
 
         let active = selected.or(self.settings.pinned_version).or(state.history.record.active);
         let oldest = active.unwrap_or(key.latest_version).saturating_sub(1);
-        usable_versions(key).into_iter().rev().filter(|version| version.number >= oldest).collect()
+        usable_versions(key).rev().take_while(|version| version.number >= oldest).collect()
     }
 
     /// Whether decryption is guaranteed to fail for a ciphertext that this key did not produce.

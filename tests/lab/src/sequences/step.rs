@@ -212,7 +212,9 @@ impl World {
 
             Step::Write(_) | Step::List(_) | Step::LoseState(_) => true,
             Step::RestartApiserver(_) | Step::RestartDaemon(_) | Step::KillDaemon(_) => true,
-            Step::AnotherVault(_) | Step::NextDay(_) => true,
+            Step::NextDay(_) => true,
+            // A node that has never seen the key cannot tell it from the other Vault's.
+            Step::AnotherVault(node) => !self.is_new[node],
             Step::Archive(key, _) => {
                 let is_possible = self.is_in_use(key) && self.keys[key] == Key::Original;
                 can_change_keys && is_possible && self.after(step) != *self
