@@ -146,7 +146,7 @@ groups:
         annotations:
           summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
           description: >-
-            Vault no longer has versions of key {{ $labels.kek }} that {{ $labels.instance }} has used. Objects
+            Vault no longer has versions of key {{ $labels.kek }} that {{ $labels.instance }} has seen. Objects
             that were encrypted with those versions cannot be decrypted, so kube-apiserver's cache may hold the
             only readable copy.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxykeylost

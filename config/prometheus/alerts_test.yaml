@@ -287,7 +287,7 @@ tests:
             exp_annotations:
               summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
               description: >-
-                Vault no longer has versions of key kube that a has used. Objects that were encrypted with those
+                Vault no longer has versions of key kube that a has seen. Objects that were encrypted with those
                 versions cannot be decrypted, so kube-apiserver's cache may hold the only readable copy.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxykeylost
 

@@ -33,9 +33,9 @@ pub enum KeyringError {
     /// The KEK cannot be used at the moment, for example because its metadata is unavailable.
     #[error("KEK `{kek}` is not ready: {reason}")]
     NotReady { kek: KekName, reason: String },
-    /// The newest key version that this control plane node has used is missing from Vault.
+    /// A key version that this control plane node has seen is missing from Vault.
     #[error(
-        "KEK `{kek}`: Vault does not list version v{version}, which this node has used; Vault may \
+        "KEK `{kek}`: Vault does not list version v{version}, which this node has seen; Vault may \
          have been restored from an older backup"
     )]
     VersionMissing { kek: KekName, version: u32 },

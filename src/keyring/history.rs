@@ -14,6 +14,7 @@
 //! permanently deleted it. Vault neither lists nor decrypts such a version.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -61,11 +62,14 @@ pub(super) struct History {
 pub struct KeyRecord {
     /// The recorded versions and their creation times. A version moves from here to `lost` if it
     /// disappears when Vault is restored from a backup.
-    pub versions: BTreeMap<u32, UnixSeconds>,
+    ///
+    /// The map is shared, so that the frequent comparison with the state file does not copy it.
+    pub versions: Arc<BTreeMap<u32, UnixSeconds>>,
     /// The version that was most recently selected to encrypt, called the active version.
     pub active: Option<u32>,
-    /// The highest version number with which this control plane node has encrypted or decrypted.
-    pub newest_used: Option<u32>,
+    /// The most recently created version with which this control plane node has encrypted or
+    /// decrypted.
+    pub newest_used: Option<KeyVersion>,
     /// When the active version last encrypted and decrypted a value, according to this control
     /// plane node's clock.
     pub last_success: Option<UnixSeconds>,
@@ -142,7 +146,6 @@ impl History {
         }
         record.active = record.active.max(earlier.active);
         record.last_success = record.last_success.max(earlier.last_success);
-        record.newest_used = record.newest_used.max(earlier.newest_used);
         record.is_replaced |= earlier.is_replaced;
         record.vault_needed = record.vault_needed.max(earlier.vault_needed);
         record.cluster_id = earlier.cluster_id.or(record.cluster_id.take());
@@ -153,6 +156,9 @@ impl History {
 
         for lost in earlier.lost {
             self.add_lost(lost);
+        }
+        if let Some(version) = earlier.newest_used {
+            self.mark_used(version);
         }
     }
 
@@ -189,9 +195,19 @@ impl History {
         Some(KeyVersion { number, created: *self.record.versions.get(&number)? })
     }
 
-    /// Records that this control plane node has encrypted or decrypted with version `number`.
-    pub(super) fn mark_used(&mut self, number: u32) {
-        self.record.newest_used = self.record.newest_used.max(Some(number));
+    /// Records that this control plane node has encrypted or decrypted with `version`, which may be
+    /// lost.
+    pub(super) fn mark_used(&mut self, version: KeyVersion) {
+        if !self.may_have_used(version) {
+            self.record.newest_used = Some(version);
+        }
+        self.mark_lost_as_needed(|lost| lost == version);
+    }
+
+    /// Versions are compared by creation time first, because Vault reuses numbers after a restore.
+    fn may_have_used(&self, version: KeyVersion) -> bool {
+        let order = |version: KeyVersion| (version.created, version.number);
+        self.record.newest_used.is_some_and(|newest| order(version) <= order(newest))
     }
 
     /// Records that an object needs the lost versions that `is_needed` selects.
@@ -342,18 +358,14 @@ impl History {
     /// Records `versions` as lost, and forgets what was recorded under their numbers, because Vault
     /// will use those numbers again.
     fn move_to_lost(&mut self, versions: Vec<KeyVersion>, is_due: impl Fn(KeyVersion) -> bool) {
-        let newest_used = self.record.newest_used.max(self.record.active);
         for version in versions {
-            let was_pending = !is_due(version) && Some(version.number) > newest_used;
+            let was_pending = !is_due(version) && !self.may_have_used(version);
             self.add_lost(LostVersion { version, noticed: node_time(), was_pending });
 
-            self.record.versions.remove(&version.number);
+            Arc::make_mut(&mut self.record.versions).remove(&version.number);
             self.record.needed.remove(&version.number);
             self.record.active.take_if(|active| *active == version.number);
             self.canary.take_if(|canary| canary.version() == version.number);
-
-            let newest_recorded = self.record.versions.keys().next_back().copied();
-            self.record.newest_used = newest_used.min(newest_recorded);
         }
     }
 
@@ -363,7 +375,7 @@ impl History {
         needed.retain(|number| {
             versions.contains_key(number) && !listed.versions.contains_key(number)
         });
-        versions.extend(&listed.versions);
+        Arc::make_mut(versions).extend(&listed.versions);
     }
 
     fn is_recorded(&self, number: u32, created: UnixSeconds) -> bool {
@@ -494,9 +506,7 @@ impl History {
             && version.is_some_and(is_new)
             && metadata.versions.iter().all(is_consistent)
         {
-            for (number, created) in &metadata.versions {
-                self.record.versions.entry(*number).or_insert(*created);
-            }
+            Arc::make_mut(&mut self.record.versions).extend(&metadata.versions);
         }
     }
 }

@@ -73,7 +73,7 @@ const TEST_VALUE: &[u8; 32] = b"vault-kms-proxy tests this key.\n";
 
 /// Reported while a suspected loss of key versions is waiting to be confirmed by a second metadata
 /// fetch.
-const SUSPECTED_LOSS: &str = "Vault is missing key versions that this node has used. The daemon \
+const SUSPECTED_LOSS: &str = "Vault is missing key versions that this node has seen. The daemon \
     will check again in a few seconds. Do not restart kube-apiserver until then, because its cache \
     may hold the only readable copy of your Secrets";
 
@@ -299,20 +299,17 @@ impl Kek {
         let is_metadata_stale = state.metadata_error.is_some() || is_archived;
         state.history.mark_needed(version, is_metadata_stale);
 
-        if error.is_none() || state.history.version(version).is_some() {
-            state.history.mark_used(version);
-        }
         // Vault reuses the number of a lost version, so the number alone does not identify it.
-        let is_wrong_key = error.is_some_and(KeyringError::is_wrong_key);
-        state.history.mark_lost_as_needed(|lost| {
-            let is_of_its_local_key = match (ciphertext, state.local_keys.get(lost)) {
-                (Ciphertext::Local(local), Some(entry)) => {
-                    local.fingerprint() == entry.key.fingerprint
-                }
-                _ => false,
-            };
-            is_of_its_local_key || (is_wrong_key && lost.number == version)
-        });
+        let derived_from = match ciphertext {
+            Ciphertext::Local(local) => state.local_keys.version_of(local.fingerprint()),
+            Ciphertext::Vault(_) => None,
+        };
+        if let Some(used) = derived_from.or_else(|| state.history.version(version)) {
+            state.history.mark_used(used);
+        }
+        if matches!(refusal, Some(VaultRefusal::WrongKey | VaultRefusal::TooNew)) {
+            state.history.mark_lost_as_needed(|lost| lost.number == version);
+        }
 
         if needs_vault && state.local_keys.protection.is_some() {
             state.history.record.vault_needed = Some(node_time());
@@ -399,7 +396,7 @@ impl Kek {
             None => format!("{}:v{}:unread", self.name(), ciphertext.version()).into(),
         };
 
-        let expected = version.or_else(|| self.state.lock().history.version(ciphertext.version()));
+        let expected = version.or_else(|| self.mark_number_used(ciphertext.version()));
         let check = match expected {
             Some(expected) if is_read_required => VersionCheck::Required(expected),
             Some(expected) => VersionCheck::IfReadable(expected),
@@ -504,6 +501,8 @@ impl Kek {
         let (metadata, version) = match (read_result, check) {
             (Err(error), _) if error.is_outage() => return Err(self.transit_error(error)),
             (Err(error), VersionCheck::Required(_)) => {
+                // The next fetch makes Status report the problem too.
+                self.wake_refresh.notify_one();
                 return decrypt_result.and(Err(self.not_ready_error(unconfirmed_reason(&error))));
             }
             (Err(_), _) | (_, VersionCheck::None) => return decrypt_result,
@@ -622,6 +621,12 @@ impl Kek {
         state.history.record_success(version);
         state.last_success = Some(Instant::now());
         state.round_trip_error = None;
+    }
+
+    /// Records that Vault chose version `number` to encrypt. Returns that version if it is recorded.
+    fn mark_number_used(&self, number: u32) -> Option<KeyVersion> {
+        let history = &mut self.state.lock().history;
+        history.version(number).inspect(|version| history.mark_used(*version))
     }
 
     /// If `error` is a failed verification, records it and triggers a self-test.

@@ -434,6 +434,11 @@ impl LocalKeys {
         self.entries.values().find(|entry| entry.version == Some(version))
     }
 
+    /// Returns the version from which this daemon derived the local key with this fingerprint.
+    pub(super) fn version_of(&self, fingerprint: &str) -> Option<KeyVersion> {
+        self.entries.get(fingerprint)?.version
+    }
+
     /// Explains why the local key of `version` cannot encrypt. Returns `None` if it can, or if the
     /// version has never had a local key, or if outage protection is disabled.
     pub(super) fn unavailable_reason(&self, version: KeyVersion) -> Option<String> {

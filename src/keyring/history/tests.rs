@@ -146,11 +146,20 @@ async fn each_lost_version_stays_lost_until_it_is_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_number_of_a_lost_version_no_longer_counts_as_used() {
-    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
-    history.mark_used(2);
-    observe_until_confirmed(&mut history, &[(1, 10), (2, 30)]).await;
-    assert_eq!(history.record.newest_used, Some(1));
+async fn use_is_remembered_for_a_version_and_not_for_its_number() {
+    for (created, was_pending) in [(20, false), (30, true)] {
+        let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+        history.mark_used(history.version(2).unwrap());
+        observe_until_confirmed(&mut history, &[(1, 10)]).await;
+        history.retire(|_| true);
+
+        observe_active(&mut history, &[(1, 10), (2, created)]);
+        for _ in 0..2 {
+            history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, Instant::now(), |_| false);
+            tokio::time::advance(CONFIRMATION_DELAY).await;
+        }
+        assert_eq!(history.record.lost[0].was_pending, was_pending);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,10 +335,10 @@ async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
 /// Builds a record in which every field that [`History::restore`] merges is set.
 fn full_record() -> KeyRecord {
     KeyRecord {
-        versions: key(&[(1, 10), (2, 20)]).versions,
+        versions: key(&[(1, 10), (2, 20)]).versions.into(),
         active: Some(2),
         last_success: Some(UnixSeconds(30 * DAY)),
-        newest_used: Some(2),
+        newest_used: Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }),
         is_replaced: true,
         lost: vec![LostVersion {
             version: KeyVersion { number: 3, created: UnixSeconds(21 * DAY) },

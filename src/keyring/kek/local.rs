@@ -80,6 +80,7 @@ impl Kek {
         }
 
         let Some(entry) = entry else { return Ok(None) };
+        state.history.mark_used(version);
         state.history.mark_needed(version.number, state.metadata_error.is_some());
         Ok(Some(entry.clone()))
     }

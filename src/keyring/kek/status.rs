@@ -91,7 +91,8 @@ impl Kek {
         }
 
         if let Some(error) = &state.metadata_error
-            && error.refusal() == Some(&VaultRefusal::PolicyDenied)
+            && !error.is_outage()
+            && state.history.suspected_loss.is_none()
         {
             return EncryptProblem { reason: unconfirmed_reason(error), is_transient: false };
         }

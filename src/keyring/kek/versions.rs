@@ -43,7 +43,7 @@ impl Kek {
         let versions = self.state.lock().history.record.versions.clone();
         let mut times = BTreeMap::new();
         // Vault reports no creation time for a key in an HSM.
-        for (number, created) in versions.into_iter().filter(|(_, created)| created.0 > 0) {
+        for (&number, &created) in versions.iter().filter(|(_, created)| created.0 > 0) {
             for encrypter in [Encrypter::Vault, Encrypter::LocalKey] {
                 let key_id = self.key_id(KeyVersion { number, created }, encrypter);
                 times.insert(key_id.as_str().to_owned(), created);
@@ -169,7 +169,7 @@ impl Kek {
         let now = self.transit.vault_now().unwrap_or_else(node_time);
         let mut state = self.state.lock();
         let version = self.select_version(&state, now)?;
-        state.history.mark_used(version.number);
+        state.history.mark_used(version);
         if self.settings.pinned_version.is_none() {
             state.history.activate(version);
         }

@@ -7,6 +7,7 @@ use super::{
     HOUR, lose_latest_version, outage_finding_text, rotate_and_wait, start_protected,
     start_with_state_key,
 };
+use crate::keyring::EncryptCaller;
 use crate::keyring::fake::{Harness, dek_seed};
 use crate::telemetry::findings::{Finding, Level};
 use crate::transit::VaultRefusal;
@@ -113,7 +114,7 @@ async fn the_loss_of_a_pending_version_is_a_warning() {
     assert!(!kek.can_replace_state_key());
 }
 
-/// The other node has no activation delay, so it uses the version that is pending on this one.
+/// The other node has a short activation delay, so it uses the version that is pending on this one.
 #[tokio::test(start_paused = true)]
 async fn a_lost_pending_version_keeps_only_its_own_local_key() {
     let writer = start_protected().await;
@@ -154,7 +155,7 @@ async fn the_loss_of_a_pending_version_is_an_error_if_an_object_needs_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn using_a_new_version_with_the_same_number_does_not_raise_the_warning() {
+async fn using_a_new_version_with_the_same_number_keeps_the_loss_a_warning() {
     let harness = add_pending_version(start_protected().await).await;
     restore_backup(&harness, 1).await;
     harness.fakes[0].rotate();
@@ -183,6 +184,25 @@ async fn a_version_that_encrypts_before_its_activation_time_is_not_pending() {
         harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 0;
         restore_backup(&harness, 1).await;
         assert!(harness.keyring.primary().snapshot().is_lost, "{is_pinned}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_encrypts_without_metadata_is_not_pending() {
+    let (protected, _state_key) = start_with_state_key().await;
+    let mut pinned = add_pending_version(protected).await;
+    Arc::make_mut(&mut pinned.settings.keks[0]).pinned_version = Some(2);
+    let unprotected = add_pending_version(Harness::start_and_wait(&["kube"]).await).await;
+
+    for harness in [pinned, unprotected] {
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+        let harness = harness.restart();
+        let encrypted = harness.encrypt(EncryptCaller::V1).await.unwrap();
+        assert!(encrypted.ciphertext.starts_with(b"kube:v2:"));
+
+        harness.fake_vault(0).metadata_error = None;
+        restore_backup(&harness, 1).await;
+        assert!(harness.keyring.primary().snapshot().is_lost);
     }
 }
 

@@ -76,7 +76,7 @@ async fn a_minimum_version_from_a_standby_stops_the_local_key() {
 async fn the_minimum_version_applies_while_a_planted_loss_is_suspected() {
     let (harness, _state_key) = start_with_state_key().await;
     let mut stored = harness.keyring.primary().to_stored();
-    stored.record.versions.insert(9, crate::clock::UnixSeconds(1));
+    std::sync::Arc::make_mut(&mut stored.record.versions).insert(9, crate::clock::UnixSeconds(1));
     harness.fakes[0].rotate();
     harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 2;
     let restarted = harness.other_daemon();

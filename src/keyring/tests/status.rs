@@ -57,6 +57,15 @@ async fn calls_succeed_without_an_active_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn status_fails_soon_after_a_rejected_fetch_has_failed_an_encrypt() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::BadRequest("filtered".into()));
+    harness.encrypt_v2().await.unwrap_err();
+    harness.wait_seconds(1).await;
+    assert!(harness.healthz().contains("its metadata cannot be read"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_denied_fetch_fails_status_without_a_local_key() {
     let harness = Harness::start_and_wait(&["kube"]).await;
     harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);

@@ -4,15 +4,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::Cluster;
-use lab::sequences::{Key, Lost, Policy, Site, Step, random_steps};
+use lab::sequences::{Key, Lost, Outcome, Policy, Site, Step, random_steps};
 
 use crate::DAEMON;
 
-async fn run_sequence(steps: &[(Step, Duration)]) -> lab::Result {
+async fn run_possible_steps(steps: &[(Step, Duration)]) -> lab::Result<Outcome> {
     let site = Site::start(Cluster::builder().nodes(1)).await?;
     let outcome = site.run_steps(Path::new(DAEMON), "kube", steps).await;
     assert!(!outcome.has_failed(), "{outcome}");
     println!("{outcome:#}");
+    Ok(outcome)
+}
+
+/// Like [`run_possible_steps`], but fails if a step is left out. The exception is the restart of a
+/// kube-apiserver, which the operator skips if a daemon advises against it.
+async fn run_sequence(steps: &[(Step, Duration)]) -> lab::Result {
+    let outcome = run_possible_steps(steps).await?;
+    let is_left_out = |step: &String| step.contains("left out") && !step.contains("advised");
+    assert!(!outcome.steps.iter().any(is_left_out), "{outcome:#}");
     Ok(())
 }
 
@@ -26,7 +35,7 @@ async fn run_unprotected(steps: &[Step], delay: Duration) -> lab::Result {
 #[tokio::test]
 #[ignore = "needs libfaketime"]
 async fn a_random_sequence_loses_no_object() -> lab::Result {
-    run_sequence(&random_steps(897, 1)).await
+    run_possible_steps(&random_steps(897, 1)).await.map(drop)
 }
 
 /// The daemon notices a recreated key only after some seconds.

@@ -60,6 +60,8 @@ struct Sequence<'a> {
     backups: [String; 2],
     /// Backups of the keys that had the name of an original one for a while.
     recreated: Vec<String>,
+    /// The creation times of the versions of each original key that has been deleted.
+    original_times: BTreeMap<String, Vec<i64>>,
     /// A daemon has advised the operator to re-encrypt all objects.
     must_reencrypt: bool,
     /// The key IDs in the `retired` setting.
@@ -163,6 +165,7 @@ impl<'a> Sequence<'a> {
             backups: [admin.backup(&names[0]).await?, String::new()],
             names,
             recreated: Vec::new(),
+            original_times: BTreeMap::new(),
             must_reencrypt: false,
             retired: BTreeSet::new(),
             last_copies: BTreeSet::new(),
@@ -418,7 +421,7 @@ impl Sequence<'_> {
     /// The known limitation that applies to an Encrypt now.
     async fn gap(&self, node: usize, is_v1: bool) -> Option<&'static str> {
         // A new node keeps the local key of a recreated key for a moment after the restore.
-        if self.world.is_new[node] {
+        if self.world.is_new[node] && !self.knows_original_keys(node).await {
             return Some(NEW_NODE);
         }
         if !self.world.keys.contains(&Key::Recreated) {
@@ -606,6 +609,10 @@ impl Sequence<'_> {
         let name = &self.names[key];
         if before == Key::Recreated {
             self.recreated.push(self.admin.backup(name).await?);
+        }
+        if before == Key::Original {
+            let times = self.admin.key(name).await?.created.into_values();
+            self.original_times.insert(name.clone(), times.collect());
         }
         if state == Key::Original {
             return self.admin.restore(name, &self.backups[key]).await;

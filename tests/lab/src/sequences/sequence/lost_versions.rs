@@ -157,7 +157,10 @@ impl Sequence<'_> {
         for node in 0..NODES {
             let mut outage = self.outage_settings(node);
             outage["maxAge"] = format!("{}s", SHORT_MAX_AGE.as_secs()).into();
-            self.reload_with(node, &self.config(node).with("outage", outage)).await?;
+            let config = self.config(node).with("outage", outage);
+            if let Some(reason) = self.reload_with(node, &config).await? {
+                fail!("daemon {node} rejects a shorter maxAge: {reason}");
+            }
         }
         // A daemon erases expired keys after its next test of them.
         sleep(2 * SHORT_MAX_AGE).await;
@@ -171,6 +174,16 @@ impl Sequence<'_> {
             self.reload(node).await?;
         }
         Ok(())
+    }
+
+    /// Whether a daemon has seen the original of every key that was deleted at some point.
+    pub(super) async fn knows_original_keys(&self, node: usize) -> bool {
+        let status = self.admin_json(node, "/statusz").await.unwrap_or_default();
+        items(&status["keks"]).all(|kek| {
+            let original = kek["name"].as_str().and_then(|name| self.original_times.get(name));
+            let mut seen = kek["creationTimes"].as_object().into_iter().flatten();
+            original.is_none_or(|times| seen.any(|(_, seen)| times.iter().any(|time| seen == time)))
+        })
     }
 
     async fn lost_key_ids(&self, node: usize) -> Result<BTreeSet<String>> {
