@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+/// kube-apiserver's default timeout for a call to a KMS provider.
+pub const APISERVER_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A response whose `Date` is more than this far behind [`VaultClock::now`] means that Vault's
 /// clock has been set back.
 const SET_BACK_THRESHOLD: Duration = Duration::from_secs(2);

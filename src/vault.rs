@@ -68,10 +68,17 @@ use endpoints::Endpoints;
 use token::{TokenManager, TokenState};
 
 pub use endpoint_name::EndpointName;
-pub use error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
+pub use error::{AttemptError, CallError, CallErrorKind, Explanation, Fault, VaultRefusal};
 pub use request::{Call, RequiredNode, Verb};
 pub use response::Response;
 pub use transport::Transport;
+
+/// The interval between health checks of a healthy endpoint.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The longest time between two token probes (periodic token lookups at every endpoint) while an
+/// endpoint fails, so that its recovery is noticed.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(45);
 
 /// How long [`wait_for_revocations`] waits for tokens to be revoked.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);

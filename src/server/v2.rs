@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 use super::CurrentKeyring;
 use super::connection::ReportedKeyId;
 use super::middleware::deadline::request_deadline;
-use crate::clock::Deadline;
+use crate::clock::{APISERVER_TIMEOUT, Deadline};
 use crate::keyring::{
     DecryptHints, DecryptPurpose, EncryptCaller, Encrypted, SELF_TEST_UID, VERIFY_UID,
 };
@@ -30,8 +30,8 @@ use crate::telemetry::traces;
 const REPORTED_KEY_ID_TTL: Duration = Duration::from_secs(30);
 
 /// How long Status waits after startup for the Transit key's metadata and for the local keys that
-/// outage protection derives. This is well below kube-apiserver's timeout of 3 s.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// outage protection derives. This is well below kube-apiserver's timeout.
+const STARTUP_TIMEOUT: Duration = APISERVER_TIMEOUT.checked_div(3).expect("3 is not zero");
 
 /// Handles KMS v2 calls.
 pub struct Service {

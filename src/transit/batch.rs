@@ -27,8 +27,7 @@ use crate::config::settings::KekSettings;
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
-use crate::vault::response::NOT_FROM_VAULT;
-use crate::vault::{Call, Cluster, Fault, Response, Verb};
+use crate::vault::{Call, Cluster, Explanation, Fault, Response, Verb};
 
 /// The maximum size of a batch. It stays below the 199 Encrypt items that OpenBao accepts
 /// (`max_request_json_strings`).
@@ -356,7 +355,7 @@ fn may_be_caused_by_batching(cause: &TransitCause) -> bool {
             error.attempts.iter().any(|attempt| match &attempt.fault {
                 Fault::Broken(_) | Fault::Forbidden(_) | Fault::Failed { status: 500, .. } => true,
                 Fault::Failed { reason, .. } | Fault::Declined { reason, .. } => {
-                    reason == NOT_FROM_VAULT
+                    *reason == Explanation::NotFromVault
                 }
                 _ => false,
             })

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::{HEALTH_CHECK_INTERVAL, RECOVERY_INTERVAL};
 use crate::clock::jitter;
 
 /// The number of consecutive failures that opens the circuit. It is high enough that a restart of
@@ -31,12 +32,12 @@ const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An endpoint with an open circuit counts as down for this long after its last failure. Health
 /// checks run more often than this, so an endpoint stays down until its checks stop failing.
-const DOWN_WINDOW: Duration = Duration::from_secs(15);
+const DOWN_WINDOW: Duration = HEALTH_CHECK_INTERVAL.saturating_add(Duration::from_secs(5));
 
 /// A successful health check clears request failures that are older than this. That is safe,
 /// because the period spans two token probes (periodic token lookups at every endpoint). If the
 /// endpoint were still broken, a probe would have recorded a new failure.
-const FAILURE_EXPIRY: Duration = Duration::from_secs(90);
+const FAILURE_EXPIRY: Duration = RECOVERY_INTERVAL.saturating_mul(2);
 
 /// The state of one endpoint's circuit breaker.
 #[derive(Clone, Debug, Default)]

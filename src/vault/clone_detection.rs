@@ -24,7 +24,7 @@ use super::endpoint_name::EndpointName;
 use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
 use super::request::{Call, Verb};
 use super::role::Role;
-use crate::clock::Deadline;
+use crate::clock::{APISERVER_TIMEOUT, Deadline};
 
 /// The interval between checks for a clone.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,8 +37,8 @@ const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long [`is_suspected`] waits for the first health checks, and then for `sys/leader`. A KMS
-/// call may be waiting for the result, so a frozen node must not use up that call's three seconds.
-const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
+/// call may be waiting for the result, so a frozen node must not use up that call's time.
+const SUSPICION_TIMEOUT: Duration = APISERVER_TIMEOUT.checked_div(4).expect("4 is not zero");
 
 /// How often to check whether the first health checks have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

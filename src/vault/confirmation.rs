@@ -15,9 +15,8 @@ use tower::Service;
 
 use super::attempt::Attempt;
 use super::auth_method::HIDDEN_REJECTION;
-use super::response::NOT_FROM_VAULT;
 use super::role::Role;
-use super::{Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
+use super::{Explanation, Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
 
 /// Checks which node sent the responses of `S`. This service returns `Ok` only if Vault performed
 /// the request.
@@ -88,7 +87,8 @@ async fn confirm(
             return Ok(Response { is_from_active: true, ..response });
         }
         Ok(_) => {
-            let reason = "may no longer be the active node, which this request requires".into();
+            let message = "may no longer be the active node, which this request requires";
+            let reason = Explanation::Other(message.to_owned());
             return Err(Fault::Declined { status: 200, reason, delay: None });
         }
         Err(Fault::Refused(refusal)) if is_login || call.node == RequiredNode::Active => refusal,
@@ -108,7 +108,7 @@ async fn confirm(
 /// rejected the request, for example because of a missing client certificate.
 fn is_hidden_login_failure(attempt: &Attempt, fault: &Fault) -> bool {
     attempt.call.verb == Verb::Login
-        && matches!(fault, Fault::Declined { status: 400, reason, .. } if reason == NOT_FROM_VAULT)
+        && matches!(fault, Fault::Declined { status: 400, reason: Explanation::NotFromVault, .. })
         && !attempt.endpoint.health.state().proxy_rejects_client
 }
 

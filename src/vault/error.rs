@@ -110,7 +110,7 @@ pub enum Fault {
     /// the delay early.
     #[error("{reason} (HTTP {status})")]
     #[strum(serialize = "retry")]
-    Declined { status: u16, reason: String, delay: Option<Duration> },
+    Declined { status: u16, reason: Explanation, delay: Option<Duration> },
     /// A standby redirected the request to the node that it considers active. Redirects are never
     /// followed, because the token would go to an address that the operator has not configured.
     #[error(
@@ -143,7 +143,7 @@ pub enum Fault {
     /// An error response that counts as a failure of the endpoint.
     #[error("{reason} (HTTP {status})")]
     #[strum(serialize = "retry")]
-    Failed { status: u16, reason: String },
+    Failed { status: u16, reason: Explanation },
     /// The endpoint cannot serve any requests now. Its circuit breaker opens immediately.
     #[error("{} (HTTP {status})", role.problem().unwrap_or_default())]
     #[strum(serialize = "retry")]
@@ -164,6 +164,20 @@ pub enum Fault {
          entity is disabled, or it is not allowed from this machine (token_bound_cidrs)"
     )]
     TokenRejected,
+}
+
+/// Why an endpoint [declined](Fault::Declined) or [failed](Fault::Failed) a request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Explanation {
+    /// The response is not in Vault's format, and its HTTP status does not identify a cause.
+    #[error(
+        "the response is not in Vault's format; check the address and its scheme (http:// or \
+         https://), and make sure that no proxy replaces Vault's error responses"
+    )]
+    NotFromVault,
+    /// A cause that is only reported.
+    #[error("{0}")]
+    Other(String),
 }
 
 /// Why Vault rejected a request. In these messages, *key* means the Transit key. Some messages also

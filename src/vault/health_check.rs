@@ -11,17 +11,14 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt as _;
 
-use super::Transport;
 use super::error::Fault;
 use super::forwarding;
 use super::health::Health;
 use super::request::{Call, Verb};
 use super::response::Response;
 use super::role::{HealthReport, Role};
+use super::{HEALTH_CHECK_INTERVAL, Transport};
 use crate::clock::{Deadline, backoff, jitter};
-
-/// The interval between checks of a healthy endpoint.
-const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay after the first failed check. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
@@ -39,7 +36,7 @@ pub(super) async fn run(health: Arc<Health>, transport: Transport) {
     loop {
         let delay = if check(&health, transport.clone()).await {
             failures = 0;
-            INTERVAL
+            HEALTH_CHECK_INTERVAL
         } else {
             failures += 1;
             backoff(INITIAL_BACKOFF, failures, MAX_BACKOFF)

@@ -18,7 +18,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 
 use super::endpoint_name::EndpointName;
-use super::error::{ELECTION_DELAY, Fault, VaultRefusal};
+use super::error::{ELECTION_DELAY, Explanation, Fault, VaultRefusal};
 use super::request::Verb;
 use super::role::Role;
 use crate::text::redact;
@@ -31,11 +31,6 @@ const RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// The upper limit for the delay in a `Retry-After` header.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
-
-/// The reason given for a response that is not in Vault's format.
-pub(crate) const NOT_FROM_VAULT: &str = "the response is not in Vault's format; check the address \
-    and its scheme (http:// or https://), and make sure that no proxy replaces Vault's error \
-    responses";
 
 /// Selects the responses to which a [`KnownError`] applies, by their HTTP status and the request's
 /// [`Verb`].
@@ -206,9 +201,10 @@ impl Response {
         let message = errors.as_deref().unwrap_or_default().to_ascii_lowercase();
         let mentions = |fragment: &str| message.contains(fragment);
 
-        let failed = |reason: &str| Fault::Failed { status, reason: reason.to_owned() };
+        let failed =
+            |reason: &str| Fault::Failed { status, reason: Explanation::Other(reason.to_owned()) };
         match (status, is_from_vault) {
-            (200..=299, _) => failed(NOT_FROM_VAULT),
+            (200..=299, _) => Fault::Failed { status, reason: Explanation::NotFromVault },
             // A standby's redirect keeps the API path of the request. Any other redirect may come
             // from a proxy, for example to its login page.
             (307, _) if self.location().is_none_or(|location| location.contains("/v1/")) => {
@@ -257,7 +253,9 @@ impl Response {
                 failed(&format!("reports a server error (see its log): {errors}"))
             }
             (500.., false) => failed("reports a server error (see its log)"),
-            (_, false) => self.declined(NOT_FROM_VAULT, ELECTION_DELAY),
+            (_, false) => {
+                Fault::Declined { status, reason: Explanation::NotFromVault, delay: ELECTION_DELAY }
+            }
             (_, true) => self.bad_request(verb),
         }
     }
@@ -284,7 +282,8 @@ impl Response {
     }
 
     fn declined(&self, reason: &str, delay: Option<Duration>) -> Fault {
-        Fault::Declined { status: self.status.as_u16(), reason: reason.to_owned(), delay }
+        let reason = Explanation::Other(reason.to_owned());
+        Fault::Declined { status: self.status.as_u16(), reason, delay }
     }
 
     const fn cannot_serve(&self, role: Role) -> Fault {

@@ -61,7 +61,7 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for the TCP and TLS handshakes together. [`TCP_TIMEOUT`] is not enough, because the
 /// kernel accepts TCP connections even for a server that hangs.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = TCP_TIMEOUT.saturating_add(Duration::from_secs(1));
 
 /// If the TLS handshake takes longer than this, a second connection is tried with classic key
 /// exchange instead of post-quantum key exchange. A post-quantum ClientHello spans two packets, and

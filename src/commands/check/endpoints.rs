@@ -13,9 +13,8 @@ use crate::clock::Deadline;
 use crate::tls::LoadedTls;
 use crate::vault::certificates::new_client;
 use crate::vault::endpoints::{Endpoint, Endpoints, OTHER_CLUSTER};
-use crate::vault::response::NOT_FROM_VAULT;
 use crate::vault::role::Role;
-use crate::vault::{Call, Cluster, Fault, Response, health_check};
+use crate::vault::{Call, Cluster, Explanation, Fault, Response, health_check};
 
 /// The number of authenticated requests to send to each endpoint. Each request uses a new
 /// connection, so that a load balancer spreads them across its backends.
@@ -75,8 +74,10 @@ pub(super) async fn check_health(
         if *role == Role::Unknown {
             // The daemon still uses this endpoint, so only warn here.
             // `check_authenticated_requests` tests whether the endpoint works.
-            let reason =
-                response.fault.as_ref().map_or_else(|| NOT_FROM_VAULT.to_owned(), Fault::to_string);
+            let reason = response
+                .fault
+                .as_ref()
+                .map_or_else(|| Explanation::NotFromVault.to_string(), Fault::to_string);
             report.warn(format_args!(
                 "{name}: sys/health: {reason}. Without sys/health, the daemon cannot identify \
                  the active node, and may not notice a lost key"

@@ -16,10 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use crate::clock::Deadline;
-
-/// kube-apiserver's default timeout for a KMS provider. It applies to calls without `grpc-timeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::clock::{APISERVER_TIMEOUT, Deadline};
 
 /// The time between the handler's deadline and the client's deadline. If the handler has not
 /// returned halfway through this margin, the call fails with DEADLINE_EXCEEDED.
@@ -27,7 +24,7 @@ const MARGIN: Duration = Duration::from_millis(50);
 
 /// Returns the deadline that this middleware stored in a request's `extensions`.
 pub fn request_deadline(extensions: &Extensions) -> Deadline {
-    extensions.get::<Deadline>().copied().unwrap_or_else(|| Deadline::after(DEFAULT_TIMEOUT))
+    extensions.get::<Deadline>().copied().unwrap_or_else(|| Deadline::after(APISERVER_TIMEOUT))
 }
 
 /// Stores a [`Deadline`] in the extensions of each request, and fails the call if the inner service
@@ -57,7 +54,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let timeout = parse_grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT);
+        let timeout = parse_grpc_timeout(request.headers()).unwrap_or(APISERVER_TIMEOUT);
         let margin = MARGIN.min(timeout / 2);
         let deadline = Deadline::after(timeout - margin);
         request.extensions_mut().insert(deadline);
