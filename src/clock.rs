@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::time::Instant;
 
 /// kube-apiserver's default timeout for a call to a KMS provider.
@@ -67,6 +69,13 @@ pub fn parse_http_date(text: &str) -> Option<UnixSeconds> {
     let time = httpdate::parse_http_date(text).ok()?;
     let since_epoch = time.duration_since(std::time::SystemTime::UNIX_EPOCH).ok()?;
     i64::try_from(since_epoch.as_secs()).ok().map(UnixSeconds)
+}
+
+/// Parses an RFC 3339 timestamp in any time zone, such as `1994-11-06T03:49:37.5-05:00`. Rounds
+/// down to a whole second.
+pub fn parse_rfc3339(text: &str) -> Option<UnixSeconds> {
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    Some(UnixSeconds(time.unix_timestamp()))
 }
 
 // === impl Deadline ===
@@ -159,6 +168,18 @@ pub mod jitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timestamp_can_have_any_offset() {
+        for text in [
+            "1994-11-06T08:49:37Z",
+            "1994-11-06T03:49:37.999999999-05:00",
+            "1994-11-06T14:19:37+05:30",
+        ] {
+            assert_eq!(parse_rfc3339(text), Some(UnixSeconds(784_111_777)), "{text}");
+        }
+        assert_eq!(parse_rfc3339("1994-11-06T08:49:37"), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn no_time_remains_after_the_deadline() {

@@ -95,6 +95,7 @@ pub mod telemetry;
 pub(crate) mod text;
 pub mod tls;
 pub mod transit;
+mod validity;
 pub mod vault;
 
 /// Code generated from `proto/`: the KMS plugin API, and the part of etcd's API that we use.

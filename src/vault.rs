@@ -42,6 +42,7 @@ mod redirects;
 pub mod request;
 pub(crate) mod response;
 pub mod role;
+mod secret_id;
 pub mod stack;
 pub mod token;
 pub(crate) mod transport;
@@ -222,7 +223,7 @@ impl Cluster {
         // state. Otherwise, the token's state is the overall state.
         let reports_outage = findings.first().is_some_and(|first| first.subject == subject);
         if !reports_outage {
-            findings.insert(0, token.finding(subject));
+            findings.insert(0, token.finding(subject, &self.settings.auth));
         }
         findings.extend(self.endpoints.certificates.load().findings().cloned());
         findings

@@ -271,8 +271,8 @@ groups:
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyreloadrejected
 
       # The daemon checks what it will need after a restart: the AppRole secret ID, the certificates
-      # and `stateDir`. The certificate check starts to fail when 7 days or 10% of the certificate's
-      # lifetime remains, whichever is shorter.
+      # and `stateDir`. The check of a secret ID or a certificate starts to fail when 7 days or 10% of
+      # its lifetime remains, whichever is shorter.
       - alert: VaultKmsProxyNextStartFails
         expr: |
           vault_kms_proxy_check_ok{check=~"cluster .+|TLS .+|stateDir"} == 0

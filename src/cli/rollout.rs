@@ -138,10 +138,12 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
     block_on(async {
         let observer = Observer::try_new(&options, &progress).map_err(|error| fail(&error))?;
         if options.manages_units && options.request.direction == Direction::Enable {
+            let report = check_daemon_access(&sources).await?;
             // Failed checks do not block a control plane node that already encrypts, because the
             // operator may need to repair that node while one Vault address is down.
-            let is_healthy = check_daemon_access(&sources).await?;
-            if !is_healthy && !observer.has_switched_provider() {
+            let is_blocked = report.failures > 0 && !observer.has_switched_provider();
+            let is_harmful_preview = !args.apply && report.has_used_up_secret_id;
+            if is_blocked || is_harmful_preview {
                 return Err(fail(&"nothing was changed. Fix the failed checks above first"));
             }
         }
@@ -173,9 +175,9 @@ fn report_apply_error(error: &rollout::Error) -> ExitCode {
     }
 }
 
-/// Checks that the daemon's user can log in to Vault and use the configured KEKs. Prints the
-/// results, and returns `true` if no check failed.
-async fn check_daemon_access(sources: &Sources) -> Result<bool, ExitCode> {
+/// Checks that the daemon's user can log in to Vault and use the configured KEKs. Prints and
+/// returns the results.
+async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
     let loaded =
         load::load_for_user(User::find(DAEMON_USER).as_ref(), sources).map_err(usage_error)?;
     let mut report = Report::new(|text| print(text));
@@ -191,7 +193,7 @@ async fn check_daemon_access(sources: &Sources) -> Result<bool, ExitCode> {
     .await;
     report.finish();
     print("\n");
-    Ok(report.failures == 0)
+    Ok(report)
 }
 
 fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {

@@ -55,6 +55,8 @@ fn add_cluster(gauges: &mut Gauges, cluster: &ClusterSnapshot) {
     if let Some(credential) = token.credential_name() {
         gauges.set(Metric::CredentialInfo, &[name.as_str(), credential], 1);
     }
+    let secret_id_expiry = token.next_login.secret_id_expiry();
+    gauges.set_if_some(Metric::SecretIdExpiry, labels, timestamp(secret_id_expiry));
 
     gauges.set(Metric::TlsFilesOk, labels, certificates.reload_failure.is_none());
     let client_expiry = certificates.client.expires_at;

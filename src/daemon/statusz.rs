@@ -267,7 +267,7 @@ fn cluster_status(cluster: ClusterSnapshot) -> ClusterStatus {
         has_token: token.has_token(),
         token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
         credential: token.credential_name().map(str::to_owned),
-        next_login: token.next_login_warning().map(str::to_owned),
+        next_login: token.next_login.caveat(),
         endpoints: resolved.chain(unresolved).collect(),
     }
 }

@@ -124,6 +124,9 @@ metrics! {
     /// Absent if the secret ID has no name, or if Vault has not confirmed it.
     CredentialInfo = Kind::Gauge, "vault_kms_proxy.vault.credential_info", "{credential}",
         ["cluster", "credential"];
+    /// Unix time at which the AppRole secret ID expires. Absent if it never expires, or if Vault
+    /// has not reported the time.
+    SecretIdExpiry = Kind::Gauge, "vault_kms_proxy.secret_id.expiry.timestamp", "s", ["cluster"];
     /// Unix time at which the Vault token expires unless it is renewed.
     TokenExpiry = Kind::Gauge, "vault_kms_proxy.token.expiry.timestamp", "s", ["cluster"];
     /// The TTL that the Vault token was created with. 0 if the token never expires, or if Vault

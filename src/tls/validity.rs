@@ -10,17 +10,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use super::LoadedTls;
 use crate::clock::{UnixSeconds, node_time};
 use crate::telemetry::findings::{Finding, Level};
-use crate::telemetry::logs::human_duration;
-
-/// The earliest that a warning starts: one week before the certificate expires.
-const MAX_WARNING_PERIOD_SECS: i64 = 7 * 24 * 3_600;
-
-/// The validity period of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Validity {
-    not_before: UnixSeconds,
-    pub(crate) not_after: UnixSeconds,
-}
+use crate::validity::Validity;
 
 /// Whether the currently valid `chain` expires within `period`. There may be several paths to a
 /// trusted CA, so one expiring certificate does not always invalidate the chain. This function
@@ -63,27 +53,11 @@ impl Validity {
         })
     }
 
-    /// Returns how many seconds before expiry the warning starts: a tenth of the certificate's
-    /// lifetime, but at most a week. A fixed week would cause constant warnings for a certificate
-    /// that is renewed every few days.
-    pub(crate) fn warning_period_secs(self) -> i64 {
-        MAX_WARNING_PERIOD_SECS.min((self.not_after.0 - self.not_before.0) / 10)
-    }
-
     /// Returns a warning if the certificate has expired or expires soon. `subject` is the name
     /// under which the health report ([`Finding`]) lists the certificate.
     pub(crate) fn warning(self, subject: String, remedy: &str) -> Option<Finding> {
-        let remaining = self.not_after.0 - node_time().0;
-        if remaining > self.warning_period_secs() {
-            return None;
-        }
-        let text = match u64::try_from(remaining) {
-            Ok(remaining) => {
-                format!("expires in {}; {remedy}", human_duration(Duration::from_secs(remaining)))
-            }
-            Err(_) => format!("has expired; {remedy}"),
-        };
-        Some(Finding::new(subject, Level::Warning, text))
+        let text = format!("{}; {remedy}", self.describe_expiry());
+        self.needs_warning().then(|| Finding::new(subject, Level::Warning, text))
     }
 }
 

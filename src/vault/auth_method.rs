@@ -4,7 +4,6 @@
 
 use std::fmt;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use secrecy::{ExposeSecret as _, SecretString};
@@ -13,16 +12,12 @@ use sha2::{Digest as _, Sha256};
 
 use super::error::{CallError, CallErrorKind, Fault, VaultRefusal};
 use super::request::{encode_path, encode_segment};
-use crate::clock::node_time;
+use super::secret_id;
 use crate::config::settings::{AuthSettings, Login, SecretSource};
 use crate::file;
-use crate::telemetry::logs::human_duration;
 
 /// The maximum size of a credential file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 * 1024;
-
-/// The maximum length of a credential's name, as in `vault.sh`.
-const MAX_NAME_LENGTH: usize = 63;
 
 /// Used in place of Vault's error message if a proxy in front of Vault replaced the response to a
 /// rejected login.
@@ -203,37 +198,6 @@ pub(super) fn secret_id_lookup_path(auth: &AuthSettings, role: Option<&str>) -> 
     Some(format!("/v1/auth/{mount}/role/{role}/secret-id/lookup"))
 }
 
-/// Returns the name of a secret ID, given the `data` of its lookup. A name that is unsafe to print
-/// is ignored, because a shortened or cleaned name could be that of another credential.
-pub(super) fn secret_id_name(data: &Value) -> Option<String> {
-    let name = data["metadata"]["name"].as_str()?;
-    let is_safe = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    (is_safe && (1..=MAX_NAME_LENGTH).contains(&name.len())).then(|| name.to_owned())
-}
-
-/// Describes the remaining uses and lifetime of a secret ID, given the `data` of its lookup.
-/// Returns `None` if it has no limits.
-pub(super) fn describe_secret_id_limits(data: &Value) -> Option<String> {
-    let mut limits = Vec::new();
-
-    if let Some(uses) = data["secret_id_num_uses"].as_u64().filter(|uses| *uses > 0) {
-        let noun = if uses == 1 { "login" } else { "logins" };
-        limits.push(format!("works for {uses} more {noun}"));
-    }
-
-    // If a secret ID never expires, Vault reports an expiration time in the year 1. That date
-    // precedes the Unix epoch, so `expires_at` is `None`.
-    let expires_at = humantime::parse_rfc3339(data["expiration_time"].as_str().unwrap_or_default())
-        .ok()
-        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    if let Some(expires_at) = expires_at {
-        let now = Duration::from_secs(node_time().0.unsigned_abs());
-        limits.push(format!("expires in {}", human_duration(expires_at.saturating_sub(now))));
-    }
-
-    (!limits.is_empty()).then(|| format!("the secret ID {}", limits.join(" and ")))
-}
-
 /// Returns the warning for a token that is valid for only `uses` requests.
 pub(super) fn use_limit_warning(auth: &AuthSettings, uses: u64) -> String {
     let remedy = match auth {
@@ -325,8 +289,8 @@ impl AuthError {
         ))
     }
 
-    /// Classifies a failed login, and adds advice to its message.
-    pub(super) fn from_login_error(auth: &AuthSettings, error: CallError) -> Self {
+    /// Classifies the failure of the login request with `body`, and adds advice to its message.
+    pub(super) fn from_login_error(auth: &AuthSettings, body: &[u8], error: CallError) -> Self {
         // A standby may reject a secret ID that has not replicated to it yet.
         let unconfirmed = error.attempts.iter().find_map(|attempt| match &attempt.fault {
             Fault::Stale(refusal) => Some((refusal, &attempt.endpoint, false)),
@@ -345,16 +309,25 @@ impl AuthError {
             _ => "permission denied (HTTP 403)",
         };
         let wrong_secret_hint = Hint::find(&WRONG_SECRET_HINTS, reason);
+        let has_lockout = matches!(auth.as_str(), "appRole" | "userpass");
+        let is_wrong_secret =
+            wrong_secret_hint.is_some() || (has_lockout && reason == HIDDEN_REJECTION);
+
         let hint = wrong_secret_hint.or_else(|| Hint::find(&OTHER_LOGIN_HINTS, reason));
         let mount =
             format!("the configured path (auth.{}.mount, or authPath next to addr)", auth.as_str());
-        let advice =
-            hint.map_or("check the auth settings", |hint| hint.advice).replace("MOUNT", &mount);
-        let mut message =
-            format!("{} login refused ({endpoint}): {reason}; {advice}", auth.title());
+        let advice = match hint {
+            _ if is_wrong_secret && secret_id::is_token(body) => secret_id::UNWRAP_ADVICE,
+            Some(hint) => hint.advice,
+            None => "check the auth settings",
+        };
+        let mut message = format!(
+            "{} login refused ({endpoint}): {reason}; {}",
+            auth.title(),
+            advice.replace("MOUNT", &mount)
+        );
 
-        let has_lockout = matches!(auth.as_str(), "appRole" | "userpass");
-        if wrong_secret_hint.is_some() || (has_lockout && reason == HIDDEN_REJECTION) {
+        if is_wrong_secret {
             let message = format!("{message}. {LOCKOUT_NOTE}");
             return Self::WrongSecret { message, is_confirmed };
         }

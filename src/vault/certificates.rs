@@ -28,7 +28,8 @@ use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
 use crate::tls::LoadedTls;
-use crate::tls::validity::{Validity, chain_expires_within};
+use crate::tls::validity::chain_expires_within;
+use crate::validity::Validity;
 
 /// How often the certificate files are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -196,8 +197,7 @@ async fn inspect_endpoint(
             let validity = chain.first().and_then(Validity::from_certificate);
             Inspection {
                 expires_at: validity.map(|validity| validity.not_after),
-                warning: validity
-                    .and_then(|validity| server_chain_warning(endpoint, validity, &chain, tls)),
+                warning: server_chain_warning(endpoint, validity, &chain, tls),
             }
         }
         // If the open connections fail too, the endpoint is already reported as failing, so warn
@@ -212,19 +212,24 @@ async fn inspect_endpoint(
 }
 
 /// Returns a warning if the server certificate, which has the given `validity`, or an intermediate
-/// CA certificate expires soon.
+/// CA certificate expires soon. Also warns if the validity is unknown.
 fn server_chain_warning(
     endpoint: &Endpoint,
-    validity: Validity,
+    validity: Option<Validity>,
     chain: &[CertificateDer<'_>],
     tls: &LoadedTls,
 ) -> Option<Finding> {
     let subject = format!("TLS certificate of {}", endpoint.name.as_str());
+    let Some(validity) = validity else {
+        let text = "cannot be parsed, so the daemon cannot warn before it expires; replace it and \
+                    reload Vault";
+        return Some(Finding::new(subject, Level::Warning, text));
+    };
     if let Some(finding) = validity.warning(subject.clone(), "renew it and reload Vault") {
         return Some(finding);
     }
 
-    let warning_period = Duration::from_secs(validity.warning_period_secs().unsigned_abs());
+    let warning_period = validity.warning_period();
     chain_expires_within(warning_period, chain, &endpoint.url, tls).then(|| {
         let text = format!(
             "an intermediate CA certificate expires in less than {}; renew it, and reload Vault \
@@ -266,6 +271,15 @@ mod tests {
         let identity = authority.issue("127.0.0.1", ValidityPeriod::Current);
         let (port, task) = tls_server(identity, None).await;
         (format!("https://127.0.0.1:{port}"), task)
+    }
+
+    #[tokio::test]
+    async fn a_certificate_with_an_unknown_validity_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let (_, tls) = trust(&Authority::new("ca"), directory.path());
+        let endpoints = silent_endpoints(&[UNREACHABLE]);
+        let warning = server_chain_warning(&endpoints.current()[0], None, &[], &tls);
+        assert_eq!(warning.map(|warning| warning.level), Some(Level::Warning));
     }
 
     #[tokio::test]

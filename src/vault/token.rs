@@ -36,6 +36,7 @@ use super::auth_method::{self, AuthError};
 use super::endpoints::Endpoints;
 use super::error::{CallError, CallErrorKind};
 use super::request::Call;
+use super::secret_id;
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::{AuthSettings, ClusterSettings};
 use crate::telemetry::findings::{Finding, Level};
@@ -68,19 +69,14 @@ pub struct TokenState {
     /// The TTL that the token expiry alert compares the remaining time with. Zero if Vault reported
     /// no TTL, and `None` before the first token.
     pub reported_ttl: Option<Duration>,
-    /// The login that produced the token.
+    /// The login that produced the token. It is kept after Vault has rejected the token.
     login: Option<Login>,
     /// The name of the secret ID, and the credentials for which Vault reported it.
     credential_name: Option<(Digest, String)>,
     /// Why the last reload kept the token, and the credentials that it did not switch to.
     reload_failure: Option<(Digest, String)>,
-    /// A warning for the operator if the token is valid for only a limited number of requests.
-    pub use_limit_warning: Option<String>,
     /// Whether the token can be replaced when it expires.
-    pub next_login: NextLogin,
-    /// The auth role that Vault chose at login. `None` for a token from the configuration or a
-    /// file.
-    pub role: Option<String>,
+    pub(crate) next_login: NextLogin,
     /// Set when a token lookup fails with an [ambiguous 403](ForbiddenLookup), and cleared when a
     /// request succeeds.
     forbidden_lookup: Option<ForbiddenLookup>,
@@ -88,8 +84,6 @@ pub struct TokenState {
     /// Such a change needs a new token. The flag is set when a policy denies a request but the
     /// daemon does not log in again, because a login could use up the AppRole secret ID.
     needs_restart: bool,
-    /// Whether Vault rejected the previous token, and it has not been replaced yet.
-    was_rejected: bool,
     /// Whether renewals can no longer keep the token alive.
     needs_replacement: bool,
     /// Why the last renewal failed.
@@ -120,22 +114,21 @@ struct ForbiddenLookup {
     login_error: Option<String>,
 }
 
-/// Whether the current token can be replaced when it expires. The strings are messages for the
-/// operator.
+/// Whether the current token can be replaced when it expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum NextLogin {
+pub(crate) enum NextLogin {
     /// The next login has not been tested yet.
     #[default]
     Unknown,
-    /// There is no known problem.
+    /// The credentials can be read, and have no secret ID that could be tested.
     Works,
-    /// The secret ID cannot be looked up, so its remaining uses are unknown.
-    Untested(String),
-    /// The secret ID has unlimited uses, but will expire.
-    Expiring(String),
-    /// The secret ID has a limited number of uses, and each login consumes one.
-    Limited(String),
-    /// The token cannot be replaced until an operator intervenes.
+    /// The secret ID cannot be looked up, for the given reason, so its limits are unknown.
+    Untested(&'static str),
+    /// Vault knows the secret ID, and has reported its limits.
+    Found(secret_id::Limits),
+    /// The login that produced the current token used up the secret ID.
+    UsedUp,
+    /// The token cannot be replaced until an operator intervenes. The message says how.
     Fails(String),
 }
 
@@ -201,6 +194,23 @@ impl TokenState {
         self.token.as_ref()?.lease
     }
 
+    /// Returns the auth role that Vault chose at login. `None` for a token from the configuration
+    /// or a file.
+    pub fn role(&self) -> Option<&str> {
+        self.login.as_ref()?.role.as_deref()
+    }
+
+    /// Returns the number of requests that the token was valid for at login. `None` if it has no
+    /// known limit.
+    pub fn use_limit(&self) -> Option<u64> {
+        self.login.as_ref()?.token.lease?.limited_uses()
+    }
+
+    /// Returns a warning if the token has a [use limit](Self::use_limit).
+    pub fn use_limit_warning(&self, auth: &AuthSettings) -> Option<String> {
+        self.use_limit().map(|uses| auth_method::use_limit_warning(auth, uses))
+    }
+
     /// Returns the name of the credential for the next login: the `name` in the metadata of the
     /// AppRole secret ID. `None` if there is no name, or if Vault has not confirmed it.
     pub fn credential_name(&self) -> Option<&str> {
@@ -215,16 +225,6 @@ impl TokenState {
         match (&self.login_failure, &self.next_login) {
             (Some(LoginFailure { message, retry_at: Some(_) }), _)
             | (_, NextLogin::Fails(message)) => Some(message),
-            _ => None,
-        }
-    }
-
-    /// Returns why the next login might not work.
-    pub fn next_login_warning(&self) -> Option<&str> {
-        match &self.next_login {
-            NextLogin::Untested(warning)
-            | NextLogin::Expiring(warning)
-            | NextLogin::Limited(warning) => Some(warning),
             _ => None,
         }
     }
@@ -245,7 +245,7 @@ impl TokenState {
 
     /// Returns the [`Finding`] (health report) that states whether a token is available, and
     /// whether the next login will work.
-    pub(super) fn finding(&self, subject: String) -> Finding {
+    pub(super) fn finding(&self, subject: String, auth: &AuthSettings) -> Finding {
         if let Some(forbidden) = self.forbidden_lookup.as_ref().filter(|_| self.has_token()) {
             let mut text = forbidden.explanation.clone();
             if let Some(error) = &forbidden.login_error {
@@ -257,18 +257,18 @@ impl TokenState {
             return Finding::new(subject, Level::Warning, text.clone());
         }
 
-        let (level, text) = match (self.has_token(), self.login_problem(), self.last_error()) {
+        let warning = match self.login_problem() {
+            Some(error) => {
+                Some(format!("Vault requests will fail once the token expires: {error}"))
+            }
+            None => self.use_limit_warning(auth).or_else(|| self.next_login.warning()),
+        };
+        let (level, text) = match (self.has_token(), warning, self.last_error()) {
             (false, _, Some(error)) => {
                 (Level::Error, format!("no token, so Vault requests fail: {error}"))
             }
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
-            (true, Some(error), _) => (
-                Level::Warning,
-                format!("Vault requests will fail once the token expires: {error}"),
-            ),
-            (true, None, _) if self.use_limit_warning.is_some() => {
-                (Level::Warning, self.use_limit_warning.clone().unwrap_or_default())
-            }
+            (true, Some(warning), _) => (Level::Warning, warning),
             // The renewal is retried. If it never succeeds, a login replaces the token.
             (true, None, Some(error)) => (Level::Pending, format!("has a token; {error}")),
             (true, None, None) => (Level::Ok, "has a token".to_owned()),
@@ -440,7 +440,7 @@ impl TokenManager {
     /// Records a [`ForbiddenLookup`] if the lookup of `token` failed with an ambiguous 403.
     fn record_failed_lookup(&self, token: &Token, error: &CallError) {
         let Some(response) = error.first_ambiguous_403() else { return };
-        if self.state.borrow().use_limit_warning.is_some() {
+        if self.state.borrow().use_limit().is_some() {
             // The token is probably used up.
             self.discard(token);
             return;
@@ -463,9 +463,10 @@ impl TokenManager {
     /// Builds the error for a call that cannot be sent because there is no token.
     pub(super) fn no_token_error(&self) -> CallError {
         let state = self.state.borrow().clone();
-        let cause = match state.last_error().or(state.use_limit_warning.as_deref()) {
-            Some(error) => error.to_owned(),
-            None => self.describe_pending_login(&state),
+        let cause = match (state.last_error(), state.use_limit_warning(self.auth())) {
+            (Some(error), _) => error.to_owned(),
+            (None, Some(warning)) => warning,
+            (None, None) => self.describe_pending_login(&state),
         };
         let reason = match state.token {
             Some(_) if state.has_token() => format!("the token could not be verified: {cause}"),
@@ -479,7 +480,7 @@ impl TokenManager {
     /// Explains why there is no token although no login has failed.
     fn describe_pending_login(&self, state: &TokenState) -> String {
         let mut causes = Vec::new();
-        if state.was_rejected {
+        if state.login.is_some() && state.token.is_none() {
             causes.push("Vault rejected the previous token".to_owned());
         }
         let endpoint_errors = self.endpoints.errors_while_waiting();
@@ -497,7 +498,6 @@ impl TokenManager {
             let is_current = state.is_current(token);
             if is_current {
                 state.token = None;
-                state.was_rejected = true;
             }
             is_current
         });
@@ -512,7 +512,7 @@ impl TokenManager {
         receiver.wait_for(condition).await.expect("`self` owns the sender").clone()
     }
 
-    fn auth(&self) -> &AuthSettings {
+    pub(super) fn auth(&self) -> &AuthSettings {
         &self.client.settings.auth
     }
 }

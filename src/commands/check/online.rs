@@ -81,15 +81,15 @@ pub(super) async fn check_cluster(
         });
     }
 
-    checker.check_token().await;
+    checker.check_secret_id().await;
+    checker.check_token();
     checker.report_role().await;
     checker.check_renewal().await;
 
     // Skip the per-endpoint requests if they cannot work: an endpoint that belongs to a clone (a
     // restored copy) of the Vault cluster would reject the token, and a token with limited uses
     // would be exhausted.
-    if !endpoints.has_cloned_cluster() && checker.cluster.token_state().use_limit_warning.is_none()
-    {
+    if !endpoints.has_cloned_cluster() && checker.cluster.token_state().use_limit().is_none() {
         check_authenticated_requests(checker.report, &checker.cluster, &healthy, &tls, timeout)
             .await;
     }
@@ -107,34 +107,55 @@ impl ClusterChecker<'_> {
         Deadline::after(self.timeout)
     }
 
-    /// Waits for the AppRole secret ID lookup, which runs in the background after the login. Its
-    /// result shows whether the secret ID can be used for another login.
-    async fn wait_for_secret_id_lookup(&self) {
+    /// Reports whether the AppRole secret ID can be used for another login. Waits for the lookup of
+    /// the secret ID, which runs in the background after the login.
+    async fn check_secret_id(&mut self) {
+        let is_login = matches!(self.cluster.settings.auth, AuthSettings::Login(_));
+        // A token with a use limit is not used for the lookup, and fails the next check.
+        if !is_login || self.cluster.token_state().use_limit().is_some() {
+            return;
+        }
         let lookup_finished = async {
-            let is_login = matches!(self.cluster.settings.auth, AuthSettings::Login(_));
-            while is_login && self.cluster.token_state().next_login == NextLogin::Unknown {
+            while self.cluster.token_state().next_login == NextLogin::Unknown {
                 tokio::time::sleep(LOOKUP_POLL_INTERVAL).await;
             }
         };
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, lookup_finished).await;
-    }
 
-    /// Reports the token's TTL, and any problem that would prevent the next login.
-    async fn check_token(&mut self) {
-        self.wait_for_secret_id_lookup().await;
         let state = self.cluster.token_state();
         if let Some(name) = state.credential_name() {
             self.report.ok(format_args!("logged in with the credential {name}"));
         }
-        if let Some(warning) = state.next_login_warning() {
-            self.report.warn(format_args!(
-                "{warning}; the daemon logs in each time it starts, and so does this check"
-            ));
+        let next_login = match state.next_login {
+            NextLogin::Unknown => NextLogin::Untested("no response to the secret ID lookup"),
+            result => result,
+        };
+        if next_login == NextLogin::UsedUp {
+            self.report.has_used_up_secret_id = true;
+            self.report.fail(
+                "this check has used up the secret ID, so the daemon cannot log in with it. Set \
+                 secret_id_num_uses=0 on the role to allow unlimited uses, and issue a new secret \
+                 ID. Alternatively, start the daemon with a new secret ID without checking again",
+            );
+        } else if let Some(warning) = next_login.warning() {
+            self.report.warn(warning);
+        } else if let Some(caveat) = next_login.caveat() {
+            if next_login.has_unlimited_uses() == Some(true) {
+                self.report.ok(caveat);
+            } else {
+                self.report.warn(format_args!(
+                    "{caveat}; the daemon logs in each time it starts, and so does this check"
+                ));
+            }
         }
+    }
 
+    /// Reports the token's TTL, and any problem that would prevent the next login.
+    fn check_token(&mut self) {
+        let state = self.cluster.token_state();
         let auth = &self.cluster.settings.auth;
         let method = auth.title();
-        if let Some(limit) = &state.use_limit_warning {
+        if let Some(limit) = state.use_limit_warning(auth) {
             return self.report.fail(format_args!("{method}: {limit}"));
         }
         let Some(lease) = state.lease() else {
@@ -169,7 +190,7 @@ impl ClusterChecker<'_> {
     /// Reports the token's role and policies, so that the operator knows what to fix in Vault.
     /// Reports nothing if `lookup-self` fails.
     async fn report_role(&mut self) {
-        self.role = self.cluster.token_state().role;
+        self.role = self.cluster.token_state().role().map(str::to_owned);
         let namespace = self.cluster.settings.auth_namespace.clone();
         let Ok(response) = self.send(Verb::Read, LOOKUP_SELF, namespace.as_deref(), None).await
         else {

@@ -17,6 +17,9 @@ pub(crate) struct Report {
     section: Option<String>,
     /// The number of failed checks and configuration errors.
     pub(crate) failures: usize,
+    /// Whether the login of a check used up an AppRole secret ID.
+    #[serde(skip)]
+    pub(crate) has_used_up_secret_id: bool,
     warnings: usize,
     entries: Vec<Entry>,
 }
@@ -42,7 +45,14 @@ enum Level {
 impl Report {
     /// Creates an empty report. The text passed to `sink` already includes its line breaks.
     pub(crate) fn new(sink: fn(&str)) -> Self {
-        Self { sink, section: None, failures: 0, warnings: 0, entries: Vec::new() }
+        Self {
+            sink,
+            section: None,
+            failures: 0,
+            has_used_up_secret_id: false,
+            warnings: 0,
+            entries: Vec::new(),
+        }
     }
 
     /// Reports information that does not count as a result.

@@ -177,11 +177,12 @@ impl ApiServer {
         let series = |name| metrics.lines().filter_map(move |line| line.strip_prefix(name));
         let config_info = series(CONFIG_INFO_METRIC).next();
 
-        let mut key_reports: Vec<_> = series(KEY_ID_METRIC)
-            .filter_map(|line| {
-                Some((timestamp(line)?, label(line, "provider_name")?, label(line, "key_id_hash")?))
-            })
-            .collect();
+        let parse_key_report = |line| {
+            Some((timestamp(line)?, label(line, "provider_name")?, label(line, "key_id_hash")?))
+        };
+        // A report that cannot be parsed may be the latest one, so the key IDs are then unknown.
+        let all_reports: Option<Vec<_>> = series(KEY_ID_METRIC).map(parse_key_report).collect();
+        let mut key_reports = all_reports.unwrap_or_default();
         // Sort by time, so that each provider's latest key ID overwrites the others in the map.
         key_reports.sort_by_key(|(time, ..)| *time);
 
@@ -258,5 +259,14 @@ pub(crate) mod tests {
         assert_eq!(server.lease_hash.as_deref(), Some("id"));
         assert_eq!(server.key_hashes["vault"], "new");
         assert!(server.auto_reloads && server.has_unhealthy_plugin());
+    }
+
+    #[test]
+    fn the_latest_key_hash_is_unknown_if_a_time_cannot_be_parsed() {
+        let metrics = format!(
+            "{KEY_ID_METRIC}key_id_hash=\"sha256:a\",provider_name=\"vault\"}} NaN\n\
+             {KEY_ID_METRIC}key_id_hash=\"sha256:b\",provider_name=\"vault\"}} 1.6e+09\n"
+        );
+        assert!(ApiServer::parse("a:6443", &metrics, true, "").key_hashes.is_empty());
     }
 }

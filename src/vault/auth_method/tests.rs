@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::{AuthError, HIDDEN_REJECTION, read_secret, secret_id_name};
+use super::{AuthError, HIDDEN_REJECTION, read_secret};
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, SecretSource};
 use crate::vault::testing::{
@@ -232,16 +232,6 @@ async fn changing_the_secret_id_file_ends_the_delay_after_a_rejected_login() {
     assert_eq!(scripted.count(Verb::Login), 2);
 }
 
-#[test]
-fn a_name_that_is_unsafe_to_print_is_ignored() {
-    let read = |name: &str| secret_id_name(&serde_json::json!({ "metadata": { "name": name } }));
-    assert_eq!(read("2027-01_a.b").as_deref(), Some("2027-01_a.b"));
-    assert!(read(&"a".repeat(63)).is_some());
-    for name in ["", "a b", "a\n", "a\"", "\u{1b}[2J", &"a".repeat(64)] {
-        assert_eq!(read(name), None, "{name:?}");
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_userpass_login_has_the_username_in_its_path() {
     let settings = userpass_with(SecretSource::Inline("p".into()));
@@ -270,7 +260,7 @@ fn a_hidden_rejection_counts_as_a_wrong_secret_if_the_auth_method_has_a_lockout(
         let cluster = ClusterName::try_new("bao").unwrap();
         let rejection = CallError { cluster, kind, attempts: Vec::new() };
         let auth = testing::login_with(method, method, []);
-        let error = AuthError::from_login_error(&auth, rejection);
+        let error = AuthError::from_login_error(&auth, b"{}", rejection);
         assert_eq!(matches!(error, AuthError::WrongSecret { .. }), has_lockout, "{method}");
     }
 }

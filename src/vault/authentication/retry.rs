@@ -76,7 +76,7 @@ where
 
     /// If the token has a use limit, reports that limit as the likely cause of `error`.
     fn explain_rejection(&self, error: CallError) -> CallError {
-        let warning = self.tokens.state.borrow().use_limit_warning.clone();
+        let warning = self.tokens.state.borrow().use_limit_warning(self.tokens.auth());
         match warning {
             Some(warning) => CallError { kind: CallErrorKind::NoToken(warning), ..error },
             None => error,

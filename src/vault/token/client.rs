@@ -53,9 +53,9 @@ impl Client {
         body: Bytes,
     ) -> Result<(TokenValue, Lease, Option<String>), AuthError> {
         let response = self
-            .send(self.build_call(Verb::Login, path, Some(body), None))
+            .send(self.build_call(Verb::Login, path, Some(body.clone()), None))
             .await
-            .map_err(|error| AuthError::from_login_error(&self.settings.auth, error))?;
+            .map_err(|error| AuthError::from_login_error(&self.settings.auth, &body, error))?;
 
         let auth = &response.body["auth"];
         let token = auth["client_token"].as_str().filter(|token| !token.is_empty());

@@ -16,7 +16,7 @@ use super::{Lease, MIN_INTERVAL, NextLogin, SHORT_LIFETIME, Token, TokenManager,
 use crate::clock::{backoff, jitter, node_time, node_timestamp_after};
 use crate::config::settings::{AuthSettings, SecretSource};
 use crate::telemetry::logs::human_duration;
-use crate::vault::{CallErrorKind, auth_method};
+use crate::vault::CallErrorKind;
 
 /// The maximum delay between failed renewals, and between logins whose tokens Vault rejects within
 /// [`SHORT_LIFETIME`] ("short-lived" tokens).
@@ -77,12 +77,9 @@ impl TokenManager {
     /// Makes the token of `login` available to calls.
     fn publish(&self, login: &Login, short_lived_tokens: u32) {
         let token = &login.token;
-        let uses = token.lease.and_then(Lease::limited_uses);
         let mut state = TokenState {
             token: Some(token.clone()),
             login: Some(login.clone()),
-            use_limit_warning: uses.map(|uses| auth_method::use_limit_warning(self.auth(), uses)),
-            role: login.role.clone(),
             short_lived_tokens,
             ..TokenState::default()
         };

@@ -17,16 +17,15 @@ use std::time::Duration;
 
 use futures_util::future;
 use http::StatusCode;
-use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use super::login::{Digest, FILE_POLL_INTERVAL, Login};
 use super::login_retry::WRONG_SECRET_DELAY;
 use super::{MIN_INTERVAL, NextLogin, Token, TokenManager, TokenState};
-use crate::clock::{backoff, jitter};
+use crate::clock::{UnixSeconds, backoff, jitter};
 use crate::vault::auth_method::{self, AuthError, Credentials};
-use crate::vault::{Call, CallError, CallErrorKind, VaultRefusal};
+use crate::vault::{Call, CallError, CallErrorKind, VaultRefusal, secret_id};
 
 /// How often the next login is tested. It is also tested after each login and reload, and when the
 /// credentials change.
@@ -79,9 +78,8 @@ impl TokenManager {
     /// only when an early login has produced a token that works where the current token fails.
     pub(super) async fn watch_next_login(&self, login: &Login) -> Login {
         // A token without `issued_at` comes from the configuration or a file, so there is no login
-        // to test. If the token has a use limit (`use_limit_warning`), each test would consume a
-        // use.
-        if login.token.issued_at.is_none() || self.state.borrow().use_limit_warning.is_some() {
+        // to test. If the token has a use limit, each test would consume a use.
+        if login.token.issued_at.is_none() || self.state.borrow().use_limit().is_some() {
             return future::pending().await;
         }
 
@@ -270,18 +268,19 @@ impl TokenManager {
         };
         let Some(path) = auth_method::secret_id_lookup_path(self.auth(), login.role.as_deref())
         else {
-            let warning = not_tested("Vault did not report the name of the AppRole");
-            return Some(NextLogin::Untested(warning));
+            return Some(NextLogin::Untested("Vault did not report the name of the AppRole"));
         };
 
-        let lookup = self.client.look_up_secret_id(&path, body, &login.token.value).await;
+        let lookup = self.client.look_up_secret_id(&path, body.clone(), &login.token.value).await;
         let (result, name) = match lookup {
             Ok(response) if response.status == StatusCode::OK => {
                 let data = &response.body["data"];
                 // The lookup searches the token's role, which the next login might not use.
-                let name =
-                    auth_method::secret_id_name(data).filter(|_| login.has_role_id_of(digest));
-                (Some(NextLogin::from_secret_id(data)), name)
+                let name = secret_id::name(data).filter(|_| login.has_role_id_of(digest));
+                (Some(NextLogin::Found(secret_id::Limits::parse(data))), name)
+            }
+            Ok(_) if secret_id::is_token(&body) => {
+                (Some(NextLogin::Fails(secret_id::UNWRAP_ADVICE.to_owned())), None)
             }
             Ok(_) => {
                 (Some(NextLogin::from_missing_secret_id(digest != login.digest, previous)), None)
@@ -301,23 +300,50 @@ impl TokenManager {
 // === impl NextLogin ===
 
 impl NextLogin {
-    /// Interprets the `data` of a successful secret ID lookup.
-    fn from_secret_id(data: &Value) -> Self {
-        match auth_method::describe_secret_id_limits(data) {
-            Some(limits) if data["secret_id_num_uses"] != 0 => Self::Limited(limits),
-            Some(limits) => Self::Expiring(limits),
-            None => Self::Works,
+    /// Returns when the secret ID expires. `None` if it never does, or if the time is unknown.
+    pub(crate) fn secret_id_expiry(&self) -> Option<UnixSeconds> {
+        let Self::Found(limits) = self else { return None };
+        limits.expires_at()
+    }
+
+    /// Describes the limits of the secret ID, or why they are unknown.
+    pub(crate) fn caveat(&self) -> Option<String> {
+        match self {
+            Self::Untested(reason) => Some(format!("next login not tested: {reason}")),
+            Self::Found(limits) => limits.describe(),
+            Self::Unknown | Self::Works | Self::UsedUp | Self::Fails(_) => None,
+        }
+    }
+
+    /// Returns a warning if the secret ID is reaching or has reached one of its limits.
+    pub(crate) fn warning(&self) -> Option<String> {
+        match self {
+            Self::Found(limits) => limits.expiry_warning(),
+            Self::UsedUp => Some(
+                "the last login used up the secret ID, so the daemon cannot restart or replace its \
+                 token. Write a new secret ID to secretIDFile. To allow unlimited uses, set \
+                 secret_id_num_uses=0 on the role before you issue it"
+                    .to_owned(),
+            ),
+            Self::Unknown | Self::Works | Self::Untested(_) | Self::Fails(_) => None,
+        }
+    }
+
+    /// Whether the credentials work for any number of logins. `None` if that is unknown.
+    pub(crate) fn has_unlimited_uses(&self) -> Option<bool> {
+        match self {
+            Self::Works => Some(true),
+            Self::Found(limits) => Some(limits.uses.is_none()),
+            Self::UsedUp | Self::Fails(_) => Some(false),
+            Self::Unknown | Self::Untested(_) => None,
         }
     }
 
     /// Interprets a secret ID lookup that found nothing.
     fn from_missing_secret_id(credentials_changed: bool, previous: &Self) -> Self {
-        // A secret ID that disappeared right after the login was valid for a single use. This is
-        // not an error, because whatever provisions `secretIDFile` probably writes a new secret ID
-        // for each login.
-        let used_up = Self::Limited(not_tested("the last login used up the secret ID"));
-        if !credentials_changed && (*previous == Self::Unknown || *previous == used_up) {
-            return used_up;
+        // If the secret ID disappeared right after the login, that login was its last use.
+        if !credentials_changed && matches!(previous, Self::Unknown | Self::UsedUp) {
+            return Self::UsedUp;
         }
         Self::Fails(
             "the secret ID has expired, was destroyed or is used up; write a new one to \
@@ -335,20 +361,15 @@ impl NextLogin {
                 Some(Self::Fails(message.clone()))
             }
             CallErrorKind::Refused { .. } => {
-                Some(Self::Untested(not_tested("secret ID lookup denied by policy")))
+                Some(Self::Untested("secret ID lookup denied by policy"))
             }
             // An ambiguous 403, which may come from Vault or from a proxy in front of it.
             _ if error.first_ambiguous_403().is_some() => {
-                Some(Self::Untested(not_tested("secret ID lookup blocked by policy or proxy")))
+                Some(Self::Untested("secret ID lookup blocked by policy or proxy"))
             }
             _ => None,
         }
     }
-}
-
-/// Formats the warning that the next login could not be tested.
-fn not_tested(reason: &str) -> String {
-    format!("next login not tested: {reason}")
 }
 
 // === impl EarlyLogins ===
@@ -409,12 +430,10 @@ impl EarlyLogins {
 
     /// Records what a test of the next login showed about the use limit of the credentials.
     fn record_test(&mut self, result: &NextLogin) {
-        match result {
-            NextLogin::Works | NextLogin::Expiring(_) => self.has_unlimited_uses = true,
-            NextLogin::Limited(_) | NextLogin::Fails(_) => self.has_unlimited_uses = false,
-            // Whether a secret ID has a use limit never changes, so an earlier result remains
-            // valid.
-            NextLogin::Unknown | NextLogin::Untested(_) => {}
+        // Whether a secret ID has a use limit never changes, so an earlier result remains valid
+        // after a test that could not tell.
+        if let Some(has_unlimited_uses) = result.has_unlimited_uses() {
+            self.has_unlimited_uses = has_unlimited_uses;
         }
     }
 

@@ -34,15 +34,29 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// An endpoint that takes longer than this to respond is reported as unresponsive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const REJECTS_TOKEN: &str = "rejects a token that another endpoint accepts. Check \
-    token_bound_cidrs, and whether there is a proxy in front of Vault";
+/// What a probe found wrong with an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Problem {
+    RejectsToken,
+    Unresponsive,
+}
 
-const UNRESPONSIVE: &str = "responds to health checks, but not to other requests. Check its log, \
-    audit devices and storage";
+// === impl Problem ===
 
-/// What is wrong with an endpoint, as a message for the operator. `None` if the probe found no
-/// problem.
-type Problem = Option<&'static str>;
+impl Problem {
+    fn fault(self) -> Fault {
+        Fault::Unusable(match self {
+            Self::RejectsToken => {
+                "rejects a token that another endpoint accepts. Check token_bound_cidrs, and \
+                 whether there is a proxy in front of Vault"
+            }
+            Self::Unresponsive => {
+                "responds to health checks, but not to other requests. Check its log, audit \
+                 devices and storage"
+            }
+        })
+    }
+}
 
 // === impl TokenManager ===
 
@@ -59,7 +73,7 @@ impl TokenManager {
 
             let endpoints = self.endpoints_to_probe();
             // Do not probe with a token that has limited uses, because the probes would use it up.
-            let problems = if endpoints.len() > 1 && state.use_limit_warning.is_none() {
+            let problems = if endpoints.len() > 1 && state.use_limit().is_none() {
                 self.probe_all(&endpoints, token).await
             } else {
                 Vec::new()
@@ -105,7 +119,7 @@ impl TokenManager {
     }
 
     /// Probes `endpoints` concurrently, updates their health, and returns the problem of each one.
-    async fn probe_all(&self, endpoints: &[Arc<Endpoint>], token: &Token) -> Vec<Problem> {
+    async fn probe_all(&self, endpoints: &[Arc<Endpoint>], token: &Token) -> Vec<Option<Problem>> {
         if token.is_new() {
             sleep(REPLICATION_LAG).await;
         }
@@ -115,7 +129,7 @@ impl TokenManager {
         let problems = diagnose(&roles, &results);
         for ((endpoint, result), problem) in endpoints.iter().zip(&results).zip(&problems) {
             if let Some(problem) = *problem {
-                endpoint.health.record_failure(Fault::Unusable(problem), OpenCircuit::Immediately);
+                endpoint.health.record_failure(problem.fault(), OpenCircuit::Immediately);
             } else if result.is_ok() {
                 endpoint.health.record_probe_success();
             }
@@ -139,7 +153,7 @@ impl TokenManager {
 /// probe result. If all of them reject the token, the token is the problem. If the active node is
 /// unresponsive, a standby that times out is not reported, because it might just be waiting for the
 /// active node.
-fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Problem> {
+fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Option<Problem>> {
     let probes = || roles.iter().zip(results);
     let is_token_accepted = results.iter().any(Result::is_ok);
     let is_active_unresponsive =
@@ -149,10 +163,10 @@ fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Problem> {
     probes()
         .map(|(role, result)| match result {
             Err(Fault::TokenRejected | Fault::Forbidden(_)) if is_token_accepted => {
-                Some(REJECTS_TOKEN)
+                Some(Problem::RejectsToken)
             }
             Err(Fault::Deadline) if *role == Role::Active || can_blame_standby => {
-                Some(UNRESPONSIVE)
+                Some(Problem::Unresponsive)
             }
             _ => None,
         })
@@ -161,6 +175,7 @@ fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Problem> {
 
 #[cfg(test)]
 mod tests {
+    use super::Problem::{RejectsToken, Unresponsive};
     use super::*;
 
     #[test]
@@ -172,11 +187,11 @@ mod tests {
         let other = || Err(Fault::Broken("not HTTP".to_owned()));
         for (results, expected) in [
             ([accepted(), accepted(), accepted()], [None; 3]),
-            ([accepted(), rejected(), other()], [None, Some(REJECTS_TOKEN), None]),
+            ([accepted(), rejected(), other()], [None, Some(RejectsToken), None]),
             ([rejected(), rejected(), rejected()], [None; 3]),
-            ([accepted(), timed_out(), accepted()], [None, Some(UNRESPONSIVE), None]),
-            ([timed_out(), timed_out(), accepted()], [Some(UNRESPONSIVE), None, None]),
-            ([timed_out(), timed_out(), timed_out()], [Some(UNRESPONSIVE), None, None]),
+            ([accepted(), timed_out(), accepted()], [None, Some(Unresponsive), None]),
+            ([timed_out(), timed_out(), accepted()], [Some(Unresponsive), None, None]),
+            ([timed_out(), timed_out(), timed_out()], [Some(Unresponsive), None, None]),
             ([other(), timed_out(), timed_out()], [None; 3]),
         ] {
             assert_eq!(diagnose(&roles, &results), expected, "{results:?}");

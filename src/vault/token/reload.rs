@@ -104,7 +104,7 @@ impl TokenManager {
             return false;
         }
         let result = self.test_next_login(current, credentials, digest, &NextLogin::Unknown).await;
-        !matches!(result, Some(NextLogin::Works | NextLogin::Expiring(_)))
+        result.and_then(|next_login| next_login.has_unlimited_uses()) != Some(true)
     }
 
     /// Checks that each of `requests` is either allowed for `new`, or denied for `old`.

@@ -23,15 +23,21 @@ use crate::vault::testing::{
 };
 use crate::vault::{CallErrorKind, Cluster, Verb};
 
-/// The response to the lookup of a secret ID that has no use limit.
-const UNLIMITED: &str = r#"{"data":{"secret_id_num_uses":0}}"#;
+/// The response to the lookup of a secret ID that has no limits.
+const UNLIMITED: &str =
+    r#"{"data":{"secret_id_num_uses":0,"expiration_time":"0001-01-01T00:00:00Z"}}"#;
 
 /// The response to the lookup of a secret ID that has a use limit.
-const LIMITED: &str = r#"{"data":{"secret_id_num_uses":2}}"#;
+const LIMITED: &str =
+    r#"{"data":{"secret_id_num_uses":2,"expiration_time":"0001-01-01T00:00:00Z"}}"#;
 
 /// The response to the lookup of a secret ID that expires, but has no use limit.
-const EXPIRING: &str =
-    r#"{"data":{"secret_id_num_uses":0,"expiration_time":"2999-01-01T00:00:00Z"}}"#;
+const EXPIRING: &str = r#"{"data":{"secret_id_num_uses":0,
+    "creation_time":"2000-01-01T00:00:00Z","expiration_time":"2999-01-01T00:00:00Z"}}"#;
+
+/// The response to the lookup of a secret ID that has a use limit, and has expired.
+const LIMITED_AND_EXPIRED: &str = r#"{"data":{"secret_id_num_uses":2,
+    "creation_time":"2000-01-01T00:00:00Z","expiration_time":"2001-01-01T00:00:00Z"}}"#;
 
 /// A proxy's error page, which does not show whether the token is invalid.
 fn ambiguous_403() -> Reply {
@@ -64,6 +70,19 @@ fn new_token() -> Token {
 
 fn state_with(token: &Token) -> TokenState {
     TokenState { token: Some(token.clone()), ..TokenState::default() }
+}
+
+/// The state after a login whose token is valid for ten requests.
+fn state_with_use_limit() -> TokenState {
+    let lease = Lease::parse(&json!({ "lease_duration": 3_600, "num_uses": 10 }));
+    let token = Token { lease, ..new_token() };
+    let login =
+        Login { token: token.clone(), started_at: Instant::now(), digest: None, role: None };
+    TokenState { login: Some(login), ..state_with(&token) }
+}
+
+fn finding(state: &TokenState) -> Finding {
+    state.finding(String::new(), &app_role())
 }
 
 fn token_in_use(cluster: &Cluster) -> String {
@@ -170,12 +189,8 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
     let status = Arc::clone(&lookup_status);
     let (cluster, scripted) = testing::cluster(app_role(), move |request| match request.verb {
         Verb::LookupSecretId => match status.load(Ordering::Relaxed) {
-            200 => {
-                ok(r#"{"data":{"secret_id_num_uses":0,"expiration_time":"0001-01-01T00:00:00Z"}}"#)
-            }
-            201 => {
-                ok(r#"{"data":{"secret_id_num_uses":2,"expiration_time":"2001-01-01T00:00:00Z"}}"#)
-            }
+            200 => ok(UNLIMITED),
+            201 => ok(LIMITED_AND_EXPIRED),
             403 => Reply::Http(403, POLICY_403.to_owned()),
             500 => Reply::Http(500, r#"{"errors":["role \"kms\" does not exist"]}"#.to_owned()),
             _ => Reply::Http(204, String::new()),
@@ -187,7 +202,7 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
         (200, None, None),
         (204, Some("the secret ID has expired, was destroyed or is used up"), None),
         (500, Some("role \"kms\" does not exist"), None),
-        (201, None, Some("the secret ID works for 2 more logins and expires in 0s")),
+        (201, None, Some("the secret ID works for 2 more logins and has expired")),
         (403, None, Some("next login not tested: secret ID lookup denied by policy")),
         (200, None, None),
     ] {
@@ -199,7 +214,7 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
             (Some(found), Some(expected)) => assert!(found.contains(expected), "{found}"),
             (found, expected) => assert_eq!(found, expected, "{status}"),
         }
-        assert_eq!(state.next_login_warning(), next_login, "{status}");
+        assert_eq!(state.next_login.caveat().as_deref(), next_login, "{status}");
     }
     assert_eq!(scripted.count(Verb::Login), 1);
     let lookup = scripted
@@ -212,7 +227,7 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_use_secret_id_is_not_an_error() {
+async fn a_used_up_secret_id_is_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("secret-id");
     std::fs::write(&file, testing::SECRET_ID).unwrap();
@@ -228,8 +243,8 @@ async fn a_single_use_secret_id_is_not_an_error() {
     wait_seconds(900).await;
     let state = cluster.token_state();
     assert_eq!(state.login_problem(), None);
-    let next_login = "next login not tested: the last login used up the secret ID";
-    assert_eq!(state.next_login_warning(), Some(next_login));
+    assert_eq!(state.next_login, NextLogin::UsedUp);
+    assert_eq!(finding(&state).level, Level::Warning);
 
     // Vault does not recognize the new secret ID.
     std::fs::write(&file, "0d1f2e3a-aaaa-bbbb-cccc-000000000000").unwrap();
@@ -327,7 +342,7 @@ async fn the_error_persists_while_every_new_token_is_rejected() {
     for _ in 0..60 {
         let error = cluster.call(decrypt(default_deadline())).await.unwrap_err().to_string();
         assert!(error.contains("token_bound_cidrs"), "{error}");
-        let finding = cluster.token_state().finding("cluster bao".to_owned());
+        let finding = finding(&cluster.token_state());
         assert!(finding.text.contains("token_bound_cidrs"), "{finding}");
     }
     is_accepted.store(true, Ordering::Relaxed);

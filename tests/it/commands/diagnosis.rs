@@ -3,10 +3,10 @@
 use std::fmt;
 
 use lab::{Config, Daemon, DevNode, WAIT_TIMEOUT, eventually, fail, free_port};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::{Run as _, cli};
-use crate::{DAEMON, write_private};
+use crate::{DAEMON, replace, write_private};
 
 mod access;
 mod addresses;
@@ -15,6 +15,7 @@ mod old_keys;
 mod proxies;
 mod responses;
 mod running_daemon;
+mod secret_id;
 
 const KEY: &str = "kube";
 const DEK: [u8; 32] = [7; 32];
@@ -64,6 +65,14 @@ async fn vault() -> lab::Result<(DevNode, Config)> {
     vault.create_keys(&[KEY]).await?;
     let config = vault.config(&[KEY]).await?;
     Ok((vault, config))
+}
+
+/// Returns `config` with a new AppRole called `kms`.
+async fn with_approle(vault: &DevNode, config: Config, options: Value) -> lab::Result<Config> {
+    let role = vault.admin().create_approle("kms", options).await?;
+    let file = vault.directory().join("kms.secret-id");
+    replace(&file, &role.secret_id)?;
+    Ok(config.with("roleID", role.role_id).with("secretIDFile", file.display().to_string()))
 }
 
 /// Gives the daemon a fixed admin port, so that the commands find it through its configuration file.

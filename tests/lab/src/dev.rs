@@ -43,9 +43,18 @@ impl DevNode {
 
     /// Starts a node with additional lines in the configuration of its TLS listener.
     pub async fn start_with(listener: &str) -> Result<Self> {
+        Self::start_on_free_ports(listener, None).await
+    }
+
+    /// Starts a node in a time zone such as `America/New_York`.
+    pub async fn start_in_time_zone(time_zone: &'static str) -> Result<Self> {
+        Self::start_on_free_ports("", Some(time_zone)).await
+    }
+
+    async fn start_on_free_ports(listener: &str, time_zone: Option<&'static str>) -> Result<Self> {
         let mut tries = 3;
         loop {
-            match Self::try_start(listener).await {
+            match Self::try_start(listener, time_zone).await {
                 Err(error) if tries > 1 && error.to_string().contains("address already in use") => {
                     tries -= 1;
                 }
@@ -54,7 +63,7 @@ impl DevNode {
         }
     }
 
-    async fn try_start(listener: &str) -> Result<Self> {
+    async fn try_start(listener: &str, time_zone: Option<&'static str>) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::server).await??;
         let directory = storage_directory("lab-dev-")?;
         let authority = Arc::new(Authority::new("lab")?);
@@ -81,8 +90,13 @@ impl DevNode {
             format!("-config={}", config.display()),
         ];
         let log = directory.path().join("dev.log");
-        let launch =
-            Launch { program, args: args.into(), directory: directory.path().to_owned(), log };
+        let launch = Launch {
+            program,
+            args: args.into(),
+            directory: directory.path().to_owned(),
+            log,
+            time_zone,
+        };
         let mut node = Node::new("dev", format!("https://127.0.0.1:{tls}"), launch, &authority)?;
         node.set_root_token(ROOT);
         let admin = node.admin().clone();

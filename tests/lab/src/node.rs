@@ -31,6 +31,8 @@ pub(crate) struct Launch {
     pub(crate) args: Vec<String>,
     pub(crate) directory: PathBuf,
     pub(crate) log: PathBuf,
+    /// The value of `TZ`. `None` keeps this machine's time zone.
+    pub(crate) time_zone: Option<&'static str>,
 }
 
 /// An audit log entry: a request that this node handled itself. A forwarded request is in the
@@ -151,6 +153,9 @@ impl Node {
         }
         let mut command = Command::new(&self.launch.program);
         command.args(&self.launch.args).current_dir(&self.launch.directory);
+        if let Some(time_zone) = self.launch.time_zone {
+            command.env("TZ", time_zone);
+        }
         for (variable, _) in std::env::vars_os() {
             let name = variable.to_string_lossy();
             if name.starts_with("BAO_") || name.starts_with("VAULT_") {

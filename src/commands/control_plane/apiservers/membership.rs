@@ -7,8 +7,9 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use crate::clock::parse_rfc3339;
 use crate::commands::control_plane::kubernetes::objects::{self, EndpointSlice, Pod};
 use crate::commands::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes};
 use crate::commands::encryption_config::hash;
@@ -247,10 +248,7 @@ impl MemberNode {
 impl Lease {
     /// Parses all Lease objects together, because their ages are relative to the newest one.
     fn parse_all(leases: &[objects::Lease]) -> Vec<Self> {
-        let renew_time = |lease: &objects::Lease| {
-            let time = humantime::parse_rfc3339(lease.spec.renew_time.as_ref()?).ok()?;
-            time.duration_since(UNIX_EPOCH).ok()
-        };
+        let renew_time = |lease: &objects::Lease| parse_rfc3339(lease.spec.renew_time.as_ref()?);
         let newest = leases.iter().filter_map(renew_time).max().unwrap_or_default();
         leases
             .iter()
@@ -260,7 +258,7 @@ impl Lease {
                     hash: hash(name),
                     host: labels.get("kubernetes.io/hostname").unwrap_or(name).clone(),
                     // Without a time, nothing shows that the server has stopped.
-                    age: renew_time(lease).map_or(Duration::ZERO, |time| newest - time),
+                    age: renew_time(lease).map_or(Duration::ZERO, |time| newest.since(time)),
                 }
             })
             .collect()
@@ -323,6 +321,15 @@ mod tests {
         let leases = [(1, FRESH), (2, STALE)];
         assert_eq!(cluster(&[1], &leases, &[1]).absent(&[CP1]), []);
         assert_eq!(cluster(&[], &leases, &[1]).absent(&[CP1]), absent("CP2.example", false));
+    }
+
+    #[test]
+    fn a_lease_is_stale_only_if_its_time_can_be_parsed() {
+        let leases = ["2030-01-01T12:00:00.000000Z", "2030-01-01T06:50:00.000000-05:00", "noon"]
+            .map(|time| json!({ "metadata": { "name": "a" }, "spec": { "renewTime": time } }));
+        let parsed = Lease::parse_all(&leases.map(typed));
+        let ages: Vec<_> = parsed.iter().map(|lease| lease.age.as_secs()).collect();
+        assert_eq!(ages, [0, STALE, 0]);
     }
 
     #[test]

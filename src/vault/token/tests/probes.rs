@@ -99,10 +99,8 @@ async fn a_cluster_with_a_clone_is_not_probed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_token_that_is_unverified_or_has_a_use_limit_is_not_used_for_probes() {
-    for state in [
-        state_with(&Token { is_accepted: false, ..new_token() }),
-        TokenState { use_limit_warning: Some("limited".to_owned()), ..state_with(&new_token()) },
-    ] {
+    for state in [state_with(&Token { is_accepted: false, ..new_token() }), state_with_use_limit()]
+    {
         let harness = Harness::start(STANDBY, |_| None).await;
         harness.tokens.state.send_replace(state);
         assert!(harness.run(10).await.is_empty());

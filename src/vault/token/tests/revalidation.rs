@@ -31,8 +31,9 @@ async fn an_expired_token_is_discarded_without_a_lookup() {
 async fn a_token_with_a_use_limit_is_discarded_after_a_403_but_not_in_an_outage() {
     for (reply, is_kept) in [(ambiguous_403(), false), (Reply::Unreachable, true)] {
         let (tokens, _) = idle_manager(reply);
-        let token = replace_token(&tokens);
-        tokens.state.send_modify(|state| state.use_limit_warning = Some("limited".to_owned()));
+        let state = state_with_use_limit();
+        let token = state.token.clone().unwrap();
+        tokens.state.send_replace(state);
         tokens.revalidate(&token).await;
         assert_eq!(tokens.state.borrow().has_token(), is_kept);
     }
@@ -45,7 +46,7 @@ async fn the_lookup_of_a_replaced_token_does_not_affect_its_successor() {
         let token = replace_token(&tokens);
         tokio::join!(tokens.revalidate(&token), async { replace_token(&tokens) });
         assert_eq!(scripted.count(Verb::LookupSelf), 1);
-        assert_eq!(tokens.state.borrow().finding(String::new()).level, Level::Ok);
+        assert_eq!(finding(&tokens.state.borrow()).level, Level::Ok);
     }
 }
 
@@ -58,7 +59,7 @@ async fn the_error_of_an_early_login_is_reported_until_a_lookup_succeeds() {
         let forbidden = ForbiddenLookup { explanation: String::new(), login_error };
         tokens.state.send_modify(|state| state.forbidden_lookup = Some(forbidden));
         tokens.revalidate(&token).await;
-        let finding = tokens.state.borrow().finding(String::new());
+        let finding = finding(&tokens.state.borrow());
         assert_eq!(finding.text.contains("the role is locked"), is_reported, "{finding}");
     }
 }

@@ -1,6 +1,7 @@
 //! The lookup of the secret ID, which tests whether the next login would work.
 
 use super::*;
+use crate::clock::node_time;
 use crate::vault::RequiredNode;
 
 /// Creates a client for a Vault that responds to secret ID lookups with `reply`, and denies calls.
@@ -19,10 +20,23 @@ async fn the_response_determines_what_is_known_about_the_next_login() {
         wait_seconds(1).await;
         cluster.token_state().next_login
     };
-    assert!(matches!(next_login(ok(EXPIRING)).await, NextLogin::Expiring(_)));
-    assert!(matches!(next_login(ok(LIMITED)).await, NextLogin::Limited(_)));
+    let expiring = next_login(ok(EXPIRING)).await;
+    assert!(expiring.secret_id_expiry().is_some());
+    assert_eq!(expiring.has_unlimited_uses(), Some(true));
+    assert_eq!(next_login(ok(LIMITED)).await.has_unlimited_uses(), Some(false));
     assert!(matches!(next_login(ambiguous_403()).await, NextLogin::Untested(_)));
     assert_eq!(next_login(Reply::Unreachable).await, NextLogin::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secret_id_is_reported_before_it_expires() {
+    for (days_left, level) in [(8, Level::Ok), (6, Level::Warning)] {
+        let expiry = node_time().plus(Duration::from_secs(days_left * 86_400)).to_rfc3339();
+        let data = json!({ "creation_time": "2000-01-01T00:00:00Z", "expiration_time": expiry });
+        let (cluster, _) = cluster_with_lookup(ok(json!({ "data": data }).to_string()));
+        wait_seconds(1).await;
+        assert_eq!(finding(&cluster.token_state()).level, level, "{days_left} days");
+    }
 }
 
 #[tokio::test(start_paused = true)]

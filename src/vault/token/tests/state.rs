@@ -62,11 +62,12 @@ fn problems_with_a_token_are_reported_only_while_it_is_in_use() {
         (healthy(), Level::Ok),
         (TokenState { forbidden_lookup: forbidden_lookup(), ..healthy() }, Level::Error),
         (TokenState { reload_failure: Some((None, reason())), ..healthy() }, Level::Warning),
-        (TokenState { use_limit_warning: Some(reason()), ..healthy() }, Level::Warning),
+        (state_with_use_limit(), Level::Warning),
+        (TokenState { next_login: NextLogin::UsedUp, ..healthy() }, Level::Warning),
         (TokenState { next_login: NextLogin::Fails(reason()), ..healthy() }, Level::Warning),
     ] {
-        assert_eq!(state.finding(String::new()).level, level, "{state:?}");
+        assert_eq!(finding(&state).level, level, "{state:?}");
         state.token = None;
-        assert_eq!(state.finding(String::new()).level, Level::Pending, "{state:?}");
+        assert_eq!(finding(&state).level, Level::Pending, "{state:?}");
     }
 }

@@ -1,13 +1,13 @@
 //! Denied requests: what the daemon does about them, and what it advises.
 
 use lab::{Authority, Config, Daemon, DevNode, Validity, WAIT_TIMEOUT, policy_for};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     APPROLE_LOGIN, KEY, check, check_beside, status_with, vault, wait_for_round_trip,
-    with_admin_port,
+    with_admin_port, with_approle,
 };
-use crate::{DAEMON, replace};
+use crate::DAEMON;
 
 /// The smallest policy for `keys`, without the rules that contain one of `omitted`.
 fn policy_without(keys: &[&str], omitted: &[&str]) -> String {
@@ -21,14 +21,6 @@ async fn with_policy(vault: &DevNode, config: Config, policy: &str) -> lab::Resu
     vault.admin().write_policy("only", policy).await?;
     let options = json!({ "policies": ["only"], "no_default_policy": true, "ttl": "2h" });
     Ok(config.token(&vault.admin().create_token(options).await?))
-}
-
-/// Returns `config` with a new AppRole called `kms`.
-async fn with_approle(vault: &DevNode, config: Config, options: Value) -> lab::Result<Config> {
-    let role = vault.admin().create_approle("kms", options).await?;
-    let file = vault.directory().join("kms.secret-id");
-    replace(&file, &role.secret_id)?;
-    Ok(config.with("roleID", role.role_id).with("secretIDFile", file.display().to_string()))
 }
 
 #[tokio::test]

@@ -184,7 +184,8 @@ impl ClusterBuilder {
 
         let args = vec!["server".to_owned(), format!("-config={}", config.display())];
         let log = own.join("server.log");
-        let launch = Launch { program: program.to_owned(), args, directory: own, log };
+        let launch =
+            Launch { program: program.to_owned(), args, directory: own, log, time_zone: None };
         Node::new(&name, address, launch, authority)
     }
 }
