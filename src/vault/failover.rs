@@ -6,6 +6,10 @@
 //! - **Hedging.** If an attempt takes longer than the hedge delay, the next endpoint is tried in
 //!   parallel, and the first successful response wins. Slow attempts continue until the deadline,
 //!   so calls still succeed if every endpoint is slow.
+//! - **Silent connections.** A load balancer or firewall can stop forwarding on all open
+//!   connections without closing them. A call that has had no response for two hedge delays is
+//!   *stalled*. Its further attempts use new connections, and may also go to a *busy* endpoint,
+//!   which is one where the call already has an attempt in flight.
 //! - **Stale standbys.** A standby that lags behind the active node may reject a valid request. The
 //!   next attempt then goes to the active node, whose rejection is final.
 //! - **Redirects.** After a redirect, an endpoint that may be a load balancer is retried almost
@@ -139,6 +143,7 @@ struct AttemptRecord {
     started_at: Instant,
     /// Whether any node can serve the attempt, or only the active node.
     served_by: ServedBy,
+    has_new_connection: bool,
     /// `None` while the attempt is in flight.
     failure: Option<Failure>,
 }
@@ -242,10 +247,10 @@ impl<'a> CallState<'a> {
 
         let now = Instant::now();
         let mut eligible_times = Vec::new();
-        for (_, endpoint) in self.candidates() {
+        for (health, endpoint) in self.candidates() {
             match self.try_acquire(&endpoint, now) {
                 Ok(permit) => {
-                    self.start_attempt(endpoint, permit);
+                    self.start_attempt(endpoint, &health, permit);
                     return true;
                 }
                 Err(eligible_at) => eligible_times.push(eligible_at),
@@ -272,11 +277,14 @@ impl<'a> CallState<'a> {
         Ok(())
     }
 
-    /// Acquires permission to try `endpoint`. If this call's retry delay or the endpoint's circuit
-    /// breaker prevents that, returns the time at which to try again.
+    /// Acquires permission to try `endpoint`. If this call or the endpoint's circuit breaker does
+    /// not allow that yet, returns the time at which to try again.
     fn try_acquire(&self, endpoint: &Arc<Endpoint>, now: Instant) -> Result<Permit, Instant> {
-        match self.failures_at(endpoint).map(|failure| failure.retry_at).max() {
-            Some(retry_at) if retry_at > now => Err(retry_at),
+        let retry_at = self.failures_at(endpoint).map(|failure| failure.retry_at).max();
+        let must_stall_first = self.is_busy(endpoint) && !self.is_hedge_at_only_endpoint();
+        let stalls_at = self.stalls_at().filter(|_| must_stall_first);
+        match retry_at.max(stalls_at) {
+            Some(eligible_at) if eligible_at > now => Err(eligible_at),
             _ => endpoint.health.try_acquire(),
         }
     }
@@ -284,12 +292,9 @@ impl<'a> CallState<'a> {
     /// Returns the endpoints that are suitable for the next attempt, best first.
     fn candidates(&self) -> Vec<(State, Arc<Endpoint>)> {
         let endpoints = self.endpoints.current();
-        // If the cluster has only one endpoint, that endpoint may be a load balancer, so a second
-        // connection may reach another node.
-        let may_hedge_same_endpoint = endpoints.len() == 1 && self.next_is_hedge;
         let mut candidates: Vec<_> = endpoints
             .iter()
-            .filter(|endpoint| may_hedge_same_endpoint || !self.is_in_flight_at(endpoint))
+            .filter(|endpoint| !self.is_busy(endpoint) || self.may_try_busy(endpoint))
             .map(|endpoint| (endpoint.health.state(), Arc::clone(endpoint)))
             .collect();
 
@@ -317,19 +322,52 @@ impl<'a> CallState<'a> {
         }
 
         let prefers_active = self.needs_active || self.call.verb.grants_lease();
+        let mut busy: Vec<_> =
+            candidates.extract_if(.., |(_, endpoint)| self.is_busy(endpoint)).collect();
         sort_by_preference(&mut candidates, prefers_active);
+
+        // A busy endpoint may be a frozen node, where another attempt would hang too. Keep the last
+        // concurrent attempt for any other endpoint that works, even if it is not eligible yet.
+        let is_last_attempt = self.in_flight.len() + 1 == MAX_CONCURRENT_ATTEMPTS;
+        if !is_last_attempt || candidates.iter().all(|(health, _)| health.is_circuit_open()) {
+            sort_by_preference(&mut busy, prefers_active);
+            candidates.append(&mut busy);
+        }
         candidates
     }
 
-    fn start_attempt(&mut self, endpoint: Arc<Endpoint>, permit: Permit) {
+    /// Whether another attempt at the busy `endpoint` may help. It does not if a new connection to
+    /// that endpoint is waiting too, or if Vault keeps rejecting the call.
+    fn may_try_busy(&self, endpoint: &Arc<Endpoint>) -> bool {
+        let has_new_connection =
+            self.in_flight_at(endpoint).any(|attempt| attempt.has_new_connection);
+        self.is_hedge_at_only_endpoint() || !(has_new_connection || self.is_retry_rejected)
+    }
+
+    /// Whether the next attempt is a hedge, and the cluster has only one endpoint. That endpoint
+    /// may be a load balancer, so any other connection may reach another node.
+    fn is_hedge_at_only_endpoint(&self) -> bool {
+        self.next_is_hedge && self.endpoints.current().len() == 1
+    }
+
+    /// When the call counts as stalled, or `None` if it has no attempt in flight. This is later
+    /// than the first hedge, so that the hedge of an occasional slow response does not have to wait
+    /// for a TLS handshake.
+    fn stalls_at(&self) -> Option<Instant> {
+        let first = self.attempts.first().filter(|_| !self.in_flight.is_empty())?;
+        Some(first.started_at + 2 * self.hedge_delay)
+    }
+
+    fn start_attempt(&mut self, endpoint: Arc<Endpoint>, health: &State, permit: Permit) {
         let index = self.attempts.len();
         let reason = match index {
             _ if self.next_is_hedge => Reason::Hedge,
             0 => Reason::First,
             _ => Reason::Retry,
         };
-        let call = self.call_for(&endpoint);
+        let call = self.call_for(&endpoint, health);
         let served_by = ServedBy::for_call(&call);
+        let has_new_connection = call.needs_new_connection;
         let attempt = Attempt {
             call,
             endpoint: Arc::clone(&endpoint),
@@ -342,15 +380,22 @@ impl<'a> CallState<'a> {
         self.in_flight.push(response.map(move |result| (index, result)).boxed());
 
         let started_at = Instant::now();
-        self.attempts.push(AttemptRecord { endpoint, started_at, served_by, failure: None });
+        self.attempts.push(AttemptRecord {
+            endpoint,
+            started_at,
+            served_by,
+            has_new_connection,
+            failure: None,
+        });
         self.next_is_hedge = true;
         self.next_attempt_at = started_at + self.hedge_delay;
     }
 
     /// Returns the call to send to `endpoint`, with a [`forwarding`] index if the call needs the
     /// active node. That header value makes a standby forward the request.
-    fn call_for(&self, endpoint: &Arc<Endpoint>) -> Call {
+    fn call_for(&self, endpoint: &Arc<Endpoint>, health: &State) -> Call {
         let mut call = self.call.clone();
+        call.needs_new_connection = self.needs_new_connection(health);
         if self.needs_active {
             call.forwarding_index = self.endpoints.forwarding.header();
             if call.node == RequiredNode::Any {
@@ -361,6 +406,14 @@ impl<'a> CallState<'a> {
             call.forwarding_index = self.index_for_login(endpoint);
         }
         call
+    }
+
+    /// Whether an attempt at an endpoint with this `health` must avoid the pooled connections.
+    fn needs_new_connection(&self, health: &State) -> bool {
+        let is_stalled = self.stalls_at().is_some_and(|stalls_at| stalls_at <= Instant::now());
+        // An open circuit admits few requests. While other requests get no response, a trial on a
+        // pooled connection could take the turn of a stalled call, and then get no response either.
+        is_stalled || (health.is_circuit_open() && health.has_pending_request())
     }
 
     /// The forwarding index that makes `endpoint` pass a login to the active node, if the endpoint
@@ -389,10 +442,14 @@ impl<'a> CallState<'a> {
         }
     }
 
-    fn is_in_flight_at(&self, endpoint: &Arc<Endpoint>) -> bool {
+    fn is_busy(&self, endpoint: &Arc<Endpoint>) -> bool {
+        self.in_flight_at(endpoint).next().is_some()
+    }
+
+    fn in_flight_at(&self, endpoint: &Arc<Endpoint>) -> impl Iterator<Item = &AttemptRecord> {
         self.attempts
             .iter()
-            .any(|attempt| attempt.failure.is_none() && Arc::ptr_eq(&attempt.endpoint, endpoint))
+            .filter(|attempt| attempt.failure.is_none() && Arc::ptr_eq(&attempt.endpoint, endpoint))
     }
 
     fn failures_at(&self, endpoint: &Arc<Endpoint>) -> impl Iterator<Item = &Failure> {

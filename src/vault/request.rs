@@ -31,6 +31,8 @@ pub struct Call {
     pub deadline: Deadline,
     /// Sent as `X-Vault-Index`, so that a standby forwards the request to the active node.
     pub forwarding_index: Option<HeaderValue>,
+    /// Whether the request must not use a pooled connection, because those may have gone silent.
+    pub needs_new_connection: bool,
 }
 
 /// The operation that a request performs. It decides how the request is routed and retried.
@@ -100,6 +102,7 @@ impl Call {
             token: None,
             deadline,
             forwarding_index: None,
+            needs_new_connection: false,
         }
     }
 

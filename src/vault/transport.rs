@@ -4,6 +4,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -111,6 +112,8 @@ struct Shared {
 struct Pool {
     tls: Arc<TlsSnapshot>,
     client: HttpClient,
+    /// The number of responses that the pool's connections have delivered.
+    responses: AtomicU64,
 }
 
 // === impl HttpTransport ===
@@ -169,14 +172,28 @@ impl Service<Call> for HttpTransport {
 impl Shared {
     /// Sends one request and reads its response, without a deadline.
     async fn exchange(&self, call: &Call) -> Result<Response, Fault> {
+        let pool = self.current_pool();
+        if !call.needs_new_connection {
+            return self.exchange_over(&pool, call).await;
+        }
+
+        // Replace the pool only if a new connection responds while the pooled ones do not. If Vault
+        // is merely slow, or its certificate has expired, the pooled connections are still needed.
+        let earlier_responses = pool.responses.load(Ordering::Relaxed);
+        let new_pool = self.new_pool(Arc::clone(&pool.tls));
+        let response = self.exchange_over(&new_pool, call).await?;
+        if pool.responses.load(Ordering::Relaxed) == earlier_responses {
+            self.pool.compare_and_swap(&pool, Some(new_pool));
+        }
+        Ok(response)
+    }
+
+    async fn exchange_over(&self, pool: &Pool, call: &Call) -> Result<Response, Fault> {
         let mut request = self.build_request(call)?;
         let connection = capture_connection(&mut request);
-        let (head, body) = self
-            .client()
-            .request(request)
-            .await
-            .map_err(|error| client_fault(&error))?
-            .into_parts();
+        let (head, body) =
+            pool.client.request(request).await.map_err(|error| client_fault(&error))?.into_parts();
+        pool.responses.fetch_add(1, Ordering::Relaxed);
         let body = read_body(body).await?;
 
         if !self.uses_tls() && head.status == StatusCode::BAD_REQUEST && expects_tls(&body) {
@@ -198,22 +215,22 @@ impl Shared {
         self.url.scheme_str() != Some("http")
     }
 
-    /// Returns the client for the current TLS configuration. After the certificates have been
+    /// Returns the pool for the current TLS configuration. After the certificates have been
     /// replaced, requests in flight finish on their old connections, and idle ones are closed.
-    fn client(&self) -> HttpClient {
+    fn current_pool(&self) -> Arc<Pool> {
         let tls = self.tls.snapshot();
         if let Some(pool) = &*self.pool.load()
             && Arc::ptr_eq(&pool.tls, &tls)
         {
-            return pool.client.clone();
+            return Arc::clone(pool);
         }
-        let client = self.new_client(&tls);
-        self.pool.store(Some(Arc::new(Pool { tls, client: client.clone() })));
-        client
+        let pool = self.new_pool(tls);
+        self.pool.store(Some(Arc::clone(&pool)));
+        pool
     }
 
-    /// Creates an HTTP client with an empty connection pool.
-    fn new_client(&self, tls: &TlsSnapshot) -> HttpClient {
+    /// Creates an empty connection pool.
+    fn new_pool(&self, tls: Arc<TlsSnapshot>) -> Arc<Pool> {
         let uses_tls = self.uses_tls();
         let tcp = tcp_connector(self.ip, self.proxy.clone());
         let with_tls = |config: &Arc<ClientConfig>| {
@@ -241,11 +258,12 @@ impl Shared {
             }
         }));
 
-        Client::builder(TokioExecutor::new())
+        let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-            .build(connector)
+            .build(connector);
+        Arc::new(Pool { tls, client, responses: AtomicU64::new(0) })
     }
 
     fn build_request(&self, call: &Call) -> Result<http::Request<Full<Bytes>>, Fault> {

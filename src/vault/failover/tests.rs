@@ -6,6 +6,7 @@ mod outages;
 mod retries;
 mod routing;
 mod selection;
+mod silent_connections;
 mod staleness;
 
 use std::sync::Mutex;
@@ -44,6 +45,8 @@ enum Behavior {
     IsDown,
     ResetsConnection,
     Hangs,
+    /// Hangs on pooled connections, and behaves like this on a new connection.
+    HasSilentPool(Box<Self>),
     /// Fails requests with this fault, but passes health checks.
     Fails(Fault),
     /// Responds with `STALE`, unless the request is forwarded to the active node. A forwarded
@@ -265,6 +268,10 @@ fn transport(
             requested.lock().unwrap().push(index);
             script(index, requests.fetch_add(1, Ordering::Relaxed) as usize)
         };
+        let behavior = match behavior {
+            Behavior::HasSilentPool(behavior) if call.needs_new_connection => *behavior,
+            behavior => behavior,
+        };
         async move {
             if is_health {
                 if matches!(behavior, Behavior::IsDown) {
@@ -307,7 +314,7 @@ fn transport(
                     }
                     Behavior::ResetsConnection => Err(Fault::Connection("connection reset".into())),
                     Behavior::Fails(fault) => Err(fault),
-                    Behavior::Hangs => std::future::pending().await,
+                    Behavior::Hangs | Behavior::HasSilentPool(_) => std::future::pending().await,
                     Behavior::Lags => {
                         respond(if call.forwarding_index.is_some() { SUCCESS } else { STALE })
                     }

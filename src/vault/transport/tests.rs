@@ -361,6 +361,72 @@ async fn a_seventeenth_idle_connection_is_closed() {
     timeout(IDLE_TIMEOUT / 2, closed.recv()).await.unwrap();
 }
 
+/// Responds to each request with the `number` of the connection.
+async fn respond_with_number(number: u32, mut stream: TcpStream) {
+    while read_request(&mut stream).await.is_some() {
+        respond(&mut stream, http_response(200, &number.to_string()).as_bytes()).await;
+    }
+}
+
+/// Sends a request to [`respond_with_number`], and returns the number of its connection.
+async fn connection_used(http: &HttpTransport, needs_new_connection: bool) -> Result<Value, Fault> {
+    // `Verb::Read` accepts any body, so no connection is discarded because of its response.
+    let call = Call { verb: Verb::Read, needs_new_connection, ..call() };
+    Ok(http.send(call).await?.body)
+}
+
+#[tokio::test]
+async fn a_new_connection_replaces_a_pool_that_delivers_no_response() {
+    let (port, _server) = server(respond_with_number).await;
+    let http = plain_transport(port);
+    for (needs_new_connection, expected) in [(false, 1), (false, 1), (true, 2), (false, 2)] {
+        assert_eq!(connection_used(&http, needs_new_connection).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn the_pool_is_kept_if_a_new_connection_fails() {
+    let (port, _server) = server(|number, stream| async move {
+        if number == 1 {
+            respond_with_number(number, stream).await;
+        }
+    })
+    .await;
+    let http = plain_transport(port);
+    connection_used(&http, false).await.unwrap();
+    connection_used(&http, true).await.unwrap_err();
+    assert_eq!(connection_used(&http, false).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn the_pool_is_kept_if_it_responds_before_a_new_connection_does() {
+    let step = Arc::new(tokio::sync::Barrier::new(2));
+    let server_step = Arc::clone(&step);
+    let (port, _server) = server(move |number, stream| {
+        let step = Arc::clone(&server_step);
+        async move {
+            if number == 2 {
+                step.wait().await; // the new connection is open
+                step.wait().await; // the pooled connection has responded
+            }
+            respond_with_number(number, stream).await;
+        }
+    })
+    .await;
+    let http = plain_transport(port);
+    connection_used(&http, false).await.unwrap();
+
+    let use_pool_meanwhile = async {
+        step.wait().await;
+        connection_used(&http, false).await.unwrap();
+        step.wait().await;
+    };
+    let requests = async { tokio::join!(connection_used(&http, true), use_pool_meanwhile) };
+    let (new_connection, ()) = timeout(IDLE_TIMEOUT / 2, requests).await.unwrap();
+    assert_eq!(new_connection.unwrap(), 2);
+    assert_eq!(connection_used(&http, false).await.unwrap(), 1);
+}
+
 #[test]
 fn a_connection_is_discarded_only_if_another_node_may_do_better() {
     for (verb, status, body, expected) in [
@@ -656,10 +722,7 @@ async fn a_complaint_about_plain_http_that_arrives_over_tls_is_not_a_tls_fault()
 #[tokio::test]
 async fn the_pool_is_kept_until_the_certificates_are_replaced() {
     let http = transport_for("https://vault", &TlsSettings::default());
-    let pool_in_use = || {
-        http.0.client();
-        http.0.pool.load_full().unwrap()
-    };
+    let pool_in_use = || http.0.current_pool();
     let first = pool_in_use();
     assert!(Arc::ptr_eq(&first, &pool_in_use()));
     http.0.tls.replace(&LoadedTls::read(&TlsSettings::default()).unwrap());

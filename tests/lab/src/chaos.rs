@@ -115,6 +115,9 @@ enum Route {
     Proxied,
     /// Through one load balancer, which is the only address.
     LoadBalancer,
+    /// Through this many fault proxies, which all forward to the leader, like the addresses of a TCP
+    /// load balancer. The daemon starts the row with idle connections to each of them.
+    TcpLoadBalancer(usize),
     /// Through one gateway per node, which rejects `sys/health`.
     NoHealth,
 }
@@ -181,8 +184,16 @@ pub struct Phases {
 
 /// Returns all rows, adjusted for the installed server (OpenBao or HashiCorp Vault).
 pub fn table() -> Result<Vec<Row>> {
-    let rows = [rows::nodes(), rows::network(), rows::trust()].concat();
-    let rows = [rows, rows::outage(), rows::load_balancer(), rows::high_concurrency()].concat();
+    let rows = [
+        rows::nodes(),
+        rows::network(),
+        rows::trust(),
+        rows::outage(),
+        rows::load_balancer(),
+        rows::silent_connections(),
+        rows::high_concurrency(),
+    ]
+    .concat();
     Ok(if install::is_vault()? { rows.into_iter().map(Row::with_vault).collect() } else { rows })
 }
 

@@ -59,6 +59,8 @@ struct Plan {
     to_client: Flow,
     // Incremented by every change, so that connections restart their byte count.
     change: u64,
+    // Incremented to silence the connections that are open at that moment.
+    silences: u64,
 }
 
 #[derive(Debug, Default)]
@@ -143,6 +145,12 @@ impl FaultProxy {
     pub fn blackhole(&self) {
         self.to_client(Flow::Blackhole);
         self.to_node(Flow::Blackhole);
+    }
+
+    /// Stops forwarding on the open connections without closing them, as a load balancer does after
+    /// it has lost their state. They ignore all later changes. New connections are not affected.
+    pub fn silence_open_connections(&self) {
+        self.change(|plan| plan.silences += 1);
     }
 
     /// Delays responses.

@@ -12,11 +12,14 @@ async fn a_call_has_at_most_three_attempts_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn at_most_three_calls_hedge_at_the_same_time() {
-    for (calls, hedging_calls) in [(2, 2), (3, 3), (4, 3), (20, 3)] {
-        let vault = ScriptedCluster::new(3, |_, _| SucceedsAfter(1_010)).await;
-        assert_eq!(vault.count_successful_calls(calls).await, calls);
-        // A call that hedges tries both of the other endpoints.
-        assert_eq!(vault.take_requested().len(), calls + 2 * hedging_calls, "{calls} calls");
+    for count in 1..=3 {
+        for (calls, hedging_calls) in [(2, 2), (3, 3), (4, 3), (20, 3)] {
+            let vault = ScriptedCluster::new(count, |_, _| SucceedsAfter(1_010)).await;
+            assert_eq!(vault.count_successful_calls(calls).await, calls);
+            // A call that hedges makes two more attempts.
+            let requests = vault.take_requested().len();
+            assert_eq!(requests, calls + 2 * hedging_calls, "{calls} calls, {count} endpoints");
+        }
     }
 }
 
@@ -35,10 +38,10 @@ async fn a_login_is_never_hedged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_hedge_is_not_retried_at_an_endpoint_that_is_still_busy() {
+async fn the_circuit_breaker_limits_the_retries_of_a_failed_hedge() {
     let vault = ScriptedCluster::with_sequence([SucceedsAfter(1_000), RefusesConnection]).await;
     vault.call().await.unwrap();
-    assert_eq!(vault.take_requested(), [0, 0]);
+    assert_eq!(vault.take_requested().len(), 1 + 5, "five failures open the circuit");
 }
 
 #[tokio::test(start_paused = true)]

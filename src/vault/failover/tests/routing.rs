@@ -12,11 +12,11 @@ async fn another_vault_cluster_is_used_only_while_the_first_is_down() {
     record_node(&vault.endpoint(0), Role::Active, "first");
     record_node(&vault.endpoint(1), Role::Active, "second");
     vault.call().await.unwrap();
-    assert_eq!(vault.take_requested(), [0]);
+    assert_eq!(vault.take_requested(), [0, 0], "the hedge stays in the same cluster");
 
     vault.endpoint(0).health.record_failure(Fault::Deadline, OpenCircuit::Immediately);
     vault.call().await.unwrap();
-    assert_eq!(vault.take_requested(), [1]);
+    assert_eq!(vault.take_requested(), [1, 1]);
 }
 
 #[tokio::test(start_paused = true)]

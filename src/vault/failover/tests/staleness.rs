@@ -141,7 +141,7 @@ async fn a_cloned_cluster_is_used_only_to_decrypt() {
     let encrypted = vault.send(new_call(Verb::Encrypt, RequiredNode::Any)).await.unwrap();
     assert_eq!(
         (encrypted.endpoint.as_str(), vault.take_requested()),
-        (&*endpoint_name(0), vec![0])
+        (&*endpoint_name(0), vec![0, 0])
     );
     assert_eq!(vault.call().await.unwrap().endpoint.as_str(), endpoint_name(1));
 }

@@ -8,7 +8,7 @@ use super::{
     Allowed, Group, HIGH_CONCURRENCY_CALLERS, KEY, RecoveryFrom, Route, Row, Stage, Step, Victim,
     WithVault,
 };
-use crate::{Authority, Gate, Node, Result};
+use crate::{Authority, FaultProxy, Gate, Node, Result};
 
 /// Faults in Vault nodes, to which the daemon connects directly.
 pub(super) fn nodes() -> Vec<Row> {
@@ -293,6 +293,35 @@ pub(super) fn load_balancer() -> Vec<Row> {
                 })
             })
         },
+    ]
+}
+
+/// The open connections through a load balancer go silent, while new connections work.
+pub(super) fn silent_connections() -> Vec<Row> {
+    let row = |name, addresses, inject: Step| Row {
+        route: Route::TcpLoadBalancer(addresses),
+        ..Row::new(name, Group::LoadBalancer, Victim::Nobody, inject)
+    };
+    let silence: Step = |stage| {
+        Box::pin(async {
+            stage.proxies().iter().for_each(FaultProxy::silence_open_connections);
+            Ok(())
+        })
+    };
+    vec![
+        // More callers could use up the silent connections, so that no hedge would get one.
+        Row { callers: 2, ..row("silent connections, one address", 1, silence) },
+        row("silent connections, two addresses", 2, silence),
+        row("silent connections, three addresses", 3, silence),
+        row("silent connections, 0.4 s of refusal", 1, |stage| {
+            Box::pin(async {
+                let proxy = &stage.proxies()[0];
+                proxy.silence_open_connections();
+                proxy.refuse().await?;
+                sleep(Duration::from_millis(400)).await;
+                proxy.heal().await
+            })
+        }),
     ]
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{KEY, Phases, Route, Row, Setup, Victim};
 use crate::{
@@ -68,6 +69,12 @@ impl Stage {
                 }
             }
             Route::LoadBalancer => stage.gateways.push(Gateway::start(&nodes, ca).await?),
+            Route::TcpLoadBalancer(addresses) => {
+                let leader = setup.cluster.leader().await?.address();
+                for _ in 0..addresses {
+                    stage.proxies.push(FaultProxy::start(leader).await?);
+                }
+            }
             Route::NoHealth => {
                 for node in nodes {
                     let gateway = Gateway::start(&[node], ca).await?;
@@ -81,7 +88,22 @@ impl Stage {
                 break;
             }
         }
+        if matches!(row.route, Route::TcpLoadBalancer(_)) {
+            stage.fill_connection_pools().await?;
+        }
         Ok(stage)
+    }
+
+    /// Makes the daemon open more connections than the row's callers need, with a burst of calls
+    /// whose responses are delayed.
+    async fn fill_connection_pools(&self) -> Result {
+        for proxy in &self.proxies {
+            proxy.delay(Duration::from_millis(100));
+        }
+        let callers = Callers::start(&self.daemon()?.kms(), 64, &[]);
+        callers.wait_for_successes(400, WAIT_TIMEOUT).await?;
+        callers.expect_no_failure().await?;
+        self.heal().await
     }
 
     /// Starts the daemon; returns whether it uses the victim.

@@ -37,6 +37,7 @@ pub(super) async fn connection(
         let _ = client.set_zero_linger();
         return;
     }
+    let earlier_silences = plan.borrow().silences;
     let Ok(node) = connect(from, &target).await else {
         let _ = client.set_zero_linger();
         return;
@@ -56,8 +57,12 @@ pub(super) async fn connection(
             done = &mut up, if up_done.is_none() => up_done.insert(done),
             done = &mut down, if down_done.is_none() => down_done.insert(done),
             changed = plan.changed() => {
-                let now = plan.borrow_and_update().gate;
-                if changed.is_err() || matches!(now, Gate::Refuse | Gate::Reset) {
+                let now = *plan.borrow_and_update();
+                if now.silences > earlier_silences {
+                    // The pumps are no longer polled, but keep their sockets open.
+                    return std::future::pending().await;
+                }
+                if changed.is_err() || matches!(now.gate, Gate::Refuse | Gate::Reset) {
                     break;
                 }
                 continue;
