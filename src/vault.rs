@@ -81,6 +81,9 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// endpoint fails, so that its recovery is noticed.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(45);
 
+/// The longest time for which an idle daemon does not test its primary KEK.
+pub(crate) const MAX_SELF_TEST_PERIOD: Duration = Duration::from_secs(60);
+
 /// How long [`wait_for_revocations`] waits for tokens to be revoked.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -27,7 +27,7 @@ use super::history::{History, KeyRecord};
 use super::outage::{LastCopies, LocalKeys, OutageProtection, StoredKeys};
 use super::rotation::KeyVersion;
 use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError};
-use crate::clock::{Deadline, UnixSeconds, node_time};
+use crate::clock::{APISERVER_TIMEOUT, Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
@@ -60,8 +60,8 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to fetch the metadata while a call is waiting for it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The timeout for a self-test. It matches kube-apiserver's default timeout for KMS calls.
-const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// A self-test has as much time as a call from kube-apiserver.
+const SELF_TEST_TIMEOUT: Duration = APISERVER_TIMEOUT;
 
 /// The backoff after the first failed metadata fetch or self-test. It doubles with each further
 /// failure.

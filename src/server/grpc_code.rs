@@ -46,7 +46,9 @@ fn keyring_code(error: &KeyringError) -> Code {
 fn transit_code(error: &TransitError) -> Code {
     match &error.cause {
         TransitCause::Refused { refusal, .. } => match refusal {
-            VaultRefusal::WrongKey | VaultRefusal::BadRequest(_) => Code::InvalidArgument,
+            VaultRefusal::WrongKey | VaultRefusal::Unexplained | VaultRefusal::BadRequest(_) => {
+                Code::InvalidArgument
+            }
             VaultRefusal::PolicyDenied => Code::PermissionDenied,
             VaultRefusal::KeyNotFound => Code::NotFound,
             VaultRefusal::TooOld

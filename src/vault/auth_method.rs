@@ -19,9 +19,9 @@ use crate::file;
 /// The maximum size of a credential file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 * 1024;
 
-/// Used in place of Vault's error message if a proxy in front of Vault replaced the response to a
-/// rejected login.
-pub(super) const HIDDEN_REJECTION: &str = "the response has no error message from Vault (HTTP 400)";
+/// The advice for a login that failed with [`VaultRefusal::Unexplained`].
+const UNEXPLAINED_ADVICE: &str = "check the credentials. If a proxy replaces Vault's error \
+    responses, configure it to pass them on (in nginx, set `proxy_intercept_errors off`)";
 
 /// Appended to the error for a wrong secret ID or password. It explains why a correction in Vault
 /// does not take effect immediately.
@@ -58,18 +58,12 @@ const WRONG_SECRET_HINTS: [Hint; 2] = [
 ];
 
 /// Hints for all other rejected logins. The first match applies.
-const OTHER_LOGIN_HINTS: [Hint; 11] = [
+const OTHER_LOGIN_HINTS: [Hint; 10] = [
     Hint {
         patterns: &["source address"],
         advice: "if this is the address of a proxy, do not allow it, because that would admit all \
                  of the proxy's clients: pass on the client's address with the PROXY protocol or \
                  X-Forwarded-For. Otherwise, add the address to the CIDR blocks of the role",
-    },
-    Hint {
-        // Matches `HIDDEN_REJECTION`.
-        patterns: &["no error message from vault"],
-        advice: "check the credentials. If a proxy replaces Vault's error responses, configure it \
-                 to pass them on (in nginx, set `proxy_intercept_errors off`)",
     },
     Hint {
         patterns: &["namespace not authorized"],
@@ -305,19 +299,23 @@ impl AuthError {
         };
 
         let reason = match refusal {
-            VaultRefusal::BadRequest(reason) | VaultRefusal::Misconfigured(reason) => reason,
-            _ => "permission denied (HTTP 403)",
+            VaultRefusal::BadRequest(reason) | VaultRefusal::Misconfigured(reason) => {
+                reason.clone()
+            }
+            VaultRefusal::Unexplained => refusal.to_string(),
+            _ => "permission denied (HTTP 403)".to_owned(),
         };
-        let wrong_secret_hint = Hint::find(&WRONG_SECRET_HINTS, reason);
+        let is_unexplained = *refusal == VaultRefusal::Unexplained;
+        let wrong_secret_hint = Hint::find(&WRONG_SECRET_HINTS, &reason);
         let has_lockout = matches!(auth.as_str(), "appRole" | "userpass");
-        let is_wrong_secret =
-            wrong_secret_hint.is_some() || (has_lockout && reason == HIDDEN_REJECTION);
+        let is_wrong_secret = wrong_secret_hint.is_some() || (has_lockout && is_unexplained);
 
-        let hint = wrong_secret_hint.or_else(|| Hint::find(&OTHER_LOGIN_HINTS, reason));
+        let hint = wrong_secret_hint.or_else(|| Hint::find(&OTHER_LOGIN_HINTS, &reason));
         let mount =
             format!("the configured path (auth.{}.mount, or authPath next to addr)", auth.as_str());
         let advice = match hint {
             _ if is_wrong_secret && secret_id::is_token(body) => secret_id::UNWRAP_ADVICE,
+            _ if is_unexplained => UNEXPLAINED_ADVICE,
             Some(hint) => hint.advice,
             None => "check the auth settings",
         };

@@ -14,7 +14,6 @@ use tokio::time::timeout_at;
 use tower::Service;
 
 use super::attempt::Attempt;
-use super::auth_method::HIDDEN_REJECTION;
 use super::role::Role;
 use super::{Explanation, Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
 
@@ -93,9 +92,7 @@ async fn confirm(
         }
         Err(Fault::Refused(refusal)) if is_login || call.node == RequiredNode::Active => refusal,
         Err(Fault::Stale(refusal)) => refusal,
-        Err(fault) if is_hidden_login_failure(attempt, &fault) => {
-            VaultRefusal::BadRequest(HIDDEN_REJECTION.to_owned())
-        }
+        Err(fault) if is_hidden_login_failure(attempt, &fault) => VaultRefusal::Unexplained,
         Err(fault) => return Err(fault),
     };
     if is_confirmed().await { Err(Fault::Refused(refusal)) } else { Err(Fault::Stale(refusal)) }

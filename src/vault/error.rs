@@ -226,6 +226,9 @@ pub enum VaultRefusal {
          mount) and namespace, and use `vault secrets list` to see whether the mount was moved: {0}"
     )]
     Misconfigured(String),
+    /// A login was rejected, and a proxy in front of Vault has replaced Vault's error message.
+    #[error("the response has no error message from Vault (HTTP 400)")]
+    Unexplained,
     /// Any other rejection. Contains Vault's error message, truncated and with secrets redacted.
     #[error("the request was rejected: {0}")]
     BadRequest(String),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::MAX_SELF_TEST_PERIOD;
 use super::error::Fault;
 use super::request::Call;
 
@@ -30,7 +31,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// The report ends once the alternation has stopped for this long. An idle daemon may send no
 /// Transit requests except when it periodically tests its KEKs, so this period spans two such
 /// tests.
-const REPORT_FOR: Duration = Duration::from_secs(150);
+const REPORT_FOR: Duration =
+    MAX_SELF_TEST_PERIOD.saturating_mul(2).saturating_add(Duration::from_secs(30));
 
 /// Which nodes can serve a request. Redirects are counted separately for each kind. OpenBao's
 /// standbys keep serving Transit requests during an election, so a successful Transit request does

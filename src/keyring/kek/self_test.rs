@@ -16,9 +16,7 @@ use crate::keyring::history::Comparison;
 use crate::keyring::{EncryptCaller, KeyringError};
 use crate::secret::Plaintext;
 use crate::transit::TransitError;
-
-/// How long after the last successful round trip a self-test is due, at most.
-const MAX_PERIOD: Duration = Duration::from_secs(60);
+use crate::vault::MAX_SELF_TEST_PERIOD;
 
 /// The maximum backoff between failed self-tests. It matches the interval at which kube-apiserver
 /// polls an unhealthy plugin.
@@ -77,7 +75,7 @@ impl Kek {
     /// half of `grace` if that is shorter. `grace` is how long Status keeps reporting `ok` after
     /// the last success while Vault is unavailable. Never returns.
     pub async fn self_test_loop(self: Arc<Self>, grace: Duration) {
-        let period = MAX_PERIOD.min(grace / 2);
+        let period = MAX_SELF_TEST_PERIOD.min(grace / 2);
         let mut failures = 0;
         loop {
             let passed = self.self_test(Deadline::after(SELF_TEST_TIMEOUT)).await.is_ok();

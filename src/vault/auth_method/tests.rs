@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::{AuthError, HIDDEN_REJECTION, read_secret};
+use super::{AuthError, read_secret};
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, SecretSource};
 use crate::vault::testing::{
@@ -254,7 +254,7 @@ async fn a_secret_file_is_limited_to_64_kib() {
 fn a_hidden_rejection_counts_as_a_wrong_secret_if_the_auth_method_has_a_lockout() {
     for (method, has_lockout) in [("appRole", true), ("userpass", true), ("cert", false)] {
         let kind = CallErrorKind::Refused {
-            refusal: VaultRefusal::BadRequest(HIDDEN_REJECTION.to_owned()),
+            refusal: VaultRefusal::Unexplained,
             endpoint: EndpointName::from_url(&http::Uri::from_static("https://b0:8200")),
         };
         let cluster = ClusterName::try_new("bao").unwrap();

@@ -14,6 +14,7 @@ use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
 use crate::clock::{Deadline, backoff, jitter};
+use crate::vault::RECOVERY_INTERVAL;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
@@ -23,9 +24,6 @@ use crate::vault::role::Role;
 /// The longest time between two probes. It is long, because each probe adds one request per
 /// endpoint to Vault's audit log. A probe also follows each login.
 const PROBE_INTERVAL: Duration = Duration::from_secs(300);
-
-/// The longest time between two probes while an endpoint fails, so that its recovery is noticed.
-const RECOVERY_INTERVAL: Duration = Duration::from_secs(45);
 
 /// The time until the next probe if the results have changed. It is short, because a failing Vault
 /// node may only be restarting. It doubles for as long as the results stay the same.

@@ -34,6 +34,20 @@ async fn the_preview_names_obstacles(node: &Machine) -> lab::Result {
     Ok(())
 }
 
+/// Only the preview sees this secret ID, so the daemon's own is not affected.
+async fn the_preview_fails_if_it_uses_up_the_secret_id(site: &Site, node: &Machine) -> lab::Result {
+    let issue =
+        "vault write -field=secret_id auth/kms-prod-1/role/control-plane/secret-id num_uses=1";
+    site.administer(&format!("{issue} >one-use")).await?;
+    site.deliver(node, "one-use")?;
+    let script = "file=/etc/vault-kms-proxy/secret-id
+         chown --reference=$file one-use && chmod --reference=$file one-use
+         unshare --mount sh -c \"mount --bind one-use $file && vault-kms-proxy enable\"";
+    let (code, text) = node.exit_code(script).await?;
+    assert!(code == 1 && text.contains("this check has used up the secret ID"), "{text}");
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
 async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
@@ -44,6 +58,7 @@ async fn a_failed_restart_and_a_removal_leave_a_working_node() -> lab::Result {
         site.grant(&node).await?;
         install(&node).await?;
         the_preview_names_obstacles(&node).await?;
+        the_preview_fails_if_it_uses_up_the_secret_id(&site, &node).await?;
 
         // kube-apiserver lacks the feature gate for KMS v1, which the file does not reveal.
         let file = lab::encryption_config("secrets: PLAIN, V1", "/run/old.sock".as_ref());
