@@ -22,7 +22,8 @@ Commands:
         --rotation-days   Make Vault rotate the key at this interval (at least 7; default: never)
 
   issue CLUSTER NAME
-      Issue a credential with a new name, and write it to ./CLUSTER/secret-id. Other credentials keep working.
+      Issue a credential with a new name, write it to ./CLUSTER/secret-id, and print when it expires. Other
+      credentials keep working.
 
   revoke CLUSTER (--all | --except NAME) [--max-request-duration SECONDS]
       Revoke the cluster's credentials and their tokens, including those of logins that are in flight.
@@ -31,11 +32,12 @@ Commands:
         --max-request-duration   The longest max_request_duration of Vault's listeners (default: 90)
 
   policy CLUSTER
-      Print the Transit rules that the daemon needs, for use with another auth method. Does not contact Vault.
+      Print the rules that the daemon needs, for use with another auth method or key. Does not contact Vault.
 
 Environment:
-  VAULT_ADDR, VAULT_TOKEN, VAULT_CACERT, VAULT_NAMESPACE   Same as for the vault CLI
-  VAULT                                                    The command to run (default: vault; for OpenBao: bao)
+  VAULT_ADDR, VAULT_TOKEN, ...   Same as for the vault CLI. setup copies the address, the namespace, the CA and the
+                                 TLS server name to the nodes' files, and warns about other connection settings.
+  VAULT                          The command to run (default: vault; for OpenBao: bao)
 
 Exit codes: 0 the result was verified, 1 failure, 64 invalid command line.
 END
@@ -60,6 +62,10 @@ note() {
     echo "$*" >&2
 }
 
+warn() {
+    echo "warning: $*" >&2
+}
+
 fail() {
     echo "error: $*" >&2
     exit 1
@@ -71,20 +77,38 @@ fail_usage() {
     exit 64
 }
 
-# The message to print if the script fails at this point. Each command updates it before writing to
-# Vault.
-failure_note='Nothing was changed.'
+# What a failure at this point leaves behind, and how to continue. Each command updates them before
+# writing to Vault.
+failure_state='Nothing was changed.'
+failure_advice=
+
+# A file with the error output of the CLI's latest run. A variable could not leave a subshell.
+cli_errors=
 
 # A new secret ID that has not been verified yet.
 temporary_file=
+
+explain_failure() {
+    local path
+    note "$failure_state"
+    if grep -q '^Code: 403' "$cli_errors"; then
+        path=$(sed -n 's|^URL: .*/v1/\([^?]*\).*|\1|p' "$cli_errors")
+        note "Vault denied access to $path. Use a valid token that has the administrator's policy from" \
+            'docs/get-started/prepare-vault.md.'
+    elif [ -n "$failure_advice" ]; then
+        note "$failure_advice"
+    fi
+}
 
 on_exit() {
     local status=$?
     [ -z "$temporary_file" ] || rm -f "$temporary_file"
     if [ "$status" != 0 ] && [ "$status" != 64 ]; then
-        note "$failure_note"
-        exit 1
+        explain_failure
+        status=1
     fi
+    rm -f "$cli_errors"
+    exit "$status"
 }
 
 # ---- Arguments
@@ -133,17 +157,26 @@ has_line() {
 # Runs the Vault CLI. Overrides the environment variables that would change the CLI's output, even
 # when -field is used.
 cli() {
+    local status=0
     env -u VAULT_WRAP_TTL -u BAO_WRAP_TTL -u VAULT_DETAILED -u BAO_DETAILED \
-        VAULT_FORMAT=table BAO_FORMAT=table "${VAULT:-vault}" "$@"
+        VAULT_FORMAT=table BAO_FORMAT=table "${VAULT:-vault}" "$@" 2>"$cli_errors" || status=$?
+    cat "$cli_errors" >&2
+    return "$status"
 }
 
-# Prints the environment variable VAULT_$1. For OpenBao, BAO_$1 takes precedence, as it does in
-# OpenBao's CLI.
-cli_setting() {
-    if [[ ${VAULT:-vault} == *bao ]] && printenv "BAO_$1"; then
-        return
+# Prints the name of the environment variable from which the CLI reads the setting $1. OpenBao's CLI
+# prefers BAO_$1 to VAULT_$1, even if it is empty, and may be installed under the name `vault`.
+cli_variable() {
+    if printenv "BAO_$1" >/dev/null && [[ $(cli version) == OpenBao* ]]; then
+        echo "BAO_$1"
+    else
+        echo "VAULT_$1"
     fi
-    printenv "VAULT_$1" || true
+}
+
+# Prints the value of the CLI's setting $1, if any.
+cli_setting() {
+    printenv "$(cli_variable "$1")" || true
 }
 
 # Prints the names below a path, one per line. The CLI exits with 2 both for an error and for an
@@ -204,19 +237,26 @@ cluster_exists() {
 #
 # Treat access to `hmac` like access to `decrypt`. The daemon uses `hmac` to derive the local key,
 # which can encrypt and decrypt data while Vault is down.
-key_rules() {
+#
+# The last four rules replace Vault's `default` policy. That policy also grants a cubbyhole, which an
+# attacker can fill until revoking the tokens times out.
+daemon_rules() {
     cat <<END
 path "$TRANSIT_MOUNT/encrypt/$cluster" { capabilities = ["update"] }
 path "$TRANSIT_MOUNT/decrypt/$cluster" { capabilities = ["update"] }
 path "$TRANSIT_MOUNT/hmac/$cluster" { capabilities = ["update"] }
 path "$key" { capabilities = ["read"] }
+path "auth/token/lookup-self" { capabilities = ["read"] }
+path "auth/token/renew-self" { capabilities = ["update"] }
+path "auth/token/revoke-self" { capabilities = ["update"] }
+path "sys/capabilities-self" { capabilities = ["update"] }
 END
 }
 
 # The lookup requires the secret ID. It tells the daemon the name of its credential, and whether its
 # next login would succeed.
 policy_rules() {
-    key_rules
+    daemon_rules
     echo "path \"$role/secret-id/lookup\" { capabilities = [\"update\"] }"
 }
 
@@ -248,35 +288,59 @@ verify_access_is_revocable() {
 
 # ---- Credentials
 
-# Prints the name of the credential that the lookup with these arguments finds. Prints nothing for a
-# secret ID that was issued without a name.
-look_up_name() {
-    local metadata
-    metadata=$(cli write -format=json -field=metadata "$@") || fail "cannot look up a secret ID of $role."
-    sed -n 's/^ *"name": "\(.*\)",\{0,1\}$/\1/p' <<<"$metadata"
+# Prints the properties of the secret ID that the lookup with these arguments finds, as JSON. They do
+# not include the secret ID itself.
+look_up() {
+    cli write -format=json "$@" || fail "cannot look up a secret ID of $role."
+}
+
+# Prints the string or number with the name $1 in the properties $2. Prints nothing if it is missing.
+property() {
+    sed -n "s/^ *\"$1\": //p" <<<"$2" | sed -e 's/,$//' -e 's/^"\(.*\)"$/\1/'
 }
 
 # Prints the accessor of each secret ID that has the name $1.
 find_credential() {
-    local accessors accessor name
+    local accessors accessor properties
     accessors=$(list_names "$role/secret-id") || exit
     for accessor in $accessors; do
-        name=$(look_up_name "$role/secret-id-accessor/lookup" secret_id_accessor="$accessor") || exit
-        [ "$name" != "$1" ] || echo "$accessor"
+        properties=$(look_up "$role/secret-id-accessor/lookup" secret_id_accessor="$accessor") || exit
+        [ "$(property name "$properties")" != "$1" ] || echo "$accessor"
     done
+}
+
+# Reports when the secret ID with the properties $1 stops working. The role's secret_id_ttl does not
+# show that, because Vault caps it at the mount's max_lease_ttl.
+report_limits() {
+    local expiry uses
+    # Drop the fraction of a second, but keep the offset of the server's time zone.
+    expiry=$(property expiration_time "$1" | sed 's/\.[0-9]*//')
+    uses=$(property secret_id_num_uses "$1")
+    if [[ $expiry != 0001-* ]]; then
+        note "The credential expires at $expiry. Replace it on every node before then."
+    elif [ "$uses" = 0 ]; then
+        note 'The credential does not expire.'
+    fi
+    if [ "$uses" != 0 ]; then
+        warn "the role has secret_id_num_uses=$uses, so the credential stops working after that many logins on all" \
+            "nodes together. Every start of a daemon and every 'check --online' is a login."
+        note "To allow unlimited logins, run 'vault write $role secret_id_num_uses=0', and issue another credential."
+    fi
 }
 
 # Issues a secret ID with the name $1. The file is replaced only after Vault has recognized its new
 # content.
 issue_credential() {
-    local name
+    local properties
     temporary_file=$(mktemp "$cluster/.secret-id.XXXXXX")
-    failure_note="The credential $1 was not saved, but it may exist in Vault. Issue one with another name."
+    failure_state="The credential $1 was not saved, but it may exist in Vault."
+    failure_advice='Issue one with another name.'
     cli write -field=secret_id "$role/secret-id" metadata="{\"name\": \"$1\"}" >"$temporary_file"
-    name=$(look_up_name "$role/secret-id/lookup" secret_id=- <"$temporary_file")
-    [ "$name" = "$1" ] || fail "Vault does not recognize the new secret ID."
+    properties=$(look_up "$role/secret-id/lookup" secret_id=- <"$temporary_file")
+    [ "$(property name "$properties")" = "$1" ] || fail "Vault does not recognize the new secret ID."
     mv -f "$temporary_file" "$secret_id_file"
     note "Issued the credential $1, and wrote it to $secret_id_file. Treat that file like a private key."
+    report_limits "$properties"
 }
 
 # Destroys all secret IDs, except the one with the accessor $1, which may be empty.
@@ -314,11 +378,28 @@ create_directory() {
     grep -qsxF '*secret-id*' "$cluster/.gitignore" || printf '\n*secret-id*\n' >>"$cluster/.gitignore"
 }
 
-# Prints vault-plugin.yaml. $1 is the key's rotation period in seconds, or 0.
+# Prints the CA certificates from the variable that the CLI prefers. Unlike its Go library, the CLI
+# prefers CAPATH to CACERT_BYTES. Prints only the certificates, in case a file also has a private key.
+print_ca_certificates() {
+    local file directory certificates='/-----BEGIN CERTIFICATE-----/,/-----END CERTIFICATE-----/'
+    file=$(cli_setting CACERT)
+    directory=$(cli_setting CAPATH)
+    if [ -n "$file" ]; then
+        awk "$certificates" <"$file"
+    elif [ -n "$directory" ]; then
+        find -L "$directory" -type f -exec awk "$certificates" {} +
+    else
+        cli_setting CACERT_BYTES | awk "$certificates"
+    fi
+}
+
+# Prints vault-plugin.yaml. $1 is the key's rotation period in seconds, or 0. $2 contains the CA
+# certificates, if any.
 print_configuration() {
-    local address namespace
+    local address namespace server_name
     address=$(cli_setting ADDR)
     namespace=$(cli_setting NAMESPACE)
+    server_name=$(cli_setting TLS_SERVER_NAME)
     cat <<END
 keyNames: ["$cluster"]
 transitPath: $TRANSIT_MOUNT
@@ -326,7 +407,8 @@ transitPath: $TRANSIT_MOUNT
 addr: ["${address:-https://127.0.0.1:8200}"]
 END
     [ -z "$namespace" ] || echo "namespace: \"$namespace\""
-    [ -z "$(cli_setting CACERT)" ] || echo 'vaultCACert: /etc/vault-kms-proxy/ca.pem'
+    [ -z "$server_name" ] || echo "tlsServerName: \"$server_name\""
+    [ -z "$2" ] || echo 'vaultCACert: /etc/vault-kms-proxy/ca.pem'
     cat <<END
 auth:
   appRole:
@@ -347,17 +429,52 @@ outage:
 END
 }
 
+# Warns with the advice $1 about each of the environment variables $2... that is set. Does not print
+# their values, which may contain a password.
+warn_if_set() {
+    local variable
+    for variable in "${@:2}"; do
+        [ -z "${!variable:+set}" ] || warn "$variable is not carried over to $config_file. $1"
+    done
+}
+
+# Like warn_if_set, for the CLI's settings $2...
+warn_if_cli_uses() {
+    local setting
+    for setting in "${@:2}"; do
+        warn_if_set "$1" "$(cli_variable "$setting")"
+    done
+}
+
+# Warns about the variables that affect how the CLI connects, but that the nodes do not get.
+warn_about_other_connection_settings() {
+    local proxy_advice='If the nodes need an HTTP proxy, see docs/operate/proxies.md.'
+    warn_if_cli_uses "$proxy_advice" PROXY_ADDR HTTP_PROXY
+    warn_if_set "$proxy_advice" HTTPS_PROXY https_proxy HTTP_PROXY http_proxy
+    warn_if_cli_uses "Check that addr has Vault's own addresses, with their ports." AGENT_ADDR SRV_LOOKUP
+    warn_if_cli_uses 'If Vault requires a client certificate, give the nodes their own in clientCert and clientKey.' \
+        CLIENT_CERT CLIENT_KEY CLIENT_CERT_BYTES CLIENT_KEY_BYTES
+    warn_if_cli_uses "The daemon always verifies Vault's certificate." SKIP_VERIFY
+    warn_if_cli_uses 'The daemon cannot send additional headers.' HEADERS MFA
+    warn_if_cli_uses 'The daemon has its own rules for timeouts, retries and redirects.' \
+        CLIENT_TIMEOUT MAX_RETRIES RATE_LIMIT DISABLE_REDIRECTS
+}
+
 write_configuration() {
-    local rotation_period ca_file
+    local rotation_period certificates
     rotation_period=$(read_field "$key" auto_rotate_period)
-    ca_file=$(cli_setting CACERT)
-    if [ -n "$ca_file" ]; then
-        # Copy only the certificates, in case the file also contains a private key.
-        sed -n '/-----BEGIN CERTIFICATE-----/,/-----END CERTIFICATE-----/p' <"$ca_file" >"$cluster/.ca.pem"
+    certificates=$(print_ca_certificates)
+    if [ -n "$certificates" ]; then
+        echo "$certificates" >"$cluster/.ca.pem"
         mv -f "$cluster/.ca.pem" "$cluster/ca.pem"
     fi
-    print_configuration "$rotation_period" >"$config_file"
+    print_configuration "$rotation_period" "$certificates" >"$config_file"
     note "Wrote $config_file. In that file, list every Vault node in addr."
+    if [ -z "$certificates" ]; then
+        note "The daemon will trust only public CAs. If a private CA signed Vault's certificate, set vaultCACert."
+        warn_if_set "The daemon does not use the system's trust store." SSL_CERT_FILE SSL_CERT_DIR
+    fi
+    warn_about_other_connection_settings
 }
 
 # ---- The steps of `setup`
@@ -409,16 +526,21 @@ set_up_auth_mount() {
 # from Vault. $1 contains the CIDR blocks, if any.
 create_role() {
     cli write "$role" role_id="$cluster" token_policies="$policy" token_period="$TOKEN_PERIOD" token_type=service \
-        secret_id_bound_cidrs="$1" token_bound_cidrs="$1" >/dev/null
+        token_no_default_policy=true secret_id_bound_cidrs="$1" token_bound_cidrs="$1" >/dev/null
 }
 
 # $1 contains the CIDR blocks that were requested, if any.
 verify_role() {
-    local policies
+    local policies no_default_policy
     verify_access_is_revocable
     expect_field "$role/role-id" role_id "$cluster"
     policies=$(read_field "$role" token_policies | tr '[] ' '\n')
     has_line "$policy" "$policies" || fail "$role does not have the policy $policy."
+    no_default_policy=$(read_field "$role" token_no_default_policy)
+    if [ "$no_default_policy" != true ] || has_line default "$policies"; then
+        warn "$role grants the policy default, with which an attacker can stall a revocation." \
+            'Set token_no_default_policy=true on the role, and do not list default in token_policies.'
+    fi
     [ -z "$1" ] || expect_field "$role" secret_id_bound_cidrs "[${1//,/ }]"
 }
 
@@ -427,7 +549,7 @@ warn_about_key_settings() {
     local setting value
     for setting in exportable deletion_allowed; do
         value=$(read_field "$key" "$setting")
-        [ "$value" = false ] || note "warning: the existing key $key has $setting=$value."
+        [ "$value" = false ] || warn "the existing key $key has $setting=$value."
     done
 }
 
@@ -472,7 +594,8 @@ command_setup() {
     fi
     create_directory
 
-    failure_note="The setup of $cluster is incomplete. Run the same command again."
+    failure_state="The setup of $cluster is incomplete."
+    failure_advice='Fix the cause, and run the same command again.'
     set_up_key "$rotation_period"
     set_up_policy
     set_up_auth_mount
@@ -536,7 +659,8 @@ command_revoke() {
         [[ $kept_accessor != *$'\n'* ]] || fail "several credentials are named $kept_name. Issue one with a new name."
     fi
 
-    failure_note='Some credentials or tokens may still work. Fix the cause, and run the same command again.'
+    failure_state='Some credentials or tokens may still work.'
+    failure_advice='Fix the cause, and run the same command again.'
     destroy_secret_ids "$kept_accessor"
     verify_remaining_secret_id "$kept_accessor"
     revoke_tokens
@@ -559,7 +683,7 @@ command_revoke() {
 
 command_policy() {
     [ $# = 0 ] || fail_usage 'policy takes only a cluster.'
-    key_rules
+    daemon_rules
 }
 
 main() {
@@ -576,6 +700,7 @@ main() {
         *) fail_usage "'$1' is not a command." ;;
     esac
     select_cluster "${2:-}"
+    cli_errors=$(mktemp)
     trap on_exit EXIT
     trap 'exit 1' HUP INT TERM
     "command_$1" "${@:3}"

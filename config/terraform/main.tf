@@ -45,6 +45,9 @@ resource "vault_transit_secret_backend_key" "kek" {
 
 # The managed-by comment makes `vault.sh setup` refuse changes that the next apply would undo.
 #
+# The four rules for the token replace Vault's `default` policy. That policy also grants a cubbyhole,
+# which an attacker can fill until revoking the tokens times out.
+#
 # The lookup requires the secret ID. It tells the daemon the name of its credential, and whether its
 # next login would succeed.
 resource "vault_policy" "cluster" {
@@ -52,6 +55,10 @@ resource "vault_policy" "cluster" {
   policy = <<-END
     # managed-by: terraform
     ${chomp(join("", local.key_rules))}
+    path "auth/token/lookup-self" { capabilities = ["read"] }
+    path "auth/token/renew-self" { capabilities = ["update"] }
+    path "auth/token/revoke-self" { capabilities = ["update"] }
+    path "sys/capabilities-self" { capabilities = ["update"] }
     path "auth/${local.name}/role/${local.role_name}/secret-id/lookup" { capabilities = ["update"] }
   END
 }
@@ -77,15 +84,21 @@ resource "vault_generic_endpoint" "disable_lockout" {
 }
 
 resource "vault_approle_auth_backend_role" "control_plane" {
-  backend               = vault_auth_backend.approle.path
-  role_name             = local.role_name
-  role_id               = var.cluster
-  secret_id_bound_cidrs = var.bound_cidrs
-  token_bound_cidrs     = var.bound_cidrs
-  token_policies        = [vault_policy.cluster.name]
+  backend                 = vault_auth_backend.approle.path
+  role_name               = local.role_name
+  role_id                 = var.cluster
+  secret_id_bound_cidrs   = var.bound_cidrs
+  token_bound_cidrs       = var.bound_cidrs
+  token_policies          = [vault_policy.cluster.name]
+  token_no_default_policy = true
   # The daemon cannot renew its token during a Vault outage, and a token is only certain to outlast a
   # third of its period (in seconds).
   token_period = 86400
   # Batch tokens cannot be revoked.
   token_type = "service"
+
+  lifecycle {
+    # Operators may limit credentials with these settings, so Terraform must not revert them.
+    ignore_changes = [secret_id_ttl, secret_id_num_uses]
+  }
 }

@@ -127,9 +127,10 @@ fn the_tests_use_the_same_policy_as_the_script() -> lab::Result {
     let outage = "path\"kms/hmac/kube\"{capabilities=[\"update\"]";
     assert!(printed.contains(outage), "{printed:?}");
     let mut expected = rules(&lab::policy_for_mount("kms", &["kube"]));
-    // Vault's policy `default` grants the rules for the token. Only AppRoles get the rule for secret IDs.
-    expected.retain(|rule| !rule.contains("auth/") && !rule.contains("sys/"));
+    // Only AppRoles get the rule for secret IDs.
+    expected.retain(|rule| !rule.contains("auth/approle/"));
     expected.insert(outage.to_owned());
+    expected.extend(rules(r#"path "auth/token/revoke-self" { capabilities = ["update"] }"#));
     assert_eq!(printed, expected);
     Ok(())
 }

@@ -2,7 +2,9 @@
 //!
 //! [`shared`] tests the guarantees that both tools must provide. [`script`] and [`module`] test
 //! those that are specific to one tool, and [`credentials`] replaces and revokes credentials.
+//! [`connection`] tests what the script does with the CLI's environment variables.
 
+mod connection;
 mod credentials;
 mod module;
 mod script;
@@ -15,10 +17,12 @@ use lab::{Admin, Cluster, ClusterBuilder, Context as _};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::support::{Output, Run as _, cli};
+use crate::support::{Output, Run as _, block, cli};
 use crate::write_private;
 
 const CONFIG_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config");
+
+const PREPARE_VAULT: &str = include_str!("../../docs/get-started/prepare-vault.md");
 
 /// The role of the cluster `prod-1`.
 const ROLE: &str = "auth/kms-prod-1/role/control-plane";
@@ -74,6 +78,13 @@ async fn can_use_key(token: &Admin, key: &str) -> lab::Result<bool> {
     let response = token.request("POST", &path, &json!({ "plaintext": "AA==" })).await?;
     assert!(matches!(response.status, 200 | 403), "{response}");
     Ok(response.status == 200)
+}
+
+/// Whether the token has a cubbyhole, which an attacker could fill until revoking the tokens times out.
+async fn has_cubbyhole(token: &Admin) -> lab::Result<bool> {
+    let response = token.request("POST", "cubbyhole/filler", &json!({ "a": "b" })).await?;
+    assert!(matches!(response.status, 204 | 403), "{response}");
+    Ok(response.status == 204)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,6 +153,16 @@ impl Team {
         // These variables change the CLI's output, so every test sets them.
         command.env("VAULT_FORMAT", "json").env("BAO_FORMAT", "json");
         Ok(command)
+    }
+
+    /// Runs the commands of a page that follow `heading` and begin with `vault write`.
+    async fn run_documented(&self, page: &str, heading: &str) -> lab::Result {
+        let commands = block(page, heading, "vault write")?;
+        let script = format!("vault() {{ command \"$VAULT\" \"$@\"; }}\n{commands}");
+        let mut shell = self.vault.command("bash")?;
+        shell.args(["-ec", &script]).current_dir(self.directory.path());
+        assert_succeeded(&shell.run().await?);
+        Ok(())
     }
 
     /// Returns a path in the team's working directory.
@@ -250,7 +271,11 @@ impl Team {
 
     /// Asserts that `check --online` passes with the tool's configuration, without a warning.
     async fn check_online(&self) -> lab::Result {
-        let file = self.file("vault-plugin.yaml", &self.plugin_config().await?)?;
+        self.check_online_with(&self.plugin_config().await?).await
+    }
+
+    async fn check_online_with(&self, config: &str) -> lab::Result {
+        let file = self.file("vault-plugin.yaml", config)?;
         let output = cli(["check", "--online", "--config", &file]).run().await?;
         assert!(output.code == 0 && !output.stdout.contains("warn "), "{output}");
         Ok(())

@@ -2,11 +2,15 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use lab::{Cluster, Validity};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{ROLE, SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key, text};
-use crate::support::{Output, Run as _};
+use super::{
+    PREPARE_VAULT, ROLE, SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key,
+    has_cubbyhole, text,
+};
+use crate::support::{Output, Run as _, block};
 
 /// The exit code of the CLI for an error of the server.
 const SERVER_ERROR: &str = "2";
@@ -19,6 +23,135 @@ async fn run_with_fault(mut script: Command, prefix: &str, code: &str) -> lab::R
     let cli = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/vault_setup/failing_cli.sh");
     script.env("VAULT", cli).env("CLI", lab::install::server()?);
     script.env("FAIL_ON", prefix).env("FAIL_WITH", code).run().await
+}
+
+/// Returns the documented policy for Vault's administrator.
+fn administrator_policy() -> lab::Result<String> {
+    block(PREPARE_VAULT, "### The administrator's policy", "path")
+}
+
+/// Returns a token that has only this policy.
+async fn token_with(team: &Team, policy: &str) -> lab::Result<String> {
+    let admin = team.vault.admin();
+    admin.write_policy("administrator", policy).await?;
+    admin.create_token(json!({ "policies": ["administrator"], "no_default_policy": true })).await
+}
+
+#[tokio::test]
+#[ignore = "slow: runs vault.sh"]
+async fn the_documented_policy_allows_every_command() -> lab::Result {
+    let team = Team::start(Tool::Script).await?;
+    let token = token_with(&team, &administrator_policy()?).await?;
+    let run =
+        async |arguments: &str| team.script(arguments)?.env("VAULT_TOKEN", &token).run().await;
+
+    assert_succeeded(&run("setup prod-1 --rotation-days 90").await?);
+    assert_succeeded(&run("setup prod-1 --cidr 127.0.0.0/8").await?);
+    assert_succeeded(&run("policy prod-1").await?);
+    assert_succeeded(&run("issue prod-1 second").await?);
+    for selection in ["--except second", "--all"] {
+        let node_token = team.token(&team.credential("prod-1")?).await?;
+        assert_succeeded(&run(&format!("revoke prod-1 {selection} {SHORT_WAIT}")).await?);
+        assert!(!can_use_key(&node_token, "prod-1").await?);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: runs vault.sh"]
+async fn a_denial_names_the_path_and_the_policy() -> lab::Result {
+    let team = Team::start(Tool::Script).await?;
+    let policy = administrator_policy()?;
+    // The first setup fails in a read, and the second in a write.
+    for (removed, path) in [("kms/keys", "kms/keys"), ("kms/keys/+", "kms/keys/prod-1")] {
+        let rules: Vec<_> = policy.lines().filter(|rule| !rule.contains(removed)).collect();
+        let token = token_with(&team, &rules.join("\n")).await?;
+        let output = team.script("setup prod-1")?.env("VAULT_TOKEN", token).run().await?;
+        assert_refused(&output, &format!("Vault denied access to {path}."));
+        assert_refused(&output, "the administrator's policy");
+        assert!(!output.stderr.contains("again"), "{output}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: runs vault.sh"]
+async fn issuing_reports_the_limits_of_the_credential() -> lab::Result {
+    let vault = Cluster::builder().nodes(1).time_zone("Asia/Kolkata");
+    let mut team = Team::start_with(Tool::Script, vault).await?;
+    let admin = team.vault.admin().clone();
+    let unlimited = team.setup("prod-1", &[]).await?;
+    assert!(unlimited.stderr.contains("does not expire"), "{unlimited}");
+
+    admin.write(ROLE, json!({ "secret_id_num_uses": 1 })).await?;
+    let single_use = team.script("issue prod-1 single-use")?.run().await?;
+    assert_succeeded(&single_use);
+    assert!(single_use.stderr.contains("warning: the role has secret_id_num_uses=1,"));
+    assert!(!single_use.stderr.contains("does not expire"));
+    assert!(team.admits(&team.credential("prod-1")?).await?, "the script used up the secret ID");
+
+    admin.write(ROLE, json!({ "secret_id_num_uses": 0, "secret_id_ttl": "2h" })).await?;
+    let expiring = team.script("issue prod-1 expiring")?.run().await?;
+    let secret_id = json!({ "secret_id": team.credential("prod-1")?.secret_id });
+    let lookup = admin.write(&format!("{ROLE}/secret-id/lookup"), secret_id).await?;
+    let expiry = text(&lookup["data"]["expiration_time"])?;
+    let local_time = &expiry[.."YYYY-MM-DDThh:mm:ss".len()];
+    assert!(expiring.stderr.contains(&format!("expires at {local_time}+05:30.")), "{expiry}");
+    assert!(!expiring.stderr.contains("warning"));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: runs vault.sh"]
+async fn the_setup_warns_about_a_role_with_the_default_policy() -> lab::Result {
+    let mut team = Team::start(Tool::Script).await?;
+    let warning = "grants the policy default";
+    assert!(!team.setup("prod-1", &[]).await?.stderr.contains(warning));
+    for change in [
+        json!({ "token_no_default_policy": false }),
+        json!({ "token_no_default_policy": true, "token_policies": "default,kms-prod-1" }),
+    ] {
+        team.vault.admin().write(ROLE, change).await?;
+        assert!(team.setup("prod-1", &[]).await?.stderr.contains(warning));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: runs vault.sh"]
+async fn the_documented_certificate_role_works_without_a_cubbyhole() -> lab::Result {
+    let team = Team::start(Tool::Script).await?;
+    let admin = team.vault.admin().transit("kms");
+    admin.mount_transit().await?;
+    admin.create_key("prod-1").await?;
+    admin.write_policy("kms-prod-1", &team.script("policy prod-1")?.run().await?.stdout).await?;
+    admin.write("sys/auth/cert", json!({ "type": "cert" })).await?;
+    team.file("clients-ca.pem", team.vault.ca().pem())?;
+    let page = include_str!("../../../docs/reference/configuration.md");
+    team.run_documented(page, "### Certificate auth").await?;
+    let identity = team.vault.ca().client("kms-0", Validity::Now)?;
+    let client = identity.write(team.directory.path(), "client")?;
+
+    // Vault requires the certificate for a renewal, too.
+    let request_token = async |path: &str, token: &str| -> lab::Result<String> {
+        let mut command = team.vault.command(lab::install::server()?)?;
+        command.args(["write", "-force", "-field=token", path]).env("VAULT_TOKEN", token);
+        command.env("VAULT_CLIENT_CERT", &client.cert).env("VAULT_CLIENT_KEY", &client.key);
+        let output = command.output().await?;
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let token = request_token("auth/cert/login", "").await?;
+    request_token("auth/token/renew-self", &token).await?;
+    let holder = admin.with_token(&token);
+    assert!(!has_cubbyhole(&holder).await?);
+    holder.write("auth/token/revoke-self", json!({})).await?;
+
+    let config = json!({
+        "keyNames": ["prod-1"], "transitPath": "kms", "addr": team.vault.addresses(),
+        "vaultCACert": team.vault.ca_file(), "clientCert": client.cert, "clientKey": client.key,
+    });
+    team.check_online_with(&config.to_string()).await
 }
 
 #[tokio::test]

@@ -1,11 +1,14 @@
 //! What the script and the module must both guarantee. Each scenario runs once with each tool.
 
-use serde_json::json;
+use lab::{Daemon, WAIT_TIMEOUT};
+use serde_json::{Value, json};
 
 use super::{
-    SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key, other_teams_token,
+    PREPARE_VAULT, ROLE, SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key,
+    has_cubbyhole, other_teams_token, text,
 };
-use crate::support::Run as _;
+use crate::DAEMON;
+use crate::support::{Run as _, block};
 
 macro_rules! with_both_tools {
     ($($scenario:ident,)*) => {$(
@@ -29,6 +32,9 @@ macro_rules! with_both_tools {
 
 with_both_tools! {
     a_node_can_use_only_the_key_of_its_cluster,
+    a_token_manages_itself_but_has_no_cubbyhole,
+    the_policy_is_the_documented_one,
+    repeating_the_setup_keeps_the_lifetime_of_credentials,
     cidr_blocks_bind_logins_and_tokens,
     revoking_affects_only_the_selected_credentials,
     invalid_input_changes_nothing,
@@ -56,6 +62,43 @@ async fn a_node_can_use_only_the_key_of_its_cluster(mut team: Team) -> lab::Resu
     let properties = token.read("auth/token/lookup-self").await?;
     assert_eq!(properties["data"]["period"], 86_400);
     assert_eq!(properties["data"]["type"], "service");
+    Ok(())
+}
+
+async fn a_token_manages_itself_but_has_no_cubbyhole(mut team: Team) -> lab::Result {
+    let credential = team.create_cluster("prod-1").await?;
+    let token = team.token(&credential).await?;
+    assert!(!has_cubbyhole(&token).await?);
+    token.write("auth/token/renew-self", json!({})).await?;
+    token.write("auth/token/revoke-self", json!({})).await?;
+
+    let daemon = Daemon::start(DAEMON, team.plugin_config().await?).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let leases = "sys/leases/lookup/auth/kms-prod-1/login?list=true";
+    let admin = team.vault.admin();
+    assert_eq!(admin.read(leases).await?["data"]["keys"].as_array().map(Vec::len), Some(1));
+    assert_eq!(daemon.stop().await?, 0);
+    let response = admin.request("GET", leases, &Value::Null).await?;
+    assert_eq!(response.status, 404, "the daemon did not revoke its token: {response}");
+    Ok(())
+}
+
+async fn the_policy_is_the_documented_one(mut team: Team) -> lab::Result {
+    assert_succeeded(&team.setup("prod-1", &[]).await?);
+    let policy = team.vault.admin().read("sys/policies/acl/kms-prod-1").await?;
+    let documented = block(PREPARE_VAULT, "## What is created", "path")?;
+    let actual = text(&policy["data"]["policy"])?;
+    assert_eq!(actual.trim_start_matches("# managed-by: terraform").trim(), documented.trim());
+    Ok(())
+}
+
+async fn repeating_the_setup_keeps_the_lifetime_of_credentials(mut team: Team) -> lab::Result {
+    assert_succeeded(&team.setup("prod-1", &[]).await?);
+    team.run_documented(PREPARE_VAULT, "## Make credentials expire").await?;
+    assert_succeeded(&team.setup("prod-1", &["127.0.0.0/8"]).await?);
+
+    let issued = team.vault.admin().write(&format!("{ROLE}/secret-id"), json!({})).await?;
+    assert_eq!(issued["data"]["secret_id_ttl"], 90 * 86_400);
     Ok(())
 }
 

@@ -52,6 +52,7 @@ impl Cluster {
             audit: true,
             replication_proxy: false,
             program: install::server,
+            time_zone: None,
         }
     }
 

@@ -21,6 +21,7 @@ pub struct ClusterBuilder {
     pub(super) audit: bool,
     pub(super) replication_proxy: bool,
     pub(super) program: fn() -> Result<PathBuf>,
+    pub(super) time_zone: Option<&'static str>,
 }
 
 /// The ports for the traffic between nodes. They differ if a proxy is in front of the node.
@@ -72,6 +73,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn program(mut self, find: fn() -> Result<PathBuf>) -> Self {
         self.program = find;
+        self
+    }
+
+    /// Runs the nodes in a time zone such as `Asia/Kolkata` (default: that of the host).
+    #[must_use]
+    pub fn time_zone(mut self, name: &'static str) -> Self {
+        self.time_zone = Some(name);
         self
     }
 
@@ -184,8 +192,13 @@ impl ClusterBuilder {
 
         let args = vec!["server".to_owned(), format!("-config={}", config.display())];
         let log = own.join("server.log");
-        let launch =
-            Launch { program: program.to_owned(), args, directory: own, log, time_zone: None };
+        let launch = Launch {
+            program: program.to_owned(),
+            args,
+            directory: own,
+            log,
+            time_zone: self.time_zone,
+        };
         Node::new(&name, address, launch, authority)
     }
 }
