@@ -143,7 +143,7 @@ async fn is_from_active_node(attempt: &Attempt, was_active: bool) -> bool {
 /// Whether a standby that received this request would have forwarded it to the active node.
 fn standby_would_forward(attempt: &Attempt) -> bool {
     let call = &attempt.call;
-    if call.verb == Verb::Login && call.forwarding_index.is_some() {
+    if call.verb.is_part_of_login() && call.forwarding_index.is_some() {
         return true;
     }
     match attempt.endpoints.forwarding.header() {

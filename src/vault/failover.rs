@@ -9,7 +9,8 @@
 //! - **Silent connections.** A load balancer or firewall can stop forwarding on all open
 //!   connections without closing them. A call that has had no response for two hedge delays is
 //!   *stalled*. Its further attempts use new connections, and may also go to a *busy* endpoint,
-//!   which is one where the call already has an attempt in flight.
+//!   which is one where the call already has an attempt in flight. If another endpoint responds
+//!   first, later calls open new connections to the slow endpoint until it responds again.
 //! - **Stale standbys.** A standby that lags behind the active node may reject a valid request. The
 //!   next attempt then goes to the active node, whose rejection is final.
 //! - **Redirects.** After a redirect, an endpoint that may be a load balancer is retried almost
@@ -43,7 +44,6 @@ use tower::{Service, ServiceExt as _};
 
 use self::retry_policy::RETRY_DELAY;
 use super::attempt::{Attempt, AttemptService, Reason};
-use super::circuit_state::OpenCircuit;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
@@ -62,8 +62,13 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// active node hangs, another node may still be able to serve the call in the remaining time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of concurrent attempts of one call.
-const MAX_CONCURRENT_ATTEMPTS: usize = 3;
+/// The maximum number of endpoints at which one call has attempts in flight. If the cluster has only
+/// one endpoint, this limits the attempts instead.
+const MAX_BUSY_ENDPOINTS: usize = 3;
+
+/// How long a call waits for a response on a new connection before it also opens one to a busy
+/// endpoint. Vault is probably slow or frozen then, so another request would rarely help.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of calls that hedge at the same time.
 const MAX_HEDGING_CALLS: usize = 3;
@@ -266,7 +271,7 @@ impl<'a> CallState<'a> {
     fn try_acquire_hedge(&mut self) -> Result<(), Instant> {
         // There is only one active node, so hedging a request for it would not help.
         let is_useful = self.call.verb.is_repeatable() && !self.needs_active;
-        if !is_useful || self.in_flight.len() >= MAX_CONCURRENT_ATTEMPTS {
+        if !is_useful {
             return Err(self.call.deadline.instant());
         }
         if self.hedge_permit.is_none() {
@@ -282,8 +287,8 @@ impl<'a> CallState<'a> {
     fn try_acquire(&self, endpoint: &Arc<Endpoint>, now: Instant) -> Result<Permit, Instant> {
         let retry_at = self.failures_at(endpoint).map(|failure| failure.retry_at).max();
         let must_stall_first = self.is_busy(endpoint) && !self.is_hedge_at_only_endpoint();
-        let stalls_at = self.stalls_at().filter(|_| must_stall_first);
-        match retry_at.max(stalls_at) {
+        let reconnects_at = self.reconnects_at().filter(|_| must_stall_first);
+        match retry_at.max(reconnects_at) {
             Some(eligible_at) if eligible_at > now => Err(eligible_at),
             _ => endpoint.health.try_acquire(),
         }
@@ -304,9 +309,13 @@ impl<'a> CallState<'a> {
             });
         }
         if self.call.node == RequiredNode::Active && self.endpoints.forwarding.header().is_none() {
-            // No header can make a standby forward the request (see `forwarding`), so a standby
+            // Without a header that makes it forward the request (see `forwarding`), a standby
             // qualifies only if it always forwards.
-            candidates.retain(|(health, _)| health.role == Role::Active || health.standbys_forward);
+            candidates.retain(|(health, endpoint)| {
+                health.role == Role::Active
+                    || health.standbys_forward
+                    || self.index_for_login(endpoint, health).is_some()
+            });
         }
         // Keep the call away from a restored copy of the Vault cluster. See `clone_detection`.
         if self.endpoints.has_cloned_cluster() && !self.call.may_reach_clone() {
@@ -324,15 +333,15 @@ impl<'a> CallState<'a> {
         let prefers_active = self.needs_active || self.call.verb.grants_lease();
         let mut busy: Vec<_> =
             candidates.extract_if(.., |(_, endpoint)| self.is_busy(endpoint)).collect();
-        sort_by_preference(&mut candidates, prefers_active);
-
-        // A busy endpoint may be a frozen node, where another attempt would hang too. Keep the last
-        // concurrent attempt for any other endpoint that works, even if it is not eligible yet.
-        let is_last_attempt = self.in_flight.len() + 1 == MAX_CONCURRENT_ATTEMPTS;
-        if !is_last_attempt || candidates.iter().all(|(health, _)| health.is_circuit_open()) {
-            sort_by_preference(&mut busy, prefers_active);
-            candidates.append(&mut busy);
+        let busy_count = endpoints.iter().filter(|endpoint| self.is_busy(endpoint)).count();
+        if busy_count >= MAX_BUSY_ENDPOINTS {
+            candidates.clear();
         }
+
+        // A busy endpoint may be a frozen node, where another attempt would hang too.
+        sort_by_preference(&mut candidates, prefers_active);
+        sort_by_preference(&mut busy, prefers_active);
+        candidates.append(&mut busy);
         candidates
     }
 
@@ -347,7 +356,9 @@ impl<'a> CallState<'a> {
     /// Whether the next attempt is a hedge, and the cluster has only one endpoint. That endpoint
     /// may be a load balancer, so any other connection may reach another node.
     fn is_hedge_at_only_endpoint(&self) -> bool {
-        self.next_is_hedge && self.endpoints.current().len() == 1
+        self.next_is_hedge
+            && self.endpoints.current().len() == 1
+            && self.in_flight.len() < MAX_BUSY_ENDPOINTS
     }
 
     /// When the call counts as stalled, or `None` if it has no attempt in flight. This is later
@@ -356,6 +367,14 @@ impl<'a> CallState<'a> {
     fn stalls_at(&self) -> Option<Instant> {
         let first = self.attempts.first().filter(|_| !self.in_flight.is_empty())?;
         Some(first.started_at + 2 * self.hedge_delay)
+    }
+
+    /// When the call may open a new connection to a busy endpoint.
+    fn reconnects_at(&self) -> Option<Instant> {
+        let is_waiting = |attempt: &&AttemptRecord| attempt.failure.is_none();
+        let waiting =
+            self.attempts.iter().filter(is_waiting).rfind(|attempt| attempt.has_new_connection);
+        self.stalls_at().max(waiting.map(|attempt| attempt.started_at + RECONNECT_INTERVAL))
     }
 
     fn start_attempt(&mut self, endpoint: Arc<Endpoint>, health: &State, permit: Permit) {
@@ -395,42 +414,52 @@ impl<'a> CallState<'a> {
     /// active node. That header value makes a standby forward the request.
     fn call_for(&self, endpoint: &Arc<Endpoint>, health: &State) -> Call {
         let mut call = self.call.clone();
-        call.needs_new_connection = self.needs_new_connection(health);
+        call.needs_new_connection = self.needs_new_connection(endpoint, health);
         if self.needs_active {
             call.forwarding_index = self.endpoints.forwarding.header();
             if call.node == RequiredNode::Any {
                 call.deadline = call.deadline.min(Deadline::after(CONFIRMATION_TIMEOUT));
             }
         }
-        if call.verb == Verb::Login && call.forwarding_index.is_none() {
-            call.forwarding_index = self.index_for_login(endpoint);
+        if call.forwarding_index.is_none() {
+            call.forwarding_index = self.index_for_login(endpoint, health);
         }
         call
     }
 
-    /// Whether an attempt at an endpoint with this `health` must avoid the pooled connections.
-    fn needs_new_connection(&self, health: &State) -> bool {
+    /// Whether an attempt at `endpoint` must avoid the pooled connections.
+    fn needs_new_connection(&self, endpoint: &Arc<Endpoint>, health: &State) -> bool {
+        // If the endpoint accepts no new connections, its pooled ones may still work.
+        let cannot_connect = |fault: &Fault| matches!(fault, Fault::Tls(_) | Fault::Unreachable(_));
+        if !self.is_busy(endpoint)
+            && self.has_failed_with(endpoint, cannot_connect)
+            && !health.has_pending_request()
+        {
+            return false;
+        }
+
         let is_stalled = self.stalls_at().is_some_and(|stalls_at| stalls_at <= Instant::now());
         // An open circuit admits few requests. While other requests get no response, a trial on a
         // pooled connection could take the turn of a stalled call, and then get no response either.
-        is_stalled || (health.is_circuit_open() && health.has_pending_request())
+        is_stalled
+            || health.was_overtaken
+            || (health.is_circuit_open() && health.has_pending_request())
     }
 
-    /// The forwarding index that makes `endpoint` pass a login to the active node, if the endpoint
-    /// supports forwarding.
+    /// The forwarding index that makes `endpoint` pass a login, or the lookup of the secret ID that
+    /// follows it, to the active node. `None` for other calls, or if the endpoint cannot forward.
     ///
     /// The index is derived from the health check, because before the first login there is no
     /// Transit response to read an index from. If the endpoint rejects that index, the login is
     /// sent without it.
-    fn index_for_login(&self, endpoint: &Arc<Endpoint>) -> Option<HeaderValue> {
-        let health = endpoint.health.state();
+    fn index_for_login(&self, endpoint: &Arc<Endpoint>, health: &State) -> Option<HeaderValue> {
         let was_rejected = self.has_failed_with(endpoint, |fault| {
             matches!(fault, Fault::Declined { status: 400, .. })
         });
-        if !health.forwards_on_request || was_rejected {
+        if !self.call.verb.is_part_of_login() || !health.forwards_on_request || was_rejected {
             return None;
         }
-        forwarding::highest_index_for_cluster(health.cluster_id?)
+        forwarding::highest_index_for_cluster(health.cluster_id.clone()?)
     }
 
     /// Makes every endpoint eligible again, because one of them may have recovered.
@@ -521,14 +550,7 @@ impl CallState<'_> {
             let waited = loser.started_at.elapsed();
             let is_slow = waited >= latency + self.hedge_delay;
             if is_slow && !Arc::ptr_eq(&loser.endpoint, &winner.endpoint) {
-                let error = format!(
-                    "no response after {} ms, while another endpoint responded",
-                    waited.as_millis()
-                );
-                loser
-                    .endpoint
-                    .health
-                    .record_failure(Fault::Connection(error), OpenCircuit::AtThreshold);
+                loser.endpoint.health.record_overtaken(waited);
             }
         }
     }

@@ -66,6 +66,9 @@ pub struct State {
     pub latency: Option<Duration>,
     /// The number of requests since the endpoint was added, excluding health checks.
     pub requests: u64,
+    /// Whether a request has gone unanswered while another endpoint responded, and no request has
+    /// succeeded here since.
+    pub(super) was_overtaken: bool,
     pub(super) redirects: Redirects,
     circuit: Circuit,
     in_flight: u32,
@@ -152,6 +155,7 @@ impl Health {
         state.latency = Some(latency.max(average));
         state.rate_limit = None;
         state.last_declined = None;
+        state.was_overtaken = false;
         self.close_circuit(&mut state);
         state.circuit.end_backoff();
     }
@@ -167,6 +171,17 @@ impl Health {
     pub fn record_failure(&self, fault: Fault, open: OpenCircuit) {
         self.count_failure(&mut self.state.lock(), fault, FailureSource::Request, open);
         self.check_trigger.notify_one();
+    }
+
+    /// Records a failure for a request that is canceled after `waited`, because another endpoint has
+    /// responded.
+    pub(super) fn record_overtaken(&self, waited: Duration) {
+        self.state.lock().was_overtaken = true;
+        let error = format!(
+            "no response after {} ms, while another endpoint responded",
+            waited.as_millis()
+        );
+        self.record_failure(Fault::Connection(error), OpenCircuit::AtThreshold);
     }
 
     /// Records that the endpoint [declined](Fault::Declined) a request, or cannot serve it for a

@@ -139,6 +139,12 @@ impl Verb {
         matches!(self, Self::Encrypt | Self::Decrypt | Self::Hmac | Self::ReadKey)
     }
 
+    /// Whether this is a login, or the lookup of the secret ID that follows it. Both can precede the
+    /// first Transit request.
+    pub(super) const fn is_part_of_login(self) -> bool {
+        matches!(self, Self::Login | Self::LookupSecretId)
+    }
+
     /// Whether the request creates or extends a token's lease. Only the active node can do this.
     pub const fn grants_lease(self) -> bool {
         matches!(self, Self::Login | Self::RenewSelf)

@@ -268,7 +268,12 @@ impl TokenState {
                 (Level::Error, format!("no token, so Vault requests fail: {error}"))
             }
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
-            (true, Some(warning), _) => (Level::Warning, warning),
+            (true, Some(warning), _) => match &self.renewal_error {
+                Some(error) => {
+                    (Level::Warning, format!("{warning}. In addition, the last {error}"))
+                }
+                None => (Level::Warning, warning),
+            },
             // The renewal is retried. If it never succeeds, a login replaces the token.
             (true, None, Some(error)) => (Level::Pending, format!("has a token; {error}")),
             (true, None, None) => (Level::Ok, "has a token".to_owned()),

@@ -177,12 +177,13 @@ impl Shared {
             return self.exchange_over(&pool, call).await;
         }
 
-        // Replace the pool only if a new connection responds while the pooled ones do not. If Vault
-        // is merely slow, or its certificate has expired, the pooled connections are still needed.
+        // Replace the pool only if a new connection works while the pooled ones do not respond. If
+        // Vault is merely slow, or a certificate has expired, the pooled connections are still needed.
         let earlier_responses = pool.responses.load(Ordering::Relaxed);
         let new_pool = self.new_pool(Arc::clone(&pool.tls));
         let response = self.exchange_over(&new_pool, call).await?;
-        if pool.responses.load(Ordering::Relaxed) == earlier_responses {
+        let is_pool_silent = pool.responses.load(Ordering::Relaxed) == earlier_responses;
+        if is_pool_silent && !should_reconnect(call.verb, &response) {
             self.pool.compare_and_swap(&pool, Some(new_pool));
         }
         Ok(response)

@@ -104,7 +104,14 @@ impl CallState<'_> {
     /// is the earliest time at which it may try one, if known.
     pub(super) fn is_worth_waiting(&self, next_eligible_at: Option<Instant>, now: Instant) -> bool {
         match self.call.node {
-            RequiredNode::Any => !self.is_retry_rejected,
+            RequiredNode::Any => {
+                // Behind a load balancer, an earlier attempt may have reached another node.
+                let may_be_overruled = |attempt: &AttemptRecord| {
+                    attempt.failure.as_ref().is_some_and(|failure| failure.fault.is_rejection())
+                        && self.is_busy(&attempt.endpoint)
+                };
+                !self.is_retry_rejected || self.attempts.iter().any(may_be_overruled)
+            }
             RequiredNode::Active if self.attempts.is_empty() => {
                 // A first health check that is still running may find the active node.
                 let is_unchecked = |endpoint: &Arc<Endpoint>| !endpoint.health.state().is_checked;

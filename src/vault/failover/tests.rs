@@ -16,6 +16,7 @@ use http::{HeaderMap, StatusCode, Uri};
 
 use super::*;
 use crate::config::settings::{ClusterName, ClusterSettings, TlsSettings};
+use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::error::CallErrorKind;
 use crate::vault::forwarding::X_VAULT_INDEX;
 use crate::vault::request::Verb;
@@ -47,6 +48,8 @@ enum Behavior {
     Hangs,
     /// Hangs on pooled connections, and behaves like this on a new connection.
     HasSilentPool(Box<Self>),
+    /// Responds with `SUCCESS` on pooled connections, and refuses new connections.
+    NeedsPool,
     /// Fails requests with this fault, but passes health checks.
     Fails(Fault),
     /// Responds with `STALE`, unless the request is forwarded to the active node. A forwarded
@@ -270,6 +273,7 @@ fn transport(
         };
         let behavior = match behavior {
             Behavior::HasSilentPool(behavior) if call.needs_new_connection => *behavior,
+            Behavior::NeedsPool if call.needs_new_connection => Behavior::RefusesConnection,
             behavior => behavior,
         };
         async move {
@@ -321,7 +325,9 @@ fn transport(
                     Behavior::RejectsIndex if call.forwarding_index.is_some() => {
                         Ok(response(index, call.verb, 400, &error(UNKNOWN_INDEX), HeaderMap::new()))
                     }
-                    Behavior::RejectsIndex | Behavior::ReportsOpenBao => respond(SUCCESS),
+                    Behavior::RejectsIndex | Behavior::ReportsOpenBao | Behavior::NeedsPool => {
+                        respond(SUCCESS)
+                    }
                 }
             };
             let deadline = call.deadline.instant();

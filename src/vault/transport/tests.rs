@@ -398,6 +398,23 @@ async fn the_pool_is_kept_if_a_new_connection_fails() {
     assert_eq!(connection_used(&http, false).await.unwrap(), 1);
 }
 
+/// For example, a proxy that terminates TLS rejects a client certificate that has expired.
+#[tokio::test]
+async fn the_pool_is_kept_if_a_new_connection_only_gets_an_error() {
+    let (port, _server) = server(|number, mut stream| async move {
+        if number == 1 {
+            respond_with_number(number, stream).await;
+        } else if read_request(&mut stream).await.is_some() {
+            respond(&mut stream, http_response(400, "null").as_bytes()).await;
+        }
+    })
+    .await;
+    let http = plain_transport(port);
+    connection_used(&http, false).await.unwrap();
+    connection_used(&http, true).await.unwrap();
+    assert_eq!(connection_used(&http, false).await.unwrap(), 1);
+}
+
 #[tokio::test]
 async fn the_pool_is_kept_if_it_responds_before_a_new_connection_does() {
     let step = Arc::new(tokio::sync::Barrier::new(2));

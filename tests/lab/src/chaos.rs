@@ -225,7 +225,7 @@ pub async fn run_rows(
     let mut targeted = 0;
     let mut effective = 0;
     for row in rows {
-        let has_victim = row.victim != Victim::Nobody;
+        let has_victim = row.victim != Victim::Nobody || row.has_silent_connections();
         let mut tries = if has_victim { 3 } else { 1 };
         targeted += usize::from(has_victim);
         while tries > 0 {
@@ -263,6 +263,10 @@ pub async fn run_rows(
 // === impl Row ===
 
 impl Row {
+    const fn has_silent_connections(&self) -> bool {
+        matches!(self.route, Route::TcpLoadBalancer(_))
+    }
+
     /// A row with the defaults: no call may fail, and the daemon connects directly to the nodes.
     fn new(name: &'static str, group: Group, victim: Victim, inject: Step) -> Self {
         Self {

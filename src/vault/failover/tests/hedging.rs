@@ -4,10 +4,19 @@ use super::Behavior::{Hangs, RefusesConnection, Responds, SucceedsAfter};
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_call_has_at_most_three_attempts_in_flight() {
+async fn a_call_waits_at_three_endpoints_at_most_and_reconnects_once_per_second() {
     let vault = ScriptedCluster::new(4, |_, _| Hangs).await;
-    vault.call().await.unwrap_err();
-    assert_eq!(vault.take_requested(), [0, 1, 2]);
+    let observe = async {
+        let mut requested = Vec::new();
+        for _ in 0..3 {
+            tokio::time::sleep(ms(1_000)).await;
+            requested.push(vault.take_requested());
+        }
+        requested
+    };
+    let (result, requested) = tokio::join!(vault.call(), observe);
+    result.unwrap_err();
+    assert_eq!(requested, [vec![0, 1, 2], vec![0], vec![1]]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -60,6 +60,14 @@ async fn a_standby_forwards_even_the_first_login() {
     assert_eq!(vault.take_requested(), [0]);
 }
 
+/// The lookup directly follows the login, so no Transit response has supplied an index yet.
+#[tokio::test(start_paused = true)]
+async fn a_standby_forwards_the_first_lookup_of_the_secret_id() {
+    let vault = ScriptedCluster::with_roles(&[Role::Standby], |_, _| Behavior::Lags).await;
+    vault.record_openbao_health_checks();
+    vault.send(new_call(Verb::LookupSecretId, RequiredNode::Active)).await.unwrap();
+}
+
 /// If the rejection did not count as final, the login would be repeated, and would count toward
 /// Vault's lockout again.
 #[tokio::test(start_paused = true)]

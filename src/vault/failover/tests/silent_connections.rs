@@ -1,6 +1,8 @@
 //! Tests calls while pooled connections get no response, and new connections do.
 
-use super::Behavior::{Hangs, HasSilentPool, IsDown, Lags, RefusesConnection, Responds};
+use super::Behavior::{
+    Hangs, HasSilentPool, IsDown, Lags, NeedsPool, RefusesConnection, Responds, SucceedsAfter,
+};
 use super::*;
 
 fn silent_pool(new_connection: Behavior) -> Behavior {
@@ -68,8 +70,9 @@ async fn a_rejection_on_a_new_connection_is_retried_at_the_active_node() {
 
 #[tokio::test(start_paused = true)]
 async fn frozen_nodes_leave_an_attempt_for_the_node_that_recovers() {
-    for (frozen_nodes, outage) in [(1, IsDown), (1, Responds(NO_LEADER)), (2, Responds(NO_LEADER))]
-    {
+    let outages = [IsDown, Responds(SEALED), Responds(NO_LEADER)];
+    let cases = outages.into_iter().flat_map(|outage| [(1, outage.clone()), (2, outage)]);
+    for (frozen_nodes, outage) in cases {
         let recovers_at = Instant::now() + ms(1_700);
         let vault = ScriptedCluster::new(frozen_nodes + 1, move |index, _| match index {
             _ if index < frozen_nodes => Hangs,
@@ -79,4 +82,40 @@ async fn frozen_nodes_leave_an_attempt_for_the_node_that_recovers() {
         .await;
         vault.call().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_connection_that_hangs_does_not_block_those_to_other_endpoints() {
+    let working = || silent_pool(Responds(SUCCESS));
+    ScriptedCluster::with_behaviors([Hangs, working()]).await.call().await.unwrap();
+    for third in [Hangs, Behavior::Fails(Fault::Locked(503))] {
+        let vault = ScriptedCluster::with_behaviors([working(), working(), third]).await;
+        vault.call().await.unwrap();
+    }
+}
+
+/// For example, the certificate of the third node has expired.
+#[tokio::test(start_paused = true)]
+async fn a_stalled_call_uses_the_pool_of_an_endpoint_that_refuses_new_connections() {
+    ScriptedCluster::with_behaviors([Hangs, Hangs, NeedsPool]).await.call().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lagging_standby_behind_the_same_address_does_not_cancel_a_slow_attempt() {
+    let vault = ScriptedCluster::with_sequence([SucceedsAfter(1_000), Responds(STALE)]).await;
+    vault.call().await.unwrap();
+    assert_eq!(vault.take_requested(), [0, 0, 0]);
+}
+
+/// Otherwise, each silent connection in the pools of the first two endpoints would delay one call.
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_was_overtaken_gets_a_new_connection_next_time() {
+    let vault = ScriptedCluster::new(3, |_, _| silent_pool(Responds(SUCCESS))).await;
+    vault.call().await.unwrap();
+    vault.take_requested();
+    for index in 1..3 {
+        vault.endpoint(index).health.record_failure(Fault::Deadline, OpenCircuit::Immediately);
+    }
+    vault.call().await.unwrap();
+    assert_eq!(vault.take_requested(), [0]);
 }

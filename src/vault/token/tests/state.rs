@@ -71,3 +71,11 @@ fn problems_with_a_token_are_reported_only_while_it_is_in_use() {
         assert_eq!(finding(&state).level, Level::Pending, "{state:?}");
     }
 }
+
+#[test]
+fn a_used_up_secret_id_does_not_hide_a_failed_renewal() {
+    let mut state = state_with(&new_token());
+    state.next_login = NextLogin::UsedUp;
+    state.renewal_error = Some("renewal failed".to_owned());
+    assert!(finding(&state).text.contains("renewal failed"));
+}

@@ -88,7 +88,7 @@ impl Stage {
                 break;
             }
         }
-        if matches!(row.route, Route::TcpLoadBalancer(_)) {
+        if row.has_silent_connections() {
             stage.fill_connection_pools().await?;
         }
         Ok(stage)
@@ -300,6 +300,7 @@ impl VaultRequests {
     /// Whether any request was affected by the fault since `before`. If not, the row proves
     /// nothing.
     pub(super) fn had_effect(&self, row: &Row, before: &Self) -> bool {
-        self.failed > before.failed || row.hanging > 0 && self.hedges > before.hedges
+        let hangs = row.hanging > 0 || row.has_silent_connections();
+        self.failed > before.failed || hangs && self.hedges > before.hedges
     }
 }
