@@ -129,15 +129,17 @@ impl Kek {
         let active = self.active_version();
         let state = self.state.lock();
         let subject = format!("kek {}", self.name());
+        let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
 
-        // Possible data loss is urgent, so it takes precedence over every other problem.
+        // Possible data loss is urgent, so it takes precedence over every other problem. A replaced
+        // key has its own instructions.
+        let loss = describe_lost_versions(&state).or_else(|| self.describe_needed_versions(&state));
+        if let Some(loss) = loss.filter(|_| !state.history.is_replaced()) {
+            let current = key_id.unwrap_or_else(|error| self.describe_key(&state, Err(error)).1);
+            return Finding::new(subject, Level::Error, format!("{current}; {loss}"));
+        }
         if state.history.suspected_loss.is_some() {
             return Finding::new(subject, Level::Pending, SUSPECTED_LOSS.to_owned());
-        }
-        let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
-        let loss = describe_lost_versions(&state).or_else(|| self.describe_needed_versions(&state));
-        if let (Ok(key_id), Some(loss)) = (&key_id, &loss) {
-            return Finding::new(subject, Level::Error, format!("{key_id}; {loss}"));
         }
 
         let (level, text) = self.describe_key(&state, key_id);
@@ -149,7 +151,7 @@ impl Kek {
         };
         let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
             || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
-        if is_outage && loss.is_none() {
+        if is_outage && !state.history.is_replaced() {
             finding.caused_by(format!("cluster {}", self.settings.cluster))
         } else {
             finding

@@ -8,7 +8,7 @@ use super::{
     start_with_state_key,
 };
 use crate::keyring::EncryptCaller;
-use crate::keyring::fake::{Harness, dek_seed};
+use crate::keyring::fake::{Harness, call_deadline, dek_seed};
 use crate::telemetry::findings::{Finding, Level};
 use crate::transit::VaultRefusal;
 
@@ -85,6 +85,22 @@ async fn a_second_restore_adds_to_the_lost_versions() {
     restore_backup(&harness, 1).await;
     restore_backup(&harness, 1).await;
     assert!(kek_finding(&harness).text.contains("versions v2, v3 are lost"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_suspected_loss_nor_an_outage_hides_a_lost_version() {
+    let harness = start_protected().await;
+    rotate_and_wait(&harness).await;
+    restore_backup(&harness, 1).await;
+
+    harness.fake_vault(0).key = None;
+    harness.keyring.refresh(call_deadline()).await;
+    harness.fake_vault(0).is_down = true;
+    assert!(kek_finding(&harness).text.contains("version v2 is lost"));
+
+    let restarted = harness.restart();
+    restarted.wait_seconds(30).await;
+    assert!(kek_finding(&restarted).text.contains("version v2 is lost"));
 }
 
 #[tokio::test(start_paused = true)]
