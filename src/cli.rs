@@ -33,6 +33,7 @@ pub mod serve;
 pub mod status;
 #[cfg(test)]
 mod tests;
+mod verdict;
 
 /// The exit code when a command has found a problem that needs attention, such as drift, a failed
 /// check or an unfinished rollout. It takes precedence over 1 for a check that could not be made.
@@ -47,6 +48,9 @@ pub const EXIT_USAGE: u8 = 64;
 
 /// The environment variable that holds the path of the configuration file. `--config` overrides it.
 const CONFIG_VARIABLE: &str = "VAULT_KMS_PROXY_CONFIG";
+
+/// The end of `-h`, which lists only the common options so that it fits on a screen.
+const MORE_HELP: &str = "For all options and the exit codes, use --help.";
 
 /// The number of runtime threads for every command except `serve`.
 const WORKER_THREADS: usize = 4;
@@ -123,7 +127,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
     match command {
-        Command::Serve(serve) => serve::run(serve.into_sources()),
+        Command::Serve(serve) => serve::run(serve.into_sources()?),
         Command::Check(check) => check::run(check),
         Command::Status(status) => status::run(status),
         Command::Probe(probe) => probe::run(&probe),
@@ -223,6 +227,19 @@ fn config_sources(file: Option<PathBuf>) -> Sources {
         flags: Flags::default(),
         format: FileFormat::Native,
     }
+}
+
+/// Like [`config_sources`], but reports a missing configuration as one error, instead of one for
+/// each required setting.
+fn required_sources(file: Option<PathBuf>) -> Result<Sources, ExitCode> {
+    let sources = config_sources(file);
+    if sources.is_empty() {
+        return Err(usage_error(format_args!(
+            "error: the configuration file {DAEMON_CONFIG} does not exist. Create it as \
+             docs/get-started/quickstart.md describes, or pass another file with --config"
+        )));
+    }
+    Ok(sources)
 }
 
 /// Returns the environment variables. Invalid UTF-8 is converted lossily, so that a malformed

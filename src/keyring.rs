@@ -37,8 +37,10 @@ use crate::clock::Deadline;
 use crate::config::settings::{KekName, KeyringSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{self, Metric};
+use crate::text::{self, capitalize};
 use crate::transit::{RequiredNode, VaultCiphertext};
 use envelope::{Ciphertext, Envelope, MAX_CIPHERTEXT_LEN_V1, MAX_CIPHERTEXT_LEN_V2};
 use kek::{Kek, VersionCheck};
@@ -98,7 +100,7 @@ pub struct Keyring {
 struct UndecryptableCalls {
     count: u64,
     last_call: Instant,
-    last_error: String,
+    last_error: KeyringError,
 }
 
 /// Describes the caller of Encrypt: its KMS API version and, for KMS v2, the key_id that it
@@ -374,7 +376,7 @@ impl Keyring {
         *undecryptable = Some(UndecryptableCalls {
             count,
             last_call: Instant::now(),
-            last_error: error.to_string(),
+            last_error: error.clone(),
         });
     }
 
@@ -447,7 +449,8 @@ impl Keyring {
             Err(error) if primary.level == Level::Pending => (Level::Pending, error.to_string()),
             Err(error) => (Level::Error, error.to_string()),
         };
-        let finding = Finding::new("status", level, text);
+        let finding =
+            Finding::new("status", level, text).with_diagnosis(self.primary().status_diagnosis());
 
         let failed_primary = (primary.level == Level::Error).then_some(primary.subject);
         match primary.cause.or(failed_primary) {
@@ -462,8 +465,17 @@ impl Keyring {
         let UndecryptableCalls { count, last_call, last_error } =
             calls.filter(UndecryptableCalls::is_recent)?;
         let seconds = last_call.elapsed().as_secs();
-        let text = format!("{count} requests failed, the last one {seconds} s ago: {last_error}");
-        Some(Finding::new("decrypt", Level::Warning, text))
+        let text = format!(
+            "{} failed, the last one {seconds} s ago. {}",
+            text::count(count, "request", "requests"),
+            capitalize(&last_error)
+        );
+        let diagnosis = match last_error {
+            KeyringError::UnknownKek { kek, .. } => ProblemKind::Undecryptable.of_key(kek),
+            KeyringError::Transit { kek, .. } => ProblemKind::Undecryptable.of_key(kek),
+            _ => ProblemKind::Undecryptable.of("decrypt"),
+        };
+        Some(Finding::new("decrypt", Level::Warning, text).with_diagnosis(diagnosis))
     }
 
     /// Looks up a KEK by its configured name.

@@ -6,6 +6,7 @@
 //!
 //! Code that does not call [`install`], such as a unit test, produces no logs or traces.
 
+pub mod diagnosis;
 pub mod findings;
 pub mod logs;
 pub mod metrics;

@@ -1,6 +1,9 @@
-//! Sanitizes untrusted text for use in log lines and error messages.
+//! Formats and sanitizes text for use in log lines and messages.
 
 use std::borrow::Cow;
+use std::fmt;
+
+use indicatif::HumanCount;
 
 /// Replaces control characters with spaces, so that a line break in `text` cannot forge a log line
 /// or a table row.
@@ -19,6 +22,22 @@ pub(crate) fn shorten(mut text: String, max_chars: usize) -> String {
         text.push('…');
     }
     text
+}
+
+/// Prepares a message for use as a sentence of its own. A first word that is a URL, a path or the
+/// name of a setting keeps its spelling.
+pub(crate) fn capitalize(message: impl fmt::Display) -> String {
+    let mut text = message.to_string();
+    let first_word = text.split(' ').next().unwrap_or_default();
+    if !first_word.is_empty() && first_word.bytes().all(|byte| byte.is_ascii_lowercase()) {
+        text[..1].make_ascii_uppercase();
+    }
+    text
+}
+
+/// Formats a number with the words that agree with it, such as `1 object needs` or `2 objects need`.
+pub(crate) fn count(number: u64, singular: &str, plural: &str) -> String {
+    format!("{} {}", HumanCount(number), if number == 1 { singular } else { plural })
 }
 
 // === redaction ===

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::{KekSettings, KeyringSettings};
 use crate::secret::Plaintext;
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::{AttemptError, Call, CallError, CallErrorKind, Fault, Verb};
 
@@ -121,7 +122,7 @@ pub struct KeyMetadata {
 
 /// A failed request for a Transit key.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("key `{mount}/{key}`: {}", fill_in_key_path(cause, mount, key))]
+#[error("Transit key `{mount}/{key}`: {}", self.describe_cause())]
 pub struct TransitError {
     /// The Transit engine's mount path.
     pub mount: String,
@@ -187,12 +188,6 @@ pub(crate) fn access_tests(
     operations.into_iter().map(build).collect()
 }
 
-/// Replaces the placeholder for the key's path in the commands that `cause` suggests, so that the
-/// commands can be run as shown.
-fn fill_in_key_path(cause: &TransitCause, mount: &str, key: &str) -> String {
-    cause.to_string().replace("<mount>/keys/<key>", &format!("{mount}/keys/{key}"))
-}
-
 // === impl VaultCiphertext ===
 
 impl VaultCiphertext {
@@ -237,6 +232,24 @@ impl VaultCiphertext {
 // === impl TransitError ===
 
 impl TransitError {
+    /// Describes the cause. The commands that it suggests have the key's path, so that they can be
+    /// run as shown.
+    pub(crate) fn describe_cause(&self) -> String {
+        let Self { mount, key, cause } = self;
+        cause.to_string().replace("<mount>/keys/<key>", &format!("{mount}/keys/{key}"))
+    }
+
+    /// Identifies the problem of `kek`, or of its Vault cluster.
+    pub(crate) fn diagnosis(&self, kek: &KekSettings) -> Diagnosis {
+        match &self.cause {
+            TransitCause::Refused { refusal, .. } => refusal.kind().of_key(&kek.name),
+            TransitCause::Unavailable(error) => error.diagnosis(),
+            TransitCause::QueueFull(_) | TransitCause::InvalidResponse { .. } => {
+                ProblemKind::VaultUnavailable.of(kek.cluster.label())
+            }
+        }
+    }
+
     /// Whether the request failed because Vault was unavailable: no endpoint could respond in time,
     /// the daemon had no token, or the queue was full.
     pub const fn is_outage(&self) -> bool {

@@ -63,6 +63,7 @@ use tower::util::BoxCloneSyncService;
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::Finding;
 use crate::tls::LoadedTls;
 use endpoints::Endpoints;
@@ -217,7 +218,7 @@ impl Cluster {
     /// cluster's overall state. The others describe any problems with its endpoints, its auth role
     /// and its certificates.
     pub fn findings(&self) -> Vec<Finding> {
-        let subject = format!("cluster {}", self.name());
+        let subject = self.name().label();
         let token = self.token_state();
 
         let mut findings = self.endpoints.findings(&subject);
@@ -228,7 +229,9 @@ impl Cluster {
         if !reports_outage {
             findings.insert(0, token.finding(subject, &self.settings.auth));
         }
-        findings.extend(self.endpoints.certificates.load().findings().cloned());
+        for finding in self.endpoints.certificates.load().findings() {
+            findings.push(finding.clone().with_kind(ProblemKind::CertificateAtRisk));
+        }
         findings
     }
 

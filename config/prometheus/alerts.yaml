@@ -275,7 +275,7 @@ groups:
       # its lifetime remains, whichever is shorter.
       - alert: VaultKmsProxyNextStartFails
         expr: |
-          vault_kms_proxy_check_ok{check=~"cluster .+|TLS .+|stateDir"} == 0
+          vault_kms_proxy_check_ok{check=~"Vault.*|TLS .+|stateDir"} == 0
           and on (job, instance) vault_kms_proxy_ready == 1
         for: 15m
         labels:

@@ -52,7 +52,7 @@ tests:
       - series: 'vault_kms_proxy_tls_files_ok{job="vault-kms-proxy", instance="a", cluster="default"}'
         values: 1x480
       # During the election, the token cannot be renewed.
-      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="cluster default"}'
+      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="Vault"}'
         values: 1x120 0x7 1x351
       - { series: 'vault_kms_proxy_panics_total{job="vault-kms-proxy", instance="a"}', values: 0x480 }
       # The daemon checks Vault every minute. Vault is unreachable for ten minutes.
@@ -431,7 +431,7 @@ tests:
     interval: 15s
     input_series:
       - { series: 'vault_kms_proxy_ready{job="vault-kms-proxy", instance="a"}', values: 1x80 }
-      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="cluster default"}'
+      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="Vault"}'
         values: 1x4 0x75
       - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="kek old"}'
         values: 0x80
@@ -439,11 +439,11 @@ tests:
       - alertname: VaultKmsProxyNextStartFails
         eval_time: 18m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, check: cluster default, severity: warning }
+          - exp_labels: { job: vault-kms-proxy, instance: a, check: Vault, severity: warning }
             exp_annotations:
               summary: vault-kms-proxy is working, but may fail after a restart.
               description: >-
-                The check "cluster default" is failing on a. Fix it before you restart anything on that node. To
+                The check "Vault" is failing on a. Fix it before you restart anything on that node. To
                 see the cause, run
                 `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails

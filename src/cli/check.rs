@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::output::{Conclusion, Format, print_json};
-use super::{block_on, config_sources, print, usage_error};
+use super::{block_on, print, required_sources, usage_error, verdict};
 use crate::commands::check::{self, Report, running};
 use crate::commands::control_plane::paths::DAEMON_USER;
 use crate::config::diagnostics::{Location, Problem};
@@ -30,25 +30,30 @@ use crate::file::User;
 /// If a running daemon uses the same file, this command also shows what a reload would change, and
 /// whether the daemon would reject it.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = "Examples:\n  \
     vault-kms-proxy check --config /etc/vault-kms-proxy/vault-plugin.yaml\n  \
     vault-kms-proxy check --config /etc/vault-kms-proxy/vault-plugin.yaml --online\n  \
     vault-kms-proxy check --config next.yaml --running http://127.0.0.1:9480\n  \
     vault-kms-proxy check --config next.yaml --file-only\n  \
     vault-kms-proxy check --oracle --config /etc/oracle/vault-plugin.yaml --online\n\n\
-    Each --online result starts with ok, warn (works, but should be changed) or FAIL.\n\
+    Each --online result starts with ok, warn (works, but should be changed), FAIL, or\n\
+    note (more about a failure).\n\
     Exit codes: 0 no errors (possibly with warnings); 2 a check failed, or a reload would be\n\
     rejected; 64 invalid command line or configuration.")]
 pub struct Check {
     /// Path to the YAML configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
-    /// exists]. Without a file, only the environment is checked.
+    /// exists].
+    ///
+    /// Without a file, only the environment is checked.
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     config: Option<PathBuf>,
     /// Parse the file in the format of Oracle's Vault KMS plugin.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     oracle: bool,
-    /// Check only the file's contents, for example in CI. Skips its permissions, the files it
-    /// refers to, environment variables and the running daemon.
+    /// Check only the file's contents, for example in CI.
+    ///
+    /// Skips its permissions, the files it refers to, environment variables and the running daemon.
     #[arg(long, conflicts_with_all = ["online", "running"])]
     file_only: bool,
     /// Also check the connection to Vault, the login, the policy and the keys.
@@ -56,15 +61,14 @@ pub struct Check {
     online: bool,
     /// Compare against the daemon at this admin address, even if it was started with a different
     /// configuration file.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", hide_short_help = true)]
     running: Option<String>,
     /// Timeout for each step of --online.
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "5s",
-        value_parser = humantime::parse_duration
-    )]
+        value_parser = humantime::parse_duration, hide_short_help = true)]
     timeout: Duration,
     /// Output format.
     #[arg(long, short, value_name = "FORMAT", default_value = "text")]
@@ -84,9 +88,10 @@ pub fn run(check: Check) -> Result<ExitCode, ExitCode> {
 
     let conclusion =
         if report.failures == 0 { Conclusion::Passed } else { Conclusion::NeedsAttention };
+    let verdict = verdict::of_check(&report);
     match check.output {
-        Format::Text => report.finish(),
-        Format::Json => print_json("check", conclusion, &report)?,
+        Format::Text => print(format_args!("\n{verdict}\n")),
+        Format::Json => print_json("check", conclusion, &verdict, &report)?,
     }
     Ok(conclusion.exit_code())
 }
@@ -136,7 +141,7 @@ fn format_summary(file: Option<&Path>, loaded: &LoadedConfig) -> String {
 impl Check {
     /// Runs the checks. An invalid configuration is an error with exit code 64.
     async fn run(&self, report: &mut Report) -> Result<(), ExitCode> {
-        let mut sources = config_sources(self.config.clone());
+        let mut sources = required_sources(self.config.clone())?;
         if self.oracle {
             sources.format = FileFormat::Oracle;
         }

@@ -20,14 +20,15 @@ use crate::config::settings::ClientIdentity;
 pub(super) struct LocationArgs {
     /// Path to this node's EncryptionConfiguration [default: from kube-apiserver's flags, or
     /// /etc/kubernetes/encryption/config.yaml].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
     file: Option<PathBuf>,
     /// Path to an admin kubeconfig that uses a client certificate [default: the admin kubeconfig
     /// created by kubeadm, k3s or RKE2].
     #[arg(long, value_name = "FILE", env = "KUBECONFIG", value_hint = clap::ValueHint::AnyPath)]
+    #[arg(hide_short_help = true)]
     kubeconfig: Option<OsString>, // clap rejects an empty `PathBuf`, but kubectl treats it as unset
     /// Path to the daemon's configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml].
-    #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
+    #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE, hide_short_help = true)]
     pub(super) config: Option<PathBuf>,
     /// Comma-separated list of etcd endpoints. For a Unix socket, use unix://PATH, or unixs://PATH
     /// for TLS [default: kube-apiserver's --etcd-servers, the k3s kine socket, or
@@ -38,12 +39,19 @@ pub(super) struct LocationArgs {
         value_name = "URL",
         env = "ETCDCTL_ENDPOINTS",
         value_delimiter = ',',
-        help_heading = "etcd"
+        help_heading = "etcd",
+        hide_short_help = true
     )]
     endpoints: Vec<String>,
     /// Path to the etcd CA certificate. If neither --cacert nor --cert is set, kube-apiserver's
     /// certificates are used.
-    #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT", help_heading = "etcd")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "ETCDCTL_CACERT",
+        help_heading = "etcd",
+        hide_short_help = true
+    )]
     cacert: Option<PathBuf>,
     /// Path to the etcd client certificate.
     #[arg(
@@ -51,7 +59,8 @@ pub(super) struct LocationArgs {
         value_name = "FILE",
         env = "ETCDCTL_CERT",
         requires = "key",
-        help_heading = "etcd"
+        help_heading = "etcd",
+        hide_short_help = true
     )]
     cert: Option<PathBuf>,
     /// Path to the private key for --cert.
@@ -60,12 +69,13 @@ pub(super) struct LocationArgs {
         value_name = "FILE",
         env = "ETCDCTL_KEY",
         requires = "cert",
-        help_heading = "etcd"
+        help_heading = "etcd",
+        hide_short_help = true
     )]
     key: Option<PathBuf>,
     /// Prefix of this cluster's keys in etcd. All other keys are ignored [default: kube-apiserver's
     /// --etcd-prefix, or /registry].
-    #[arg(long, value_name = "PREFIX", help_heading = "etcd")]
+    #[arg(long, value_name = "PREFIX", help_heading = "etcd", hide_short_help = true)]
     etcd_prefix: Option<String>,
 }
 
@@ -73,7 +83,7 @@ pub(super) struct LocationArgs {
 #[derive(Args, Clone, Debug)]
 pub(super) struct LimitArgs {
     /// Maximum number of objects to re-encrypt per second, or 0 for no limit.
-    #[arg(long, value_name = "N", default_value_t = 200)]
+    #[arg(long, value_name = "N", default_value_t = 200, hide_short_help = true)]
     rate: u32,
     /// How long to wait without progress for the kube-apiservers and the other control plane nodes,
     /// and for room in etcd.
@@ -81,8 +91,7 @@ pub(super) struct LimitArgs {
         long,
         value_name = "DURATION",
         default_value = "10m",
-        value_parser = humantime::parse_duration
-    )]
+        value_parser = humantime::parse_duration, hide_short_help = true)]
     wait: Duration,
     /// The value of kube-apiserver's --request-timeout. A write that uses an old encryption key can
     /// remain in flight for this long.
@@ -90,12 +99,11 @@ pub(super) struct LimitArgs {
         long,
         value_name = "DURATION",
         default_value = "60s",
-        value_parser = humantime::parse_duration
-    )]
+        value_parser = humantime::parse_duration, hide_short_help = true)]
     request_timeout: Duration,
     /// The value of etcd's --quota-backend-bytes, or 0 to ignore the quota. Re-encryption leaves a
     /// quarter of the quota free [default: the quota that etcd reports, or 2 GiB].
-    #[arg(long, value_name = "BYTES", help_heading = "etcd")]
+    #[arg(long, value_name = "BYTES", help_heading = "etcd", hide_short_help = true)]
     etcd_quota: Option<u64>,
 }
 

@@ -32,11 +32,12 @@ pub(super) enum Conclusion {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Document<T> {
+struct Document<'a, T> {
     format_version: u32,
     command: &'static str,
     time: Option<String>,
     result: Conclusion,
+    verdict: &'a str,
     #[serde(flatten)]
     fields: T,
 }
@@ -48,10 +49,12 @@ struct Document<T> {
 pub(super) fn print_json(
     command: &'static str,
     result: Conclusion,
+    verdict: &str,
     fields: impl Serialize,
 ) -> Result<(), ExitCode> {
     let time = node_time().to_rfc3339();
-    let document = Document { format_version: FORMAT_VERSION, command, time, result, fields };
+    let document =
+        Document { format_version: FORMAT_VERSION, command, time, result, verdict, fields };
     let json = serde_json::to_string_pretty(&document).map_err(|error| fail(&error))?;
     writeln!(io::stdout(), "{json}")
         .map_err(|error| fail(&format_args!("cannot write to standard output: {error}")))

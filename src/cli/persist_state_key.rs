@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::{block_on, config_sources, fail, print_line, usage_error};
+use super::{block_on, fail, print_line, required_sources, usage_error};
 use crate::commands::package::state_key::{self, CREDENTIAL_FILE, KEY_FILE, Persisted};
 use crate::config::load;
 
@@ -20,7 +20,7 @@ use crate::config::load;
 /// later, and the tpm2-tss libraries. It needs neither Vault nor a running daemon, and never
 /// replaces a stored state key.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(after_long_help = "Examples:\n  \
     vault-kms-proxy persist-state-key\n\n\
     Exit codes: 0 the state key survives a reboot; 1 it could not be stored or verified;\n\
     64 invalid command line or configuration.")]
@@ -31,7 +31,7 @@ pub(super) fn run() -> Result<ExitCode, ExitCode> {
     if !rustix::process::geteuid().is_root() {
         return Err(fail(&"this command must run as root"));
     }
-    let settings = load::load_without_auth(&config_sources(None)).map_err(usage_error)?.settings;
+    let settings = load::load_without_auth(&required_sources(None)?).map_err(usage_error)?.settings;
     let outage = settings.keyring.outage.as_ref();
     if outage.is_none_or(|outage| outage.state_key_file != Path::new(KEY_FILE)) {
         return Err(fail(

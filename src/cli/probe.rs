@@ -6,13 +6,14 @@ use clap::Args;
 
 use super::{block_on, fail, print, usage_error};
 use crate::commands::control_plane::daemon_client::Plugin;
+use crate::commands::control_plane::paths::DAEMON_SOCKET;
 use crate::config::settings::socket_path;
 
 /// Check that the daemon responds on its socket. Does not depend on Vault.
 #[derive(Args, Clone, Debug)]
 pub struct Probe {
     /// Path of the daemon's socket, with an optional unix:// prefix.
-    #[arg(long, value_name = "SOCKET")]
+    #[arg(long, value_name = "SOCKET", default_value = DAEMON_SOCKET)]
     socket: String,
 }
 

@@ -5,11 +5,13 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
+use super::verdict::format_time_left;
 use super::{
-    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_line,
+    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, fail, print, print_line, required_sources,
     results, usage_error,
 };
-use crate::commands::reencrypt::{self, Options, Outcome};
+use crate::clock::node_time;
+use crate::commands::reencrypt::{self, Options, Outcome, PendingVersion};
 use crate::config::load;
 
 /// Re-encrypt objects that use an old key or provider, and check for drift.
@@ -24,7 +26,8 @@ use crate::config::load;
 /// encryption flags. A systemd timer runs this command every hour. The result is reported by
 /// `status` and the alerts.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Run this command as root on a control plane node.\n\
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = "Run this command as root on a control plane node.\n\
          Requires Kubernetes 1.34 or later, and KMS v2.\n\
          To see which objects would be re-encrypted, run `vault-kms-proxy scan`.\n\
          Exit codes: 0 done; 1 error, or a check could not be made; 2 drift was found, the\n\
@@ -33,13 +36,15 @@ use crate::config::load;
          node; 64 invalid command line or configuration.")]
 pub(super) struct Reencrypt {
     /// Re-encrypt only these resources, such as configmaps or deployments.apps. Separate them with
-    /// commas, or repeat the option. If the EncryptionConfiguration covers a resource only through
-    /// a wildcard, naming it here also encrypts its unencrypted objects.
+    /// commas, or repeat the option.
+    ///
+    /// If the EncryptionConfiguration covers a resource only through a wildcard, naming it here
+    /// also encrypts its unencrypted objects.
     #[arg(long, value_name = "RESOURCE", value_delimiter = ',', value_parser = parse_resource)]
     resource: Vec<String>,
     /// Also re-encrypt objects whose key version is newer than the one that the daemon encrypts
     /// with. Without this option, that happens only if Vault has lost the newer version.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     allow_older_version: bool,
     #[command(flatten)]
     limits: LimitArgs,
@@ -48,7 +53,7 @@ pub(super) struct Reencrypt {
 }
 
 pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
-    let sources = config_sources(args.location.config.clone());
+    let sources = required_sources(args.location.config.clone())?;
     // The client certificate for Vault does not exist until the node has joined the cluster, so do
     // not require a usable auth method.
     let settings = load::load_without_auth(&sources).map_err(usage_error)?.settings;
@@ -72,10 +77,11 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
         }
         Outcome::Blocked(drift) => {
             results::print_drift(&drift);
-            print_line("Re-encryption is paused. Repair the drift first.");
+            let verdict = results::drift_verdict(&drift).unwrap_or_default();
+            print_line(format_args!("Re-encryption is paused. {verdict}"));
             Ok(ExitCode::from(EXIT_NEEDS_ATTENTION))
         }
-        Outcome::Finished { result, drift } => {
+        Outcome::Finished { result, drift, pending_version } => {
             results::print_drift(&drift);
             let Some(verification) = result.verification.as_ref().filter(|_| result.is_complete())
             else {
@@ -89,7 +95,17 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
                 results::print_defragmentation_advice();
             }
 
-            Ok(results::print_conclusion(&result, &drift, ""))
+            let rotation = pending_version.map(describe_pending_version).unwrap_or_default();
+            Ok(results::print_conclusion(&result, &drift, &rotation))
         }
     }
+}
+
+/// Returns the sentences to append to "Done", which alone would suggest that a rotation is complete.
+fn describe_pending_version(PendingVersion { number, activation }: PendingVersion) -> String {
+    format!(
+        " The rotation is not finished. Key version v{number} exists, and starts to encrypt in {}. \
+         The next run after that will re-encrypt the objects.",
+        format_time_left(activation.since(node_time()).as_secs())
+    )
 }

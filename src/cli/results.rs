@@ -8,6 +8,7 @@ use std::time::Duration;
 use indicatif::{HumanCount, ProgressDrawTarget};
 
 use super::output::Conclusion;
+use super::verdict::explanation;
 use super::{EXIT_NEEDS_ATTENTION, print, print_line};
 use crate::commands::control_plane::dek_verification::Verdict;
 use crate::commands::control_plane::drift::DriftCheck;
@@ -64,17 +65,21 @@ fn print_untested(subjects: &[String]) {
     subjects.iter().for_each(|subject| print_line(format_args!("Not tested: {subject}")));
 }
 
-/// Prints the last line of a complete re-encryption, and returns the exit code. `advice` is
-/// appended to the line if the command is done.
-pub(super) fn print_conclusion(result: &Outcome, drift: &DriftCheck, advice: &str) -> ExitCode {
+/// Returns the verdict for the most urgent drift, if there is any.
+pub(super) fn drift_verdict(drift: &DriftCheck) -> Option<String> {
+    explanation::of_drift(drift.found.iter().map(|drift| drift.to_report().kind))
+}
+
+/// Prints the last line of a complete re-encryption, which ends with `remark`. Returns the exit
+/// code.
+pub(super) fn print_conclusion(result: &Outcome, drift: &DriftCheck, remark: &str) -> ExitCode {
     let coverage = format_coverage(result);
-    if drift.has_passed() {
-        print_line(format_args!("Done. {coverage}{advice}"));
-    } else if drift.found.is_empty() {
-        print_line(format_args!("{coverage} {UNTESTED_ADVICE}"));
-    } else {
-        print_line(format_args!("{coverage} The drift above still needs to be repaired."));
-    }
+    let conclusion = match drift_verdict(drift) {
+        Some(verdict) => format!("{coverage} {verdict}"),
+        None if drift.has_passed() => format!("Done. {coverage}"),
+        None => format!("{coverage} {UNTESTED_ADVICE}"),
+    };
+    print_line(format_args!("{conclusion}{remark}"));
     drift_exit_code(drift)
 }
 

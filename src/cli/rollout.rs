@@ -15,7 +15,7 @@ use indicatif::HumanCount;
 use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
 use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_error,
-    print_line, results, usage_error,
+    print_line, required_sources, results, usage_error, verdict,
 };
 use crate::commands::check::{self, Report};
 use crate::commands::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
@@ -33,10 +33,8 @@ use crate::telemetry::scan_report;
 /// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The *subjects* whose problems `enable` itself repairs. Each problem that the daemon reports
-/// starts with its subject, as in `socket: …`. These problems must not block `enable`, so
-/// [`check_daemon_access`] ignores them.
-const SUBJECTS_REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
+/// The components whose problems `enable` itself repairs, so [`check_daemon_access`] ignores them.
+const COMPONENTS_REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
 
 const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and run again.\n\
      Requires Kubernetes 1.34 or later.\n\
@@ -47,33 +45,38 @@ const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read u
     objects. Before you restore an etcd snapshot that predates encryption, add `identity: {}` \
     back to the list of providers.";
 
-/// Enable or repair encryption at rest, without downtime.
+/// Enable or repair encryption at rest.
 ///
 /// Without --apply, this command only previews the changes. With --apply, it starts the daemon,
 /// adds the encryption flags to kube-apiserver on kubeadm clusters, updates the
 /// EncryptionConfiguration, and re-encrypts all Secrets. Run it on every control plane node at the
 /// same time.
+///
+/// Adding the flags restarts each kube-apiserver in turn. With a single control plane node, the
+/// Kubernetes API is unavailable for about a minute.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = AFTER_HELP)]
 pub(super) struct Enable {
     /// Name of the KMS provider, which is stored with every object [default: the name in the
     /// EncryptionConfiguration, or vault-v2].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", hide_short_help = true)]
     name: Option<String>,
     /// Remove the identity provider once a scan finds no unencrypted objects. You will need to add
     /// the provider back to restore a snapshot that predates encryption.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     remove_identity: bool,
     #[command(flatten)]
     shared: SharedArgs,
 }
 
-/// Decrypt all Secrets and stop using the daemon, without downtime.
+/// Decrypt all Secrets and stop using the daemon.
 ///
 /// Without --apply, this command only previews the changes. Run it on every control plane node at
 /// the same time.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = AFTER_HELP)]
 pub(super) struct Disable {
     #[command(flatten)]
     shared: SharedArgs,
@@ -81,23 +84,26 @@ pub(super) struct Disable {
 
 #[derive(Args, Clone, Debug)]
 struct SharedArgs {
-    /// Apply the changes without prompting.
-    #[arg(long)]
+    /// Apply the changes instead of previewing them.
+    #[arg(long, display_order = 0)]
     apply: bool,
     /// Print the next EncryptionConfiguration and the required kube-apiserver flags, without
-    /// contacting any server. The output may contain static encryption keys.
+    /// contacting any server.
+    ///
+    /// The output may contain static encryption keys.
     #[arg(long, conflicts_with = "apply")]
     print: bool,
-    /// Resources to encrypt or decrypt. Separate them with commas, or repeat the option. Other
-    /// resources that the same EncryptionConfiguration entries list by name are included.
+    /// Resources to encrypt or decrypt. Separate them with commas, or repeat the option.
+    ///
+    /// Other resources that the same EncryptionConfiguration entries list by name are included.
     #[arg(long, value_name = "RESOURCE", default_value = "secrets")]
     #[arg(value_delimiter = ',', value_parser = parse_resource)]
     resource: Vec<String>,
     /// Remove other KMS providers once no object needs them, so that you can stop their plugins.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     remove_old_plugins: bool,
     /// Do not edit kube-apiserver's manifest or kubeadm's ConfigMap.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     no_flags: bool,
     #[command(flatten)]
     limits: LimitArgs,
@@ -118,11 +124,12 @@ pub(super) fn disable(args: &Disable) -> Result<ExitCode, ExitCode> {
 
 /// Implements both `enable` and `disable`.
 fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
-    let sources = config_sources(args.location.config.clone());
     let location = args.location.location()?;
     if args.print {
+        let sources = config_sources(args.location.config.clone());
         return print_next_configuration(&request, location.file.as_deref(), &sources);
     }
+    let sources = required_sources(args.location.config.clone())?;
     let settings = load::load_without_auth(&sources).map_err(usage_error)?.settings;
     let options = Options {
         request,
@@ -142,7 +149,7 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
             // Failed checks do not block a control plane node that already encrypts, because the
             // operator may need to repair that node while one Vault address is down.
             let is_blocked = report.failures > 0 && !observer.has_switched_provider();
-            let is_harmful_preview = !args.apply && report.has_used_up_secret_id;
+            let is_harmful_preview = !args.apply && report.has_used_up_secret_id();
             if is_blocked || is_harmful_preview {
                 return Err(fail(&"nothing was changed. Fix the failed checks above first"));
             }
@@ -188,11 +195,10 @@ async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
         &mut report,
         sources,
         &loaded.settings,
-        &SUBJECTS_REPAIRED_BY_ENABLE,
+        &COMPONENTS_REPAIRED_BY_ENABLE,
     )
     .await;
-    report.finish();
-    print("\n");
+    print(format_args!("\n{}\n\n", verdict::of_check(&report)));
     Ok(report)
 }
 
@@ -229,6 +235,7 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
             }
             let advice = match options.request.direction {
                 Direction::Enable => "",
+                Direction::Disable if !drift.has_passed() => "",
                 Direction::Disable if has_kms_provider => {
                     " Do not stop the KMS plugins that are still listed in the \
                      EncryptionConfiguration."
@@ -298,7 +305,13 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
 
     print("\n");
     preview.state.iter().filter(|line| !line.is_empty()).for_each(print_line);
-    preview.blocker.as_ref().map_or(ExitCode::from(EXIT_NOTHING_DONE), blocker_exit_code)
+    if let Some(blocker) = &preview.blocker {
+        return blocker_exit_code(blocker);
+    }
+    print_line(
+        "Nothing was changed. To make these changes, add --apply on every control plane node.",
+    );
+    ExitCode::from(EXIT_NOTHING_DONE)
 }
 
 /// Returns the exit code for a blocked rollout: 1 if the cluster is unavailable, otherwise 2.

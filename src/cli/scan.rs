@@ -10,23 +10,24 @@ use super::control_plane::LocationArgs;
 use super::output::{Conclusion, Format, print_json};
 use super::results::progress_reporter;
 use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
-use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
+use crate::commands::control_plane::dek_verification::{OnUndecryptable, Verdict};
 use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
 use crate::commands::control_plane::paths::DAEMON_SOCKET;
+use crate::commands::encryption_config::SECRETS;
+use crate::commands::etcd::KeyPrefix;
 use crate::commands::scan::keys::ConfiguredKeys;
 use crate::commands::scan::requirement::Target;
-use crate::commands::scan::{self, Bypass, Comparison, Options, Report};
+use crate::commands::scan::{self, Comparison, Options, Report};
 use crate::config::load;
 use crate::config::settings::socket_path;
+use crate::text::count;
 
 mod json;
+mod verdict;
 
-const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clusters \
-    (--etcd-servers-overrides). Keep the keys that a backup needs for as long as you might \
-    restore it.";
-
-/// Count the objects in etcd by resource, provider, key and key version.
+/// Show whether the Secrets in etcd or in a backup are encrypted.
 ///
+/// Counts the objects by resource, provider, key and key version.
 /// Reads all objects at a single etcd revision, without modifying anything. On a control plane
 /// node, also reports objects that do not match the EncryptionConfiguration and the current key,
 /// and drift, such as a kube-apiserver that has lost its encryption flags.
@@ -39,7 +40,8 @@ const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clu
 /// options, exit code 0 then proves that the daemon has encrypted every Secret. Combine --verify
 /// with --snapshot to check that a backup can still be restored.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = "Examples:\n  \
     vault-kms-proxy scan\n  \
     vault-kms-proxy scan --verify --output json\n  \
     vault-kms-proxy scan --object /registry/secrets/default/db --verify\n  \
@@ -56,13 +58,14 @@ const NOT_COUNTED_NOTE: &str = "Not counted: backups of etcd, and other etcd clu
     Secrets, drift was found, or an object may violate --require-none-on, needs to be\n\
     re-encrypted, or cannot be decrypted; 64 invalid command line or configuration.")]
 pub(super) struct Scan {
-    /// Verify that Vault can decrypt every data encryption key. With KMS v1, that is one key per
-    /// object.
+    /// Verify that Vault can decrypt every data encryption key.
+    ///
+    /// With KMS v1, that is one key per object.
     #[arg(long)]
     verify: bool,
     /// With --verify, list every object that Vault cannot decrypt, instead of a few examples. With
     /// KMS v1, each of them causes a failed call, which can trigger alerts.
-    #[arg(long, requires = "verify")]
+    #[arg(long, requires = "verify", hide_short_help = true)]
     list_undecryptable: bool,
     /// Scan a snapshot created by `etcdctl snapshot save` instead of a running etcd.
     #[arg(long, value_name = "FILE")]
@@ -71,11 +74,13 @@ pub(super) struct Scan {
     #[arg(long, value_name = "KEY", conflicts_with = "require_none_on")]
     object: Option<String>,
     /// Path of the daemon's socket, for --verify [default: socket.path in the configuration].
-    #[arg(long, value_name = "SOCKET")]
+    #[arg(long, value_name = "SOCKET", hide_short_help = true)]
     socket: Option<String>,
     /// Exit with code 2 if any object depends, or might depend, on this key (NAME) or these key
-    /// versions (NAME:v2, NAME:v1-v3). Use `identity` to check for unencrypted Secrets, and for
-    /// unencrypted objects of any other resource that is partly encrypted.
+    /// versions (NAME:v2, NAME:v1-v3), or is unencrypted (identity).
+    ///
+    /// `identity` covers Secrets, and any other resource that is partly encrypted. In a snapshot,
+    /// it also covers the Secrets in old revisions and free pages.
     #[arg(long, value_name = "OLD")]
     require_none_on: Vec<Target>,
     /// Output format.
@@ -112,20 +117,25 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
 
     let report = block_on(scan::run(&options))?.map_err(|error| fail(&error))?;
     let conclusion = conclude(&report);
+    let fields = json::fields(&options, &report);
+    let verdict = verdict::of_scan(&fields);
     match args.output {
         Format::Text => {
             // The report may quote command-line arguments, so replace any control characters.
-            let text = args.format_report(&report);
+            let text = format!("{}\n{verdict}\n", args.format_details(&report));
             print(text.replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
         }
-        Format::Json => print_json("scan", conclusion, json::fields(&options, &report))?,
+        Format::Json => print_json("scan", conclusion, &verdict, fields)?,
     }
     Ok(conclusion.exit_code())
 }
 
 fn conclude(report: &Report) -> Conclusion {
+    let unencrypted_secrets =
+        report.objects.count(|category| category.resource == SECRETS && category.is_unencrypted());
     let has_mismatch = report.comparison.as_ref().is_some_and(|comparison| {
-        comparison.secrets_bypass.is_some()
+        unencrypted_secrets.objects > 0
+            || comparison.secrets_bypass.is_some()
             || !comparison.drift.is_empty()
             || comparison.stale.as_ref().is_some_and(|(_, stale)| stale.objects > 0)
     });
@@ -165,52 +175,37 @@ impl Scan {
         }
     }
 
-    fn format_report(&self, report: &Report) -> String {
-        let mut out = String::new();
+    /// Formats everything that precedes the verdict.
+    fn format_details(&self, report: &Report) -> String {
+        let mut paragraphs = Vec::new();
         if self.object.is_none() {
+            let objects = count(report.objects.total, "object", "objects");
             let source = if self.snapshot.is_some() { "the snapshot" } else { "etcd" };
-            let total = HumanCount(report.objects.total);
-            out += &format!("{total} objects in {source} at revision {}\n\n", report.revision);
-        }
-        out += &format_objects_table(&report.objects);
-        if self.snapshot.is_none() && self.object.is_none() {
-            out += &format!("\n{NOT_COUNTED_NOTE}\n");
-        }
-        if self.object.is_none() {
-            out += &format!(
-                "Only the keys under {} were read (--etcd-prefix).\n",
-                report.objects.etcd_prefix
-            );
-        }
-        if let Some(comparison) = &report.comparison {
-            out += &format_comparison(comparison);
-        }
-        if let Some(verification) = &report.verification {
-            let subject = match (&self.object, &self.snapshot) {
-                (Some(_), _) => "This object",
-                (None, Some(_)) => "This backup",
-                (None, None) => "Every object",
+            let prefix = &report.objects.etcd_prefix;
+            let scope = if *prefix == KeyPrefix::default() {
+                String::new()
+            } else {
+                format!(" under {prefix}")
             };
+            paragraphs
+                .push(format!("{objects} in {source}{scope} at revision {}\n", report.revision));
+        }
+        paragraphs.push(format_objects_table(&report.objects));
+        paragraphs.extend(report.comparison.as_ref().map(format_comparison));
+        if let Some(verification) = &report.verification {
+            let mut text = verification.details();
             if self.list_undecryptable {
-                out += &verification.undecryptable_objects();
+                text += &verification.undecryptable_objects();
+            } else if verification.verdict() == Verdict::Undecryptable {
+                text +=
+                    "To list the objects that Vault cannot decrypt, add --list-undecryptable.\n";
             }
-            let untested = dek_verification::static_key_objects(&report.objects);
-            out += &format!(
-                "\n{}{}",
-                verification.details(),
-                verification.conclusion(subject, &untested)
-            );
-            if verification.verdict() == Verdict::Undecryptable && !self.list_undecryptable {
-                out += "To list the objects that Vault cannot decrypt, add --list-undecryptable.\n";
-            }
+            paragraphs.push(text);
         }
-        for requirement in &report.requirements {
-            out += &format!("{}\n", requirement.message);
-        }
-        for warning in &report.missing_keys {
-            out += &format!("\n{warning}\n");
-        }
-        out
+        let requirements = report.requirements.iter().map(|requirement| &requirement.message);
+        paragraphs.extend(requirements.chain(&report.missing_keys).map(|text| format!("{text}\n")));
+        paragraphs.retain(|paragraph| !paragraph.is_empty());
+        paragraphs.join("\n")
     }
 }
 
@@ -219,28 +214,15 @@ impl Scan {
 fn format_comparison(comparison: &Comparison) -> String {
     let file = comparison.file.display();
     let mut lines = Vec::new();
-    lines.extend(comparison.secrets_bypass.map(|bypass| match bypass {
-        Bypass::NotListed => {
-            format!("Secrets are stored unencrypted, because {file} does not list `secrets`.")
-        }
-        Bypass::OtherProvider => format!(
-            "Secrets are not encrypted through the daemon, because {file} lists another provider \
-             first."
-        ),
-    }));
-    let remedy = if comparison.can_reencrypt {
-        "run `vault-kms-proxy reencrypt`"
-    } else {
-        "see \"Re-encrypt with kubectl\" in docs/operate/rotate-keys.md"
-    };
     match &comparison.stale {
         Some((_, stale)) if stale.objects > 0 => lines.push(format!(
             "Objects that do not match {file} and the current key: {}, such as {}. To re-encrypt \
-             them, {remedy}.",
+             them, {}.",
             HumanCount(stale.objects),
-            stale.examples.join(", ")
+            stale.examples.join(", "),
+            verdict::how_to_reencrypt(comparison.can_reencrypt)
         )),
-        Some((resources, _)) if !resources.is_empty() => {
+        Some((resources, _)) if !resources.is_empty() && comparison.secrets_bypass.is_none() => {
             lines.push(format!("All {} match {file} and the current key.", resources.join(", ")));
         }
         _ => {}
@@ -269,28 +251,39 @@ fn format_objects_table(inventory: &Inventory) -> String {
         }
         rows.push(collapsed);
     }
-    let header = ["RESOURCE", "OBJECTS", "PROVIDER", "API", "KEK", "VERSION", "KEY_ID"];
+    let header = ["RESOURCE", "OBJECTS", "PROVIDER", "API", "KEY"];
     format_table(header, &[1], &rows)
 }
 
 /// Formats the table row for a [`Category`]: the objects of one resource that are stored in the
 /// same way.
-fn category_row(category: &Category, objects: u64) -> [String; 7] {
-    let kek = match &category.kek {
-        RequiredKek::Named(name) => name.clone(),
-        RequiredKek::Unnamed => "(not named)".to_owned(),
-        RequiredKek::None => "-".to_owned(),
-        RequiredKek::Unknown => "UNKNOWN".to_owned(),
-    };
+fn category_row(category: &Category, objects: u64) -> [String; 5] {
     let protected = if category.uses_local_key { " protected" } else { "" };
-    let dash = || "-".to_owned();
     [
         category.resource.clone(),
         HumanCount(objects).to_string(),
         category.provider.clone(),
-        category.api.map_or_else(dash, |api| api.to_string()),
-        kek,
-        category.version.map_or_else(dash, |version| format!("v{version}{protected}")),
-        category.key_id.clone().unwrap_or_else(dash),
+        category.api.map_or_else(|| "-".to_owned(), |api| api.to_string()),
+        format!("{}{protected}", format_key(category)),
     ]
+}
+
+/// Formats what is known of a key: its name, its version and its key ID. The daemon's own key IDs
+/// already contain the other two.
+fn format_key(category: &Category) -> String {
+    let name = match &category.kek {
+        RequiredKek::Named(name) => name,
+        RequiredKek::Unnamed => "(not named)",
+        RequiredKek::None => "-",
+        RequiredKek::Unknown => "UNKNOWN",
+    };
+    let key = match category.version {
+        Some(version) => format!("{name}:v{version}"),
+        None => name.to_owned(),
+    };
+    match &category.key_id {
+        Some(key_id) if key_id.starts_with(&format!("{key}:")) => key_id.clone(),
+        Some(key_id) => format!("{key}, key ID {key_id}"),
+        None => key,
+    }
 }

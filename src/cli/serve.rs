@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{config_sources, fail, usage_error};
+use super::{fail, required_sources, usage_error};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
 use crate::daemon::process::Signals;
@@ -34,7 +34,8 @@ const MAX_THREADS: usize = 4;
 /// Vault addresses, authentication, the TLS files and the log level. If the new configuration is
 /// invalid, the daemon rejects it and keeps the current one.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(after_help = super::MORE_HELP)]
+#[command(after_long_help = "Examples:\n  \
     vault-kms-proxy serve --config /etc/vault-kms-proxy/vault-plugin.yaml\n  \
     vault-kms-proxy serve --config vault-plugin.yaml --socket /run/kms.sock --log-level debug\n  \
     VAULT_KMS_PROXY_LOG__FORMAT=json vault-kms-proxy serve --config vault-plugin.yaml\n\n\
@@ -47,7 +48,9 @@ const MAX_THREADS: usize = 4;
     configuration.")]
 pub struct Serve {
     /// Path to the YAML configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml, if it
-    /// exists]. Without a file, settings are read from environment variables such as
+    /// exists].
+    ///
+    /// Without a file, settings are read from environment variables such as
     /// VAULT_KMS_PROXY_KEY_NAMES and VAULT_KMS_PROXY_ADDR.
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE)]
     config: Option<PathBuf>,
@@ -55,16 +58,16 @@ pub struct Serve {
     #[arg(long, value_name = "SOCKET")]
     socket: Option<String>,
     /// Address on which to serve /livez, /readyz and /metrics, or "off".
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", hide_short_help = true)]
     admin_listen: Option<String>,
     /// Log level: error, warn, info, debug, trace, or a filter such as info,vault_kms_proxy=debug.
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
     /// Log format: text or json.
-    #[arg(long, value_name = "FORMAT")]
+    #[arg(long, value_name = "FORMAT", hide_short_help = true)]
     log_format: Option<String>,
     /// Directory for state that persists across restarts (stateDir).
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", hide_short_help = true)]
     state_dir: Option<String>,
 }
 
@@ -72,10 +75,10 @@ pub struct Serve {
 
 impl Serve {
     /// Converts the flags into the daemon's configuration sources.
-    pub(super) fn into_sources(self) -> Sources {
+    pub(super) fn into_sources(self) -> Result<Sources, ExitCode> {
         let Self { config, socket, admin_listen, log_level, log_format, state_dir } = self;
         let flags = Flags { socket, admin_listen, log_level, log_format, state_dir };
-        Sources { flags, ..config_sources(config) }
+        Ok(Sources { flags, ..required_sources(config)? })
     }
 }
 

@@ -9,13 +9,17 @@ use clap::Args;
 use tokio::time::Instant;
 
 use super::output::{Conclusion, Format, print_json};
-use super::{block_on, config_sources, fail, format_table, print, print_error};
+use super::{
+    block_on, config_sources, fail, format_table, print, print_error, usage_error, verdict,
+};
 use crate::clock::node_time;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::load;
+use crate::config::settings::vault_label;
 use crate::daemon::statusz::{ClusterStatus, DaemonStatus, EndpointStatus, KekStatus, NextVersion};
 use crate::file::is_same_file;
 use crate::telemetry::logs::human_duration;
+use crate::text::capitalize;
 
 /// The URL of a daemon with the default `admin.listen`.
 const DEFAULT_URL: &str = "http://127.0.0.1:9480";
@@ -38,15 +42,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_WIDTH: usize = 100;
 
 /// The advice to print if the daemon is unreachable.
-const UNREACHABLE_ADVICE: &str = "See `systemctl status vault-kms-proxy` and `journalctl -u \
-    vault-kms-proxy`. If the daemon uses a different admin address, pass --running URL.";
+const UNREACHABLE_ADVICE: &str = "If the daemon is not running, kube-apiserver on this node cannot \
+    start, reads only the Secrets that it has cached, and stops writing Secrets within three \
+    minutes. See `systemctl status vault-kms-proxy` and `journalctl -u vault-kms-proxy`. \
+    If the daemon uses a different admin address, pass --running URL.";
 
-/// Show the running daemon's health, and how to fix any problems.
+/// Show whether this node can encrypt and decrypt Secrets.
 ///
-/// Lists any problems first, followed by the KMS v2 Status that kube-apiserver sees, each key, and
-/// the token and endpoints of each Vault cluster. Queries the running daemon, not Vault.
+/// Begins with the most urgent problem, its effect on Secrets, and the next step. The details
+/// follow: all problems, the KMS v2 Status that kube-apiserver sees, each key, and the token and
+/// endpoints of each Vault. Queries the running daemon, not Vault or the other nodes.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(after_long_help = "Examples:\n  \
     vault-kms-proxy status\n  \
     systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
     vault-kms-proxy status --output json\n  \
@@ -72,9 +79,12 @@ pub struct Status {
 
 /// Queries the daemon and prints its status.
 pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
-    let (url, file) = args.locate_daemon();
+    let (url, file) = args.locate_daemon()?;
     let status = block_on(fetch_status(&url, args.wait))?.map_err(|error| {
-        fail(&format_args!("cannot reach the daemon at {url}: {error}\n{UNREACHABLE_ADVICE}"))
+        fail(&format_args!(
+            "cannot reach the daemon at {url}. {}.\n{UNREACHABLE_ADVICE}",
+            capitalize(error)
+        ))
     })?;
 
     if let (Some(actual_file), Some(file)) = (&status.file, &file)
@@ -91,7 +101,7 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
         if status.problems.is_empty() { Conclusion::Passed } else { Conclusion::NeedsAttention };
     match args.output {
         Format::Text => print(format_status(&status)),
-        Format::Json => print_json("status", conclusion, &status)?,
+        Format::Json => print_json("status", conclusion, &verdict::of_status(&status), &status)?,
     }
     Ok(conclusion.exit_code())
 }
@@ -123,29 +133,32 @@ impl Status {
     /// Returns the daemon's admin URL and the configuration file that it is expected to use. An
     /// invalid configuration only causes a warning, because the daemon may still be running with an
     /// earlier, valid configuration.
-    fn locate_daemon(&self) -> (String, Option<PathBuf>) {
+    fn locate_daemon(&self) -> Result<(String, Option<PathBuf>), ExitCode> {
         if let Some(url) = &self.running {
-            return (url.clone(), None);
+            return Ok((url.clone(), None));
         }
         let sources = config_sources(self.config.clone());
+        let is_missing =
+            self.config.as_ref().is_some_and(|file| matches!(file.try_exists(), Ok(false)));
         let loaded = load::load_without_auth(&sources);
         let reason = match loaded.map(|loaded| daemon_client::admin_url(&loaded.settings)) {
-            Ok(Some(url)) => return (url, sources.file),
+            Ok(Some(url)) => return Ok((url, sources.file)),
             Ok(None) => "`admin.listen` contains no loopback address with a port".to_owned(),
             // Without a file, the daemon is configured through its own environment, which this
             // command cannot see.
-            Err(_) if sources.file.is_none() => return (DEFAULT_URL.to_owned(), None),
+            Err(_) if sources.file.is_none() => return Ok((DEFAULT_URL.to_owned(), None)),
+            Err(problems) if is_missing => return Err(usage_error(problems)),
             Err(problems) => format!("the configuration is invalid:\n{problems}"),
         };
         print_error(format_args!("warning: falling back to {DEFAULT_URL}, because {reason}"));
-        (DEFAULT_URL.to_owned(), sources.file)
+        Ok((DEFAULT_URL.to_owned(), sources.file))
     }
 }
 
 /// Formats the status for a terminal. Control characters are replaced, because errors may quote
 /// text from other programs, which could contain terminal escape sequences.
 fn format_status(status: &DaemonStatus) -> String {
-    let mut out = String::new();
+    let mut out = wrap("", &verdict::of_status(status));
     write_problems_and_warnings(&mut out, status);
     write_overview(&mut out, status);
     write_keks(&mut out, &status.keks);
@@ -156,19 +169,17 @@ fn format_status(status: &DaemonStatus) -> String {
 }
 
 fn write_problems_and_warnings(out: &mut String, status: &DaemonStatus) {
-    let headline = if status.problems.is_empty() {
-        "All keys work.\n"
-    } else if status.status == "ok" {
-        "KMS v2 Status is ok, but this needs attention:\n"
-    } else {
-        "KMS v2 Status is not ok. Problems:\n"
-    };
-    out.push_str(headline);
-    out.extend(status.problems.iter().map(|problem| format_list_item(problem)));
+    if !status.problems.is_empty() {
+        out.push_str("\nDetails:\n");
+    }
+    for problem in &status.problems {
+        out.push_str(&wrap("- ", &problem.message));
+        out.extend(problem.details.iter().map(|detail| wrap("  - ", detail)));
+    }
 
     if !status.warnings.is_empty() {
         out.push_str("\nWarnings:\n");
-        out.extend(status.warnings.iter().map(|warning| format_list_item(warning)));
+        out.extend(status.warnings.iter().map(|warning| wrap("- ", warning)));
     }
 }
 
@@ -208,14 +219,14 @@ fn write_overview(out: &mut String, status: &DaemonStatus) {
 }
 
 fn write_keks(out: &mut String, keks: &[KekStatus]) {
-    let header = ["KEK", "VERSION", "AGE", "KEY_ID", "LAST SUCCESS", "NOTE"];
+    let header = ["KEY", "AGE", "LAST SUCCESS", "NEXT VERSION"];
     let rows: Vec<_> = keks.iter().map(kek_row).collect();
     out.push('\n');
-    out.push_str(&truncate_lines(&format_table(header, &[], &rows)));
+    out.push_str(&format_table(header, &[], &rows));
 
     for KekStatus { name, outage, .. } in keks {
         if let Some(text) = outage {
-            out.push_str(&format_list_item(&format!("{name}: outage protection: {text}")));
+            out.push_str(&wrap("- ", &format!("outage protection {name}: {text}")));
         }
     }
 }
@@ -232,26 +243,36 @@ fn write_cluster(out: &mut String, cluster: &ClusterStatus) {
         cluster.credential.as_ref().map(|name| format!("; credential {name}")).unwrap_or_default();
     let next_login =
         cluster.next_login.as_ref().map(|text| format!("; {text}")).unwrap_or_default();
-    let _ = writeln!(out, "\nCluster {}: {token}{credential}{next_login}", cluster.name);
+    let _ = writeln!(out, "\n{}: {token}{credential}{next_login}", vault_label(&cluster.name));
 
-    let header = ["ENDPOINT", "ROLE", "CIRCUIT", "LATENCY", "REQUESTS", "LAST ERROR"];
+    let header = ["ENDPOINT", "ROLE", "CIRCUIT", "LATENCY", "REQUESTS"];
     let rows: Vec<_> = cluster.endpoints.iter().map(endpoint_row).collect();
-    out.push_str(&truncate_lines(&format_table(header, &[3, 4], &rows)));
+    out.push_str(&format_table(header, &[3, 4], &rows));
+
+    // The error of an endpoint that keeps failing is already among the problems.
+    let working = cluster
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.circuit == "closed" && endpoint.open_seconds.is_none());
+    for EndpointStatus { name, last_error, .. } in working {
+        if let Some(error) = last_error {
+            out.push_str(&wrap("- ", &format!("last error of {name}: {error}")));
+        }
+    }
 }
 
-fn kek_row(kek: &KekStatus) -> [String; 6] {
+fn kek_row(kek: &KekStatus) -> [String; 4] {
     let dash = || "-".to_owned();
     let describe_next = |NextVersion { version, seconds }: &NextVersion| {
         format!("v{version} exists, encrypts in {}", short_duration(*seconds))
     };
     [
-        kek.name.clone(),
-        kek.version.map_or_else(dash, |version| format!("v{version}")),
+        // The key ID contains the name and the version.
+        kek.key_id.as_ref().unwrap_or(&kek.name).clone(),
         kek.version_age_seconds.map_or_else(dash, short_duration),
-        kek.key_id.clone().unwrap_or_else(dash),
         kek.last_success_seconds
             .map_or_else(dash, |ago| format!("{} ago", human_duration(Duration::from_secs(ago)))),
-        kek.problem.clone().or(kek.next_version.as_ref().map(describe_next)).unwrap_or_else(dash),
+        kek.next_version.as_ref().map_or_else(dash, describe_next),
     ]
 }
 
@@ -271,7 +292,7 @@ fn short_duration(seconds: u64) -> String {
     }
 }
 
-fn endpoint_row(endpoint: &EndpointStatus) -> [String; 6] {
+fn endpoint_row(endpoint: &EndpointStatus) -> [String; 5] {
     let dash = || "-".to_owned();
     [
         endpoint.name.clone(),
@@ -279,119 +300,32 @@ fn endpoint_row(endpoint: &EndpointStatus) -> [String; 6] {
         endpoint.circuit.clone(),
         endpoint.latency_seconds.map_or_else(dash, |latency| format!("{:.1} ms", latency * 1e3)),
         endpoint.requests.to_string(),
-        endpoint.last_error.clone().unwrap_or_else(dash),
     ]
 }
 
-/// Formats a bullet point, wrapping long lines at word boundaries.
-fn format_list_item(text: &str) -> String {
-    let mut item = "-".to_owned();
-    let mut column = 1;
+/// Formats a paragraph that begins with `bullet`, wrapping long lines at word boundaries.
+fn wrap(bullet: &str, text: &str) -> String {
+    let mut lines = Vec::<String>::new();
     for word in text.split_whitespace() {
-        let length = word.chars().count();
-        if column + 1 + length > MAX_WIDTH {
-            item.push_str("\n ");
-            column = 1;
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= MAX_WIDTH => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            Some(_) => lines.push(" ".repeat(bullet.len()) + word),
+            None => lines.push(format!("{bullet}{word}")),
         }
-        item.push(' ');
-        item.push_str(word);
-        column += 1 + length;
     }
-    item + "\n"
-}
-
-/// Truncates lines to [`MAX_WIDTH`]. This shortens the errors in the last column of a table.
-/// `--output json` has their full text.
-fn truncate_lines(table: &str) -> String {
-    let truncate = |line: &str| match line.chars().nth(MAX_WIDTH) {
-        None => format!("{line}\n"),
-        Some(_) => line.chars().take(MAX_WIDTH - 1).chain("…\n".chars()).collect(),
-    };
-    table.lines().map(truncate).collect()
+    lines.join("\n") + "\n"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn endpoint(name: &str, role: &str, requests: u64) -> EndpointStatus {
-        EndpointStatus {
-            name: name.to_owned(),
-            role: role.to_owned(),
-            circuit: "closed".to_owned(),
-            latency_seconds: Some(0.00124),
-            requests,
-            ..EndpointStatus::default()
-        }
-    }
-
     #[test]
-    fn long_errors_are_wrapped_in_the_list_and_truncated_in_tables() {
-        let error = "cannot resolve vault-2.example: Temporary failure in name resolution; ";
-        let failed = EndpointStatus {
-            circuit: "open".to_owned(),
-            open_seconds: Some(35),
-            latency_seconds: None,
-            last_error: Some(error.repeat(2) + "ask your DNS server"),
-            ..endpoint("https://vault-2.example:8200 (10.0.0.12)", "unknown", 7)
-        };
-        let status = DaemonStatus {
-            problems: vec![format!(
-                "endpoint {}: has been failing for 35 s: {}",
-                failed.name,
-                failed.last_error.as_deref().unwrap_or_default()
-            )],
-            status: "ok".to_owned(),
-            key_id: Some("kube:v1:f48ffedbca3a1862".to_owned()),
-            version: "0.3.0".to_owned(),
-            host: "cp-1".to_owned(),
-            pid: 4711,
-            uptime_seconds: 90_000,
-            generation: Some(2),
-            keks: vec![KekStatus {
-                name: "kube".to_owned(),
-                version: Some(1),
-                version_age_seconds: Some(93 * 86_400),
-                key_id: Some("kube:v1:f48ffedbca3a1862".to_owned()),
-                last_success_seconds: Some(12),
-                next_version: Some(NextVersion { version: 2, seconds: 35 }),
-                ..KekStatus::default()
-            }],
-            clusters: vec![ClusterStatus {
-                name: "default".to_owned(),
-                has_token: true,
-                token_ttl_seconds: Some(3_588),
-                credential: None,
-                next_login: Some(
-                    "next login not tested: secret ID lookup denied by policy".to_owned(),
-                ),
-                endpoints: vec![
-                    endpoint("https://vault-0.example:8200 (10.0.0.10)", "active", 1_204),
-                    endpoint("https://vault-1.example:8200 (10.0.0.11)", "standby", 31),
-                    failed,
-                ],
-            }],
-            ..DaemonStatus::default()
-        };
-        let expected = "\
-KMS v2 Status is ok, but this needs attention:
-- endpoint https://vault-2.example:8200 (10.0.0.12): has been failing for 35 s: cannot resolve
-  vault-2.example: Temporary failure in name resolution; cannot resolve vault-2.example: Temporary
-  failure in name resolution; ask your DNS server
-
-vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 1day 1h, generation 2
-KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
-Last scan of etcd: none
-
-KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
-kube  v1       93d  kube:v1:f48ffedbca3a1862  12s ago       v2 exists, encrypts in 35s
-
-Cluster default: token valid for 59m 48s; next login not tested: secret ID lookup denied by policy
-ENDPOINT                                  ROLE     CIRCUIT  LATENCY  REQUESTS  LAST ERROR
-https://vault-0.example:8200 (10.0.0.10)  active   closed    1.2 ms      1204  -
-https://vault-1.example:8200 (10.0.0.11)  standby  closed    1.2 ms        31  -
-https://vault-2.example:8200 (10.0.0.12)  unknown  open           -         7  cannot resolve vault…
-";
-        assert_eq!(format_status(&status), expected);
+    fn a_wrapped_line_is_aligned_with_the_text_of_the_first() {
+        let word = "x".repeat(MAX_WIDTH - "  - a ".len());
+        assert_eq!(wrap("  - ", &format!("a {word} b")), format!("  - a {word}\n    b\n"));
     }
 }

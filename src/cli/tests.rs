@@ -72,7 +72,7 @@ fn section(command: &Command) -> String {
         blocks.push(format!("| Option | Description |\n|---|---|\n{}", rows.join("\n")));
     }
 
-    let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after_help = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     for paragraph in after_help.split_terminator("\n\n") {
         match paragraph.strip_prefix("Examples:\n") {
             Some(examples) => {
@@ -91,7 +91,8 @@ fn section(command: &Command) -> String {
 }
 
 fn option_row(option: &Arg) -> String {
-    let help = option.get_help().unwrap().to_string();
+    let help =
+        option.get_long_help().or(option.get_help()).unwrap().to_string().replace("\n\n", " ");
     let mut sentences = match help.split_once(" [default: ") {
         Some((meaning, rest)) => {
             let (default, remark) = rest.split_once(']').unwrap();

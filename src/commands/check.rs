@@ -16,6 +16,7 @@ pub(crate) mod running;
 /// Checks the endpoints, authentication and KEKs of every Vault cluster. `timeout` applies to each
 /// step.
 pub(crate) async fn check_vault(report: &mut Report, settings: &Settings, timeout: Duration) {
+    report.online = true;
     for cluster in &settings.clusters {
         Box::pin(online::check_cluster(report, settings, cluster, timeout)).await;
     }

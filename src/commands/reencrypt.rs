@@ -91,7 +91,16 @@ pub(crate) enum Outcome {
     Finished {
         result: Box<engine::Outcome>,
         drift: DriftCheck,
+        pending_version: Option<PendingVersion>,
     },
+}
+
+/// A version of the primary KEK whose activation was too far away to wait for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingVersion {
+    pub(crate) number: u32,
+    /// When the version starts to encrypt, by this node's clock.
+    pub(crate) activation: UnixSeconds,
 }
 
 /// Why there is nothing to do on this node.
@@ -294,7 +303,7 @@ impl Run<'_> {
         // After an emergency rotation, the daemon may still report the leaked version. A failure
         // must not prevent a rescue, so it is reported at the end.
         let self_test = daemon_client::run_self_test(&node.socket).await;
-        self.wait_for_rotation(node).await;
+        let pending_version = self.wait_for_rotation(node).await;
         let result = match engine.run(clients, job).await {
             // Report this as drift, whose messages name the repair.
             Err(error @ Error::FilesDiffer(_)) => {
@@ -317,7 +326,7 @@ impl Run<'_> {
                 .untested
                 .push(format!("whether Vault allows the current key to encrypt: {error}"));
         }
-        Ok(Outcome::Finished { drift, result: Box::new(result) })
+        Ok(Outcome::Finished { drift, result: Box::new(result), pending_version })
     }
 
     /// Skips the run, unless objects were left unreadable because the EncryptionConfiguration has
@@ -361,24 +370,28 @@ impl Run<'_> {
     }
 
     /// Waits for a pending version of the primary KEK to become active, which happens
-    /// `rotation.activationDelay` after a rotation. Returns immediately if the remaining delay
-    /// exceeds [`Limits::wait`]. Objects whose key is lost are rescued in the meantime.
-    async fn wait_for_rotation(&mut self, node: &LocalNode) {
-        let status = daemon_client::status(self.options.settings).await;
-        let primary_kek = status.and_then(|status| status.keks.into_iter().next());
-        let Some(next) = primary_kek.and_then(|kek| kek.next_version) else { return };
+    /// `rotation.activationDelay` after a rotation. Objects whose key is lost are rescued in the
+    /// meantime. If the remaining delay exceeds [`Limits::wait`], returns the version instead.
+    async fn wait_for_rotation(&mut self, node: &LocalNode) -> Option<PendingVersion> {
+        let status = daemon_client::status(self.options.settings).await?;
+        let next = status.keks.into_iter().next()?.next_version?;
 
         let delay = Duration::from_secs(next.seconds);
-        let message =
-            format!("Key version v{} becomes active in {}", next.version, human_duration(delay));
         if delay > self.options.limits.wait {
-            self.progress.report(message + ". The timer will re-encrypt the objects after that");
-            return;
+            return Some(PendingVersion {
+                number: next.version,
+                activation: node_time().plus(delay),
+            });
         }
-        self.progress.report(message);
+        self.progress.report(format_args!(
+            "Key version v{} becomes active in {}",
+            next.version,
+            human_duration(delay)
+        ));
         let _activity =
             self.progress.begin(format_args!("Waiting for key version v{}", next.version));
         tokio::join!(tokio::time::sleep(delay + POLL_INTERVAL), self.rescue(node));
+        None
     }
 
     /// Updates the report with the result of this run, and saves it.
@@ -389,7 +402,7 @@ impl Run<'_> {
         match result {
             Ok(Outcome::Skipped(_)) => *report = ScanReport::skipped(now),
             Ok(Outcome::Blocked(drift)) => drift.record(report, now),
-            Ok(Outcome::Finished { result, drift }) => {
+            Ok(Outcome::Finished { result, drift, .. }) => {
                 drift.record(report, now);
                 report.is_etcd_full = result.is_etcd_full;
                 let mut scan = result.completed_scan(now);

@@ -2,11 +2,13 @@
 //! encryption key needed to decrypt them. It never writes anything.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::clock::UnixSeconds;
+use crate::commands::control_plane::command_line::ENCRYPTION_CONFIG_FLAG;
 use crate::commands::control_plane::daemon_client::{self, DaemonError, Plugin};
 use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verification};
 use crate::commands::control_plane::discovery::Discovery;
@@ -19,7 +21,9 @@ use crate::commands::control_plane::resource::is_events;
 use crate::commands::control_plane::{self, Clients, Location};
 use crate::commands::encryption_config::SECRETS;
 use crate::commands::etcd::snapshot::Snapshot;
+use crate::commands::etcd::snapshot::search::UnencryptedCopies;
 use crate::commands::etcd::{EtcdError, KeyPrefix, Revision};
+use crate::text::capitalize;
 
 pub(crate) mod keys;
 pub(crate) mod requirement;
@@ -54,6 +58,8 @@ pub(crate) struct Report {
     pub(crate) objects: Inventory,
     /// The etcd revision that was scanned.
     pub(crate) revision: Revision,
+    /// The unencrypted Secrets anywhere in the file. `None` unless a whole snapshot was scanned.
+    pub(crate) unencrypted_copies: Option<UnencryptedCopies>,
     /// When Vault created each key version, by key ID. Empty if the daemon does not respond.
     pub(crate) creation_times: BTreeMap<String, UnixSeconds>,
     /// The result of `--verify`, if requested.
@@ -78,6 +84,8 @@ pub(crate) struct Comparison {
     pub(crate) secrets_bypass: Option<Bypass>,
     /// Whether the EncryptionConfiguration lists the daemon with KMS v2, which `reencrypt` needs.
     pub(crate) can_reencrypt: bool,
+    /// Whether the daemon has failed to report a key with which it can encrypt.
+    pub(crate) is_daemon_failing: bool,
     /// The resources that were compared, and how many of their objects are not stored with the
     /// current provider and key. `None` if no comparison was possible.
     pub(crate) stale: Option<(Vec<String>, ObjectCount)>,
@@ -88,8 +96,11 @@ pub(crate) struct Comparison {
 }
 
 /// Why the daemon does not encrypt new Secrets.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Bypass {
+    /// There is no EncryptionConfiguration, and nothing in etcd is encrypted.
+    NoFile,
     /// The EncryptionConfiguration has no entry for Secrets.
     NotListed,
     /// The first provider for Secrets is `identity`, a static key or another plugin.
@@ -145,9 +156,12 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     let etcd_prefix = options.location.etcd.prefix(&node);
     let prefixes = file.as_ref().map(|file| file.config.prefixes()).unwrap_or_default();
     let empty_inventory = Inventory::new(&etcd_prefix, prefixes).collect_deks(options.verify);
-    let (objects, revision) = match options.snapshot {
+    let (objects, revision, unencrypted_copies) = match options.snapshot {
         Some(path) => read_snapshot(path, options.object, empty_inventory, options.progress)?,
-        None => read_etcd(options, &node, empty_inventory).await?,
+        None => {
+            let (objects, revision) = read_etcd(options, &node, empty_inventory).await?;
+            (objects, revision, None)
+        }
     };
 
     let verification = if options.verify {
@@ -179,13 +193,16 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
 
     let targets = options.require_none_on.iter();
     Ok(Report {
-        requirements: targets.map(|target| target.check(&objects, options.keys)).collect(),
+        requirements: targets
+            .map(|target| target.check(&objects, unencrypted_copies.as_ref(), options.keys))
+            .collect(),
         missing_keys: options
             .keys
             .map(|keys| keys::missing_key_warnings(keys, &objects))
             .unwrap_or_default(),
         objects,
         revision,
+        unencrypted_copies,
         creation_times,
         verification,
         comparison,
@@ -193,13 +210,13 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
 }
 
 /// Adds the objects in the snapshot at `path` to `objects`. If `only_etcd_key` is set, adds only
-/// the object with that etcd key.
+/// the object with that etcd key. Otherwise, also searches the file for unencrypted Secrets.
 fn read_snapshot(
     path: &Path,
     only_etcd_key: Option<&str>,
     mut objects: Inventory,
     progress: &Progress,
-) -> Result<(Inventory, Revision), Error> {
+) -> Result<(Inventory, Revision, Option<UnencryptedCopies>), Error> {
     let activity = progress.begin("Reading the snapshot");
     let add = |key: &[u8], value: &[u8]| {
         activity.advance(1);
@@ -207,15 +224,21 @@ fn read_snapshot(
             objects.add(key, value);
         }
     };
-    let revision = Snapshot::open(path)
-        .and_then(|snapshot| snapshot.objects(|total| activity.set_total(total), add))
-        .map_err(|error| Error::Snapshot { path: path.to_owned(), problem: error.to_string() })?;
+    let invalid =
+        |error: io::Error| Error::Snapshot { path: path.to_owned(), problem: error.to_string() };
+    let snapshot = Snapshot::open(path).map_err(invalid)?;
+    let revision = snapshot.objects(|total| activity.set_total(total), add).map_err(invalid)?;
     match only_etcd_key {
         Some(key) if objects.total == 0 => Err(Error::NoSuchObject(key.to_owned())),
         None if !objects.has_kubernetes_objects() => {
             Err(Error::EmptySnapshot(path.to_owned(), objects.etcd_prefix))
         }
-        _ => Ok((objects, revision)),
+        Some(_) => Ok((objects, revision, None)),
+        None => {
+            let directory = format!("{}{SECRETS}/", objects.etcd_prefix);
+            let copies = snapshot.find_unencrypted(&directory).map_err(invalid)?;
+            Ok((objects, revision, Some(copies)))
+        }
     }
 }
 
@@ -251,10 +274,16 @@ async fn compare(
     let mut comparison = Comparison { file: node.file.clone(), ..Comparison::default() };
     let file = match file {
         Ok(file) => file,
+        Err(control_plane::Error::MissingFile(_))
+            if is_never_encrypted(location, node, objects) =>
+        {
+            comparison.secrets_bypass = Some(Bypass::NoFile);
+            return comparison;
+        }
         Err(error) => {
             comparison
                 .skipped_checks
-                .push(format!("whether objects need to be re-encrypted: {error}"));
+                .push(format!("whether objects need to be re-encrypted. {}", capitalize(&error)));
             if matches!(error, control_plane::Error::MissingFile(_)) && node.manifest.is_some() {
                 let file = &ConfigFile::default();
                 comparison.drift = ApiFacts::default().check(node, file, Some(objects)).found;
@@ -309,11 +338,22 @@ async fn compare(
             }
             comparison.stale = Some((compared, stale));
         }
-        Err(error) => comparison
-            .skipped_checks
-            .push(format!("whether objects need to be re-encrypted: {error}")),
+        Err(error) => {
+            comparison.is_daemon_failing = true;
+            comparison
+                .skipped_checks
+                .push(format!("whether objects need to be re-encrypted. {}", capitalize(error)));
+        }
     }
     comparison
+}
+
+/// Whether an EncryptionConfiguration is missing because the cluster is not encrypted, as opposed to
+/// a wrong path or a lost file.
+fn is_never_encrypted(location: &Location, node: &LocalNode, objects: &Inventory) -> bool {
+    location.file.is_none()
+        && node.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_none()
+        && objects.count(|category| !category.is_unencrypted()).objects == 0
 }
 
 /// Removes the `resources` that kube-apiserver stores in another etcd cluster, and returns the

@@ -23,7 +23,7 @@ pub(super) use auth::TOP_LEVEL_AUTH_KEYS;
 pub use auth::{AuthSettings, Login, SecretSource};
 pub use cluster::{ClientIdentity, ClusterSettings, Proxies, TlsSettings};
 pub use keyring::{KekSettings, KeyringSettings, OutageSettings, RotationSettings, WriteFormat};
-pub use names::{ClusterName, InvalidName, KekName};
+pub use names::{ClusterName, InvalidName, KekName, vault_label};
 pub use socket::{SocketSettings, socket_path};
 pub use telemetry::{LogFormat, LogSettings, TraceSettings, parse_filter};
 

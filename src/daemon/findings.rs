@@ -12,6 +12,7 @@ use super::state::StateFile;
 use crate::clock::node_time;
 use crate::keyring::recent_calls;
 use crate::server::middleware::activity;
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::{Finding, Level, ProblemLog};
 use crate::telemetry::scan_report::{self, ScanReport};
 
@@ -102,7 +103,8 @@ impl DaemonHealth {
     ) -> Self {
         let Some(generation) = generation else {
             let status =
-                Finding::new(CONFIGURATION_SUBJECT, Level::Error, &diagnostics.start_error);
+                Finding::new(CONFIGURATION_SUBJECT, Level::Error, &diagnostics.start_error)
+                    .with_kind(ProblemKind::UnusableFile);
             return Self::new(status, Vec::new());
         };
         let status = generation.keyring.status_finding();
@@ -154,32 +156,32 @@ fn configuration_finding(generation: u64, diagnostics: &Diagnostics) -> Finding 
             "generation {generation}. A reload is in progress; to see the result, run \
              `vault-kms-proxy status --wait`"
         );
-        return Finding::new(CONFIGURATION_SUBJECT, Level::Pending, text);
+        return Finding::new(CONFIGURATION_SUBJECT, Level::Pending, text)
+            .with_kind(ProblemKind::Reloading);
     }
     match diagnostics.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
         None => Finding::new(CONFIGURATION_SUBJECT, Level::Ok, format!("generation {generation}")),
         Some(reason) => {
             let text = format!(
                 "generation {generation}. The last reload was rejected, and a restart would load \
-                 the rejected file: {reason}"
+                 the rejected file. {reason}"
             );
             Finding::new(CONFIGURATION_SUBJECT, Level::Warning, text)
+                .with_kind(ProblemKind::ReloadRejected)
         }
     }
 }
 
 /// Reports KEKs that this control plane node has used but that are no longer configured.
 fn missing_keks_finding(names: &[String]) -> Option<Finding> {
-    if names.is_empty() {
-        return None;
-    }
+    let diagnosis = ProblemKind::KeyNotConfigured.of_key(names.first()?);
     let text = format!(
         "this node has used {} before, but the key is no longer configured, so objects encrypted \
          with it cannot be read. Add it to the end of keyNames, or to `retired` if no object needs \
          it",
         names.join(", ")
     );
-    Some(Finding::new("missing keys", Level::Error, text))
+    Some(Finding::new("missing keys", Level::Error, text).with_diagnosis(diagnosis))
 }
 
 /// Warns if kube-apiserver does not appear to be using the daemon.
@@ -192,7 +194,7 @@ fn unused_socket_finding(idle_seconds: u64) -> Option<Finding> {
          Secrets unencrypted. Check kube-apiserver's --encryption-provider-config flag, and that \
          its user has permission to use the socket"
     );
-    Some(Finding::new("socket", Level::Warning, text))
+    Some(Finding::new("socket", Level::Warning, text).with_kind(ProblemKind::SocketUnused))
 }
 
 #[cfg(test)]

@@ -42,8 +42,9 @@ fn add_kek(gauges: &mut Gauges, kek: &KekSnapshot) {
     gauges.set_if_some(Metric::ActiveKeyVersionAge, labels, seconds(kek.version_age));
     gauges.set_if_some(Metric::RotationOverdue, labels, seconds(kek.rotation_overdue));
     gauges.set_if_some(Metric::StateKeyLost, labels, kek.is_state_key_lost);
-    if kek.expects_protection {
-        gauges.set(Metric::ProtectedUntil, labels, timestamp(kek.protected_until).unwrap_or(0.0));
+    if let Some(protection) = kek.protection {
+        let until = protection.seconds_left.map(|left| node_time().plus(Duration::from_secs(left)));
+        gauges.set(Metric::ProtectedUntil, labels, timestamp(until).unwrap_or(0.0));
     }
 }
 

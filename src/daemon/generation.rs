@@ -19,6 +19,7 @@ use crate::config::settings::{ClusterName, ClusterSettings, KekName, Settings};
 use crate::keyring::kek::{Kek, LastCopyError};
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
+use crate::text::capitalize;
 use crate::tls::{LoadedTls, TlsError};
 use crate::transit::{HttpTransitKey, access_tests};
 use crate::vault::{CallError, Cluster};
@@ -48,7 +49,7 @@ pub(super) struct Generation {
 
 /// A generation could not be built because one of a Vault cluster's TLS files is unusable.
 #[derive(Debug, thiserror::Error)]
-#[error("cluster {cluster}: {source}")]
+#[error("the TLS settings for {} are unusable. {}", cluster.label(), capitalize(source))]
 pub(super) struct BuildError {
     pub(super) cluster: ClusterName,
     pub(super) source: TlsError,
@@ -67,7 +68,7 @@ pub(super) enum ReadinessError {
 
 /// The token of a new generation cannot use a key that the running generation can use.
 #[derive(Debug, thiserror::Error)]
-#[error("cluster {cluster}: the new settings would lose access to {path}")]
+#[error("the new settings would lose access to {path} in {}", cluster.label())]
 pub(super) struct AccessError {
     pub(super) cluster: ClusterName,
     path: String,

@@ -271,13 +271,13 @@ impl StateFile {
     /// `None` otherwise.
     pub(super) fn finding(&self) -> Option<Finding> {
         let error = self.error.lock().clone()?;
-        let reason = format!("{}: {error}", self.directory.display());
+        let reason = format!("{} ({error})", self.directory.display());
         // A container may deliberately have no writable directory, so do not warn in that case.
         if !self.is_expected_to_work.load(Ordering::Relaxed) {
             return Some(Finding::new("stateDir", Level::Ok, format!("not used: {reason}")));
         }
         let text = format!(
-            "cannot be used: {reason}. The daemon works without it and keeps retrying, but would \
+            "cannot use {reason}. The daemon works without it and keeps retrying, but would \
              not detect a replaced key after a restart. Free up disk space, or make this directory \
              writable by the daemon's user only"
         );

@@ -12,7 +12,8 @@ use super::snapshot::{ClusterSnapshot, Snapshot};
 use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
-use crate::keyring::kek::KekSnapshot;
+use crate::keyring::kek::{KekSnapshot, Protection};
+use crate::telemetry::diagnosis::Diagnosis;
 use crate::telemetry::findings::{Finding, Level, problems};
 use crate::vault::role::Role;
 use crate::vault::token::Lease;
@@ -56,8 +57,8 @@ pub struct RunningConfig {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DaemonStatus {
-    /// What is wrong and how to fix it. Empty if everything works.
-    pub problems: Vec<String>,
+    /// What is wrong and how to fix it, most urgent first. Empty if everything works.
+    pub problems: Vec<Problem>,
     /// Recommended changes. Unlike `problems`, these are only advice, and do not cause calls to
     /// fail.
     pub warnings: Vec<String>,
@@ -86,6 +87,17 @@ pub struct DaemonStatus {
     pub clusters: Vec<ClusterStatus>,
 }
 
+/// The main problem of one component.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    #[serde(flatten)]
+    pub diagnosis: Diagnosis,
+    /// What is wrong and how to fix it.
+    pub message: String,
+    /// The other findings about the same component, which are usually consequences.
+    pub details: Vec<String>,
+}
+
 /// The state of a KEK.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -107,6 +119,8 @@ pub struct KekStatus {
     /// The state of outage protection, which uses derived *local keys* to keep working while Vault
     /// is unavailable. `None` if outage protection is disabled or has a problem.
     pub outage: Option<String>,
+    /// `None` if outage protection is disabled, or does not support this type of key.
+    pub protection: Option<Protection>,
     /// Whether the state key can safely be replaced. The state key encrypts the copies of the local
     /// keys that are saved on disk. Replacing the state key makes those copies unreadable, which is
     /// safe only if Vault can supply every local key again.
@@ -205,16 +219,15 @@ impl SharedState {
         let findings = snapshot.health.findings;
         let last_scan = snapshot.scan.report.and_then(|report| report.last_scan);
 
-        let describe = |finding: &Finding| format!("{}: {}", finding.subject, finding.text);
         let notices = findings.iter().filter(|finding| finding.level == Level::Notice);
         DaemonStatus {
-            problems: problems(&findings).map(describe).collect(),
+            problems: group_problems(&findings),
             warnings: notices.map(describe).collect(),
             status: snapshot.health.status,
             key_id: snapshot.key_id.map(|key_id| key_id.as_str().to_owned()),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             file: self.file.clone(),
-            host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            host: host_name(),
             pid: std::process::id(),
             uptime_seconds: snapshot.uptime.as_secs(),
             generation: snapshot.generation,
@@ -225,6 +238,34 @@ impl SharedState {
             clusters: snapshot.clusters.into_iter().map(cluster_status).collect(),
         }
     }
+}
+
+/// Returns the host name of this node.
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+fn describe(finding: &Finding) -> String {
+    format!("{}: {}", finding.subject, finding.text)
+}
+
+/// Returns one problem for each component that has any, most urgent first.
+fn group_problems(findings: &[Finding]) -> Vec<Problem> {
+    // A component's own error explains more than what other components have noticed about it.
+    let mut findings: Vec<_> = problems(findings).collect();
+    findings.sort_by_key(|finding| (finding.level != Level::Error, finding.diagnosis.kind));
+
+    let mut grouped = Vec::<Problem>::new();
+    for finding in findings {
+        let diagnosis = finding.diagnosis.clone();
+        let message = describe(finding);
+        match grouped.iter_mut().find(|main| main.diagnosis.component == diagnosis.component) {
+            Some(main) => main.details.push(message),
+            None => grouped.push(Problem { diagnosis, message, details: Vec::new() }),
+        }
+    }
+    grouped.sort_by_key(|problem| problem.diagnosis.kind);
+    grouped
 }
 
 fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
@@ -244,6 +285,7 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
         last_success_seconds: kek.since_last_success.map(|elapsed| elapsed.as_secs()),
         problem: problem.map(|finding| finding.text.clone()),
         outage: protection.map(|finding| finding.text.clone()),
+        protection: kek.protection,
         can_replace_state_key: kek.can_replace_state_key,
         next_version: kek
             .next_version

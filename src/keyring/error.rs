@@ -1,6 +1,7 @@
 //! The keyring's errors, including the recovery instructions for a lost Transit key.
 
 use crate::config::settings::KekName;
+use crate::text::capitalize;
 use crate::transit::{TransitError, VaultRefusal};
 
 /// The warning that accompanies every report of a lost key or key version.
@@ -15,7 +16,7 @@ pub enum KeyringError {
     InvalidCiphertext(String),
     /// The ciphertext does not identify its key encryption key (KEK), and Vault rejected the
     /// ciphertext for every configured KEK.
-    #[error("no configured KEK can decrypt the ciphertext: {0}")]
+    #[error("no configured KEK can decrypt the ciphertext. {0}")]
     NoMatchingKek(String),
     /// The plaintext is empty or too long.
     #[error("{0}")]
@@ -27,7 +28,7 @@ pub enum KeyringError {
     /// The ciphertext refers to a KEK that is not configured.
     #[error(
         "the ciphertext was written with KEK `{kek}`, which is not configured; \
-         add it to the end of keyNames (configured: {configured})"
+         add it to the end of keyNames (which has {configured})"
     )]
     UnknownKek { kek: String, configured: String },
     /// The KEK cannot be used at the moment, for example because its metadata is unavailable.
@@ -40,15 +41,18 @@ pub enum KeyringError {
     )]
     VersionMissing { kek: KekName, version: u32 },
     /// A request to Vault failed.
-    #[error("KEK `{kek}`: {source}")]
+    #[error("KEK `{kek}` ({}/{}): {}", source.mount, source.key, source.describe_cause())]
     Transit { kek: KekName, source: Box<TransitError> },
     /// The ciphertext does not identify its KEK, and every attempt failed. At least one KEK might
     /// still decrypt it later, for example after an outage.
-    #[error("decryption failed, but the ciphertext may belong to a KEK that is unavailable: {0}")]
+    #[error("decryption failed, but the ciphertext may belong to a KEK that is unavailable. {0}")]
     DecryptInconclusive(String),
     /// A new ciphertext did not decrypt to the original plaintext, or Vault rejected the request to
     /// decrypt it, for example because of a policy.
-    #[error("KEK `{kek}`: the new ciphertext could not be verified and was discarded: {reason}")]
+    #[error(
+        "KEK `{kek}`: the new ciphertext could not be verified and was discarded. {}",
+        capitalize(reason)
+    )]
     VerificationFailed { kek: KekName, reason: String, refusal: Option<VaultRefusal> },
     /// Vault has none of the key versions that this control plane node has used. `key` is
     /// `<mount>/<name>`.
@@ -86,7 +90,7 @@ impl KeyringError {
             });
         }
 
-        let details = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        let details = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(". ");
         if errors.iter().all(Self::is_wrong_key) {
             Self::NoMatchingKek(details)
         } else {
@@ -147,7 +151,7 @@ impl KeyLoss {
     fn describe(self, key: &str) -> String {
         match self {
             Self::Key => format!(
-                "the Transit key {key} was deleted or replaced: Vault has none of the versions \
+                "the Transit key {key} was deleted or replaced. Vault has none of the versions \
                  that this node has used. {DO_NOT_RESTART} Do not recreate the key. If you changed \
                  transitPath or namespace, undo that change. Otherwise, restore the key from a \
                  backup, as docs/incidents/lost-key.md describes. Do not restore a snapshot over \

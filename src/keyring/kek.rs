@@ -36,7 +36,7 @@ use crate::transit::{
 };
 
 pub use last_copy::LastCopyError;
-pub use snapshot::KekSnapshot;
+pub use snapshot::{KekSnapshot, Persistence, Protection};
 
 mod last_copy;
 mod local;
@@ -603,10 +603,10 @@ impl Kek {
             return SUSPECTED_LOSS.to_owned();
         }
         if let Some(error) = &state.metadata_error {
-            return format!("its metadata cannot be read: {error}");
+            return format!("its metadata cannot be read. {error}");
         }
         match self.transit.known_problem() {
-            Some(problem) => format!("its metadata has not been read yet: {problem}"),
+            Some(problem) => format!("its metadata has not been read yet. {problem}"),
             None => "its metadata has not been read yet".to_owned(),
         }
     }
@@ -698,7 +698,7 @@ pub(super) fn record_associated_data(settings: &KekSettings) -> String {
 /// Explains why KMS v2 does not encrypt through Vault after a metadata fetch failed with `error`.
 fn unconfirmed_reason(error: &TransitError) -> String {
     format!(
-        "the key may have been replaced unnoticed, because its metadata cannot be read: {error}"
+        "the key may have been replaced unnoticed, because its metadata cannot be read. {error}"
     )
 }
 

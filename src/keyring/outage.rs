@@ -47,7 +47,7 @@ const MAX_KEYS: usize = 100;
 
 /// How long a local key keeps working after a Vault policy denies the request to decrypt it. This
 /// gives the operator time to fix a policy that was overwritten by mistake.
-const DENIAL_GRACE_PERIOD: Duration = Duration::from_secs(900);
+pub(crate) const DENIAL_GRACE_PERIOD: Duration = Duration::from_secs(900);
 
 /// The interval between tests while any local key is denied, lost or unconfirmed.
 const RETEST_INTERVAL: Duration = Duration::from_secs(10);
@@ -736,9 +736,9 @@ impl LocalKeyEntry {
     fn unavailable_reason(&self) -> String {
         match self.verdict {
             Verdict::Decrypted => "Vault has not confirmed it within outage.maxAge".to_owned(),
-            Verdict::Denied => format!("Vault denies access to it: {}", self.last_error),
+            Verdict::Denied => format!("Vault denies access to it. {}", self.last_error),
             Verdict::Lost | Verdict::Archived => {
-                format!("Vault can no longer decrypt it: {}", self.last_error)
+                format!("Vault can no longer decrypt it. {}", self.last_error)
             }
         }
     }

@@ -12,7 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::KeyringError;
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::{Finding, Level};
+use crate::text::capitalize;
 
 /// The subject of the finding.
 pub(crate) const SUBJECT: &str = "calls";
@@ -76,10 +78,10 @@ impl RecentCalls {
         }
 
         let text = format!(
-            "{failed} of the last {total} Encrypt and Decrypt calls failed. The last error: {}",
-            errors.last()?
+            "{failed} of the last {total} Encrypt and Decrypt calls failed. {}",
+            capitalize(errors.last()?)
         );
-        Some(Finding::new(SUBJECT, Level::Warning, text))
+        Some(Finding::new(SUBJECT, Level::Warning, text).with_kind(ProblemKind::CallsFail))
     }
 }
 

@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(unavailable(CallErrorKind::Deadline).code(), Code::DeadlineExceeded);
         assert_eq!(
             unavailable(CallErrorKind::Unavailable).message(),
-            "KEK `kube`: key `transit/kube`: cluster default: no endpoint could serve the request"
+            "KEK `kube` (transit/kube): Vault could not serve the request"
         );
     }
 

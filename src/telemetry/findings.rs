@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::diagnosis::{Diagnosis, ProblemKind};
 use super::logs::human_duration;
 use crate::text::one_line;
 
@@ -28,6 +29,8 @@ pub struct Finding {
     pub level: Level,
     /// The component's state or, for a problem, what is wrong and how to fix it.
     pub text: String,
+    /// What the problem is, as data. It has no meaning for a healthy component.
+    pub diagnosis: Diagnosis,
     /// The subject of another finding that is the likely cause of this problem.
     pub cause: Option<String>,
     /// How long the problem must persist before it is logged.
@@ -75,13 +78,28 @@ pub fn problems(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 impl Finding {
     /// Creates a finding with no known cause.
     pub fn new(subject: impl Into<String>, level: Level, text: impl Into<String>) -> Self {
+        let subject = subject.into();
         Self {
-            subject: subject.into(),
+            diagnosis: ProblemKind::Other.of(&subject),
+            subject,
             level,
             text: text.into(),
             cause: None,
             log_delay: LOG_DELAY,
         }
+    }
+
+    /// Sets the kind of a problem whose component is the subject itself.
+    #[must_use]
+    pub fn with_kind(mut self, kind: ProblemKind) -> Self {
+        self.diagnosis.kind = kind;
+        self
+    }
+
+    /// Sets the kind of the problem, and the component that has it.
+    #[must_use]
+    pub fn with_diagnosis(self, diagnosis: Diagnosis) -> Self {
+        Self { diagnosis, ..self }
     }
 
     /// Marks this problem as a likely symptom of a problem in the component named `cause`. While
@@ -188,12 +206,12 @@ mod tests {
     use super::*;
 
     fn cluster_finding(level: Level) -> Finding {
-        Finding::new("cluster main", level, "no response.")
+        Finding::new("Vault main", level, "no response.")
     }
 
     /// An error that may be a symptom of the problem in [`cluster_finding`].
     fn kek_finding() -> Finding {
-        Finding::new("kek kube", Level::Error, "not usable").caused_by("cluster main")
+        Finding::new("kek kube", Level::Error, "not usable").caused_by("Vault main")
     }
 
     #[test]
@@ -201,10 +219,10 @@ mod tests {
         let subjects = |findings: &[Finding]| {
             problems(findings).map(|problem| problem.subject.clone()).collect::<Vec<_>>()
         };
-        assert_eq!(subjects(&[cluster_finding(Level::Error), kek_finding()]), ["cluster main"]);
+        assert_eq!(subjects(&[cluster_finding(Level::Error), kek_finding()]), ["Vault main"]);
         assert_eq!(
             subjects(&[cluster_finding(Level::Warning), kek_finding()]),
-            ["cluster main", "kek kube"]
+            ["Vault main", "kek kube"]
         );
         assert_eq!(subjects(&[cluster_finding(Level::Ok), kek_finding()]), ["kek kube"]);
     }
@@ -215,13 +233,13 @@ mod tests {
         let mut problem_log = ProblemLog::default();
         for second in 0..80 {
             let text = format!("rejected {second} times.");
-            problem_log.update(&[Finding::new("cluster main", Level::Error, text)]);
+            problem_log.update(&[Finding::new("Vault main", Level::Error, text)]);
             sleep(Duration::from_secs(1)).await;
         }
         problem_log.update(&[cluster_finding(Level::Ok)]);
         problem_log.update(&[]);
-        let recovery = "INFO cluster main: recovered. duration=1m 20s";
-        assert_eq!(logs.take(), ["ERROR cluster main: rejected 1 times.", recovery]);
+        let recovery = "INFO Vault main: recovered. duration=1m 20s";
+        assert_eq!(logs.take(), ["ERROR Vault main: rejected 1 times.", recovery]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -249,7 +267,7 @@ mod tests {
             problem_log.update(&[cluster_finding(level)]);
             sleep(Duration::from_secs(1)).await;
         }
-        let line = |level| format!("{level} cluster main: no response.");
+        let line = |level| format!("{level} Vault main: no response.");
         assert_eq!(logs.take(), [line("WARN"), line("ERROR")]);
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::diagnosis::ProblemKind;
 use super::findings::{Finding, Level};
 use super::logs::human_duration;
 use crate::clock::UnixSeconds;
@@ -100,15 +101,28 @@ pub(crate) struct ReportedDrift {
     pub(crate) message: String,
 }
 
-/// The kinds of drift. These are also the values of the drift metric's `kind` label.
+/// The kinds of drift, most urgent first. These are also the values of the drift metric's `kind`
+/// label.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::EnumIter, strum::IntoStaticStr,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::EnumIter,
+    strum::IntoStaticStr,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum DriftKind {
+pub enum DriftKind {
     /// A kube-apiserver or its static Pod manifest lacks `--encryption-provider-config`.
     ManifestLostFlags,
+    /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
+    UnreadableObjects,
     /// kubeadm's ClusterConfiguration lacks `--encryption-provider-config`.
     KubeadmLostFlags,
     /// The kube-apiservers have loaded different EncryptionConfigurations.
@@ -118,8 +132,6 @@ pub(crate) enum DriftKind {
     HalfEnabled,
     /// `disable` was left unfinished.
     HalfDisabled,
-    /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
-    UnreadableObjects,
     /// The EncryptionConfiguration lists a resource that does not exist.
     UnknownResource,
     /// No scan has ever completed on this node, and the first one has failed or is overdue.
@@ -204,8 +216,10 @@ impl ScanReport {
 
     /// Returns the finding for `status` and `/readyz`, or `None` if there is nothing to report.
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
-        let mut sentences: Vec<_> =
-            self.current_drift(now).into_iter().map(|drift| drift.message).collect();
+        let drift = self.current_drift(now);
+        let most_urgent = drift.iter().map(|drift| drift.kind).min();
+        let kind = most_urgent.map_or(ProblemKind::ReencryptionIncomplete, ProblemKind::Drift);
+        let mut sentences: Vec<_> = drift.into_iter().map(|drift| drift.message).collect();
         if self.is_etcd_full {
             sentences.push(ETCD_FULL_MESSAGE.to_owned());
         }
@@ -240,7 +254,7 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
-        Some(Finding::new(SUBJECT, level, sentences.join(" ")))
+        Some(Finding::new(SUBJECT, level, sentences.join(" ")).with_kind(kind))
     }
 }
 

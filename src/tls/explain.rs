@@ -52,7 +52,7 @@ fn explain_certificate_error(error: &CertificateError) -> Option<String> {
             "its certificate is not signed by the CA in vaultCACert (or by a public CA, if \
              vaultCACert is not set). Make sure that this server is your Vault and not a proxy, \
              then add its CA or its self-signed certificate to vaultCACert. If the CA is already \
-             there, the server might not send its intermediate CA: append that to Vault's \
+             there, the server might not send its intermediate CA; append that to Vault's \
              tls_cert_file. The system's CA store is not used"
         }
         // Use fixed messages here. The ones from rustls contain the current time, so they would

@@ -13,7 +13,7 @@ use super::{KeyMetadata, RequiredNode, TransitFuture, TransitKey, VaultCiphertex
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::KekSettings;
 use crate::secret::Plaintext;
-use crate::vault::{Cluster, Verb, clone_detection};
+use crate::vault::{CallErrorKind, Cluster, Verb, clone_detection};
 
 /// A Transit key in a real Vault cluster. Concurrent requests of the same kind are batched.
 pub struct HttpTransitKey {
@@ -118,7 +118,11 @@ impl TransitKey for HttpTransitKey {
     fn known_problem(&self) -> Option<String> {
         let token = self.key.cluster.token_state();
         let error = token.last_error().filter(|_| !token.has_token())?;
-        Some(format!("cluster {}: no token: {error}", self.key.cluster.name()))
+        Some(format!(
+            "{} {}",
+            self.key.cluster.name().label(),
+            CallErrorKind::NoToken(error.to_owned())
+        ))
     }
 }
 

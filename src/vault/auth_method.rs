@@ -47,7 +47,7 @@ const WRONG_SECRET_HINTS: [Hint; 2] = [
             "invalid role_id",
         ],
         advice: "the secret ID may have expired or been used up, or its file may contain something \
-                 else: write a new one and check roleID and its mount",
+                 else; write a new one and check roleID and its mount",
     },
     Hint {
         patterns: &["invalid username or password"],
@@ -62,7 +62,7 @@ const OTHER_LOGIN_HINTS: [Hint; 10] = [
     Hint {
         patterns: &["source address"],
         advice: "if this is the address of a proxy, do not allow it, because that would admit all \
-                 of the proxy's clients: pass on the client's address with the PROXY protocol or \
+                 of the proxy's clients; pass on the client's address with the PROXY protocol or \
                  X-Forwarded-For. Otherwise, add the address to the CIDR blocks of the role",
     },
     Hint {

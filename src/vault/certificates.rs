@@ -27,6 +27,7 @@ use crate::file;
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
+use crate::text::capitalize;
 use crate::tls::LoadedTls;
 use crate::tls::validity::chain_expires_within;
 use crate::validity::Validity;
@@ -79,9 +80,10 @@ pub(super) async fn watch(
         let is_failing = failures >= FAILURE_THRESHOLD;
         report.reload_failure = result.err().filter(|_| is_failing).map(|error| {
             let text = format!(
-                "the changed files are not in use yet, but a restart would load them: {error}"
+                "the changed files are not in use yet, but a restart would load them. {}",
+                capitalize(error)
             );
-            Finding::new(format!("certificates of cluster {cluster}"), Level::Warning, text)
+            Finding::new(format!("certificates of {}", cluster.label()), Level::Warning, text)
         });
         endpoints.certificates.store(Arc::new(report.clone()));
 
@@ -156,7 +158,7 @@ async fn inspect_certificates(
     report: &mut CertificateReport,
 ) {
     endpoints.wait_for_dns().await;
-    report.client = inspect_client_certificate(tls, endpoints.cluster.as_str());
+    report.client = inspect_client_certificate(tls, &endpoints.cluster.label());
     let current = endpoints.current();
     let inspections = current.iter().map(|endpoint| {
         let previous = report.server(&endpoint.name).cloned().unwrap_or_default();
@@ -166,14 +168,14 @@ async fn inspect_certificates(
 }
 
 /// Returns when the client certificate expires, with a warning if that is soon.
-fn inspect_client_certificate(tls: &LoadedTls, cluster: &str) -> Inspection {
+fn inspect_client_certificate(tls: &LoadedTls, vault: &str) -> Inspection {
     let snapshot = tls.snapshot();
     let validity = snapshot
         .client
         .as_ref()
         .and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
 
-    let subject = format!("TLS client certificate of cluster {cluster}");
+    let subject = format!("TLS client certificate for {vault}");
     Inspection {
         expires_at: validity.map(|validity| validity.not_after),
         warning: validity
@@ -203,7 +205,7 @@ async fn inspect_endpoint(
         // If the open connections fail too, the endpoint is already reported as failing, so warn
         // only if they still work.
         (Err(Fault::Tls(error)), _) if health.is_checked && health.last_error.is_none() => {
-            let text = format!("fails for new connections: {error}");
+            let text = format!("fails for new connections; {error}");
             let warning = Finding::new(format!("TLS to {name}"), Level::Warning, text);
             Inspection { warning: Some(warning), ..previous }
         }

@@ -235,7 +235,7 @@ impl Endpoints {
     pub fn unresolved_host_errors(&self) -> Vec<AttemptError> {
         let to_error = |address: &Address| {
             let reason = address.dns_error.as_deref().unwrap_or("no response from DNS yet");
-            let fault = Fault::Unreachable(format!("cannot resolve {}: {reason}", address.host()));
+            let fault = Fault::Unreachable(format!("cannot resolve {} ({reason})", address.host()));
             AttemptError { endpoint: EndpointName::from_url(&address.url), fault }
         };
         self.addresses

@@ -25,6 +25,8 @@ use std::time::Duration;
 use super::endpoint_name::EndpointName;
 use super::role::Role;
 use crate::config::settings::ClusterName;
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::text::capitalize;
 
 /// The delay before retrying a node whose cluster has no active node.
 pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(250));
@@ -38,7 +40,7 @@ const PROXY_LIMIT: &str = "the request was rate limited, without an error messag
 
 /// A call that failed, with the errors of its attempts.
 #[derive(Debug, thiserror::Error)]
-#[error("cluster {cluster}: {kind}{}", format_attempts(attempts))]
+#[error("{} {kind}{}", cluster.label(), format_attempts(attempts))]
 pub struct CallError {
     pub cluster: ClusterName,
     pub kind: CallErrorKind,
@@ -46,25 +48,25 @@ pub struct CallError {
     pub attempts: Vec<AttemptError>,
 }
 
-/// Why a call failed.
+/// Why a call failed. Each message follows the name of the Vault cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallErrorKind {
-    #[error("no endpoint could serve the request")]
+    #[error("could not serve the request")]
     Unavailable,
-    #[error("no response in time")]
+    #[error("sent no response in time")]
     Deadline,
     /// Only the active node can give a definitive response, and it did not respond. For example, a
     /// standby that may be lagging rejected the request.
     #[error(
-        "the active node has not confirmed the result (if this persists, check that no proxy \
-         blocks sys/health)"
+        "sent no final response, because the active node has not confirmed the result (if this \
+         persists, check that no proxy blocks sys/health)"
     )]
     Unconfirmed,
-    #[error("the token was rejected")]
+    #[error("rejected the token")]
     TokenRejected,
-    #[error("{endpoint}: {refusal}")]
+    #[error("rejected the request. {endpoint}: {refusal}")]
     Refused { refusal: VaultRefusal, endpoint: EndpointName },
-    #[error("no token: {0}")]
+    #[error("cannot be used, because there is no token. {}", capitalize(.0))]
     NoToken(String),
 }
 
@@ -92,12 +94,12 @@ pub enum Fault {
     #[error("{0}")]
     Connection(String),
     /// TLS failed because of a certificate, the server name or the protocol.
-    #[error("TLS: {0}")]
+    #[error("TLS failed; {0}")]
     Tls(String),
     #[error("no response within the deadline")]
     Deadline,
     /// The response was truncated, too large, or not HTTP.
-    #[error("malformed response: {0}")]
+    #[error("malformed response ({0})")]
     Broken(String),
     #[error("the request cannot be sent: {0}")]
     Unsendable(&'static str),
@@ -131,7 +133,7 @@ pub enum Fault {
     /// front of Vault may have blocked the request, or replaced the error that Vault returned for
     /// an invalid token or a policy denial.
     #[error(
-        "forbidden, without a known Vault error message: {0}. A proxy or firewall may block the \
+        "forbidden, without a known Vault error message ({0}). A proxy or firewall may block the \
          request, or replace Vault's error responses (in nginx, set `proxy_intercept_errors off`)"
     )]
     #[strum(serialize = "retry")]
@@ -195,7 +197,7 @@ pub enum VaultRefusal {
     /// lowered far enough.
     #[error(
         "this key version was trimmed, so this Vault can never decrypt it again; restore a Vault \
-         backup that still has this version to a separate Vault server: see \
+         backup that still has this version to a separate Vault server. See \
          docs/incidents/lost-key.md"
     )]
     Trimmed,
@@ -223,7 +225,8 @@ pub enum VaultRefusal {
     NoSuchVersion,
     #[error(
         "Vault has no Transit engine or namespace at this path; check transitPath (or the key's \
-         mount) and namespace, and use `vault secrets list` to see whether the mount was moved: {0}"
+         mount) and namespace, and use `vault secrets list` to see whether the mount was moved. \
+         Vault's error: {0}"
     )]
     Misconfigured(String),
     /// A login was rejected, and a proxy in front of Vault has replaced Vault's error message.
@@ -254,6 +257,15 @@ impl CallError {
         Self { cluster, kind, attempts }
     }
 
+    /// Identifies the problem of the Vault cluster.
+    pub(crate) fn diagnosis(&self) -> Diagnosis {
+        let kind = match self.kind {
+            CallErrorKind::NoToken(_) | CallErrorKind::TokenRejected => ProblemKind::LoginFails,
+            _ => ProblemKind::of_outage(self.attempts.iter().map(|attempt| attempt.fault.kind())),
+        };
+        kind.of(self.cluster.label())
+    }
+
     /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.
     pub(super) fn first_ambiguous_403(&self) -> Option<&AttemptError> {
         self.attempts.iter().find(|attempt| matches!(attempt.fault, Fault::Forbidden(_)))
@@ -279,7 +291,7 @@ fn format_attempts(attempts: &[AttemptError]) -> String {
             messages.push(message);
         }
     }
-    if messages.is_empty() { String::new() } else { format!(": {}", messages.join("; ")) }
+    if messages.is_empty() { String::new() } else { format!(". {}", messages.join(". ")) }
 }
 
 // === impl Fault ===
@@ -319,9 +331,33 @@ impl Fault {
         matches!(self, Self::Unreachable(_) | Self::Connection(_) | Self::Deadline)
     }
 
+    /// The problem of a Vault cluster in which every endpoint has this fault.
+    pub const fn kind(&self) -> ProblemKind {
+        match self {
+            Self::CannotServe { role, .. } => role.problem_kind(),
+            Self::Tls(_) => ProblemKind::TlsFails,
+            Self::RateLimited { .. } => ProblemKind::RateLimited,
+            _ if self.is_no_response() => ProblemKind::VaultUnreachable,
+            _ => ProblemKind::VaultUnavailable,
+        }
+    }
+
     /// The name of this fault in metrics and spans.
     pub fn as_str(&self) -> &'static str {
         self.into()
+    }
+}
+
+// === impl VaultRefusal ===
+
+impl VaultRefusal {
+    /// The problem of a key for which Vault refuses to read, encrypt or decrypt a test value.
+    pub const fn kind(&self) -> ProblemKind {
+        match self {
+            Self::PolicyDenied => ProblemKind::PolicyDenied,
+            Self::KeyNotFound | Self::Misconfigured(_) => ProblemKind::KeyNotFound,
+            _ => ProblemKind::KeyUnusable,
+        }
     }
 }
 
@@ -342,8 +378,8 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "cluster main: no endpoint could serve the request: https://a:443: connection \
-             refused; https://b:443: connection refused"
+            "Vault main could not serve the request. https://a:443: connection refused. \
+             https://b:443: connection refused"
         );
     }
 

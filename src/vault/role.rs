@@ -1,5 +1,7 @@
 //! The role of a Vault node in its cluster, and the other results of a health check.
 
+use crate::telemetry::diagnosis::ProblemKind;
+
 /// The role of a Vault node in its cluster. It is unrelated to the roles of auth methods. The
 /// display names appear in `/statusz`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display)]
@@ -44,6 +46,14 @@ pub struct HealthReport {
 // === impl Role ===
 
 impl Role {
+    /// The problem of a Vault cluster whose nodes all have this role, and serve no requests.
+    pub const fn problem_kind(self) -> ProblemKind {
+        match self {
+            Self::Sealed => ProblemKind::VaultSealed,
+            _ => ProblemKind::VaultUnavailable,
+        }
+    }
+
     /// Explains why a node with this role cannot serve requests. `None` if it can.
     pub const fn problem(self) -> Option<&'static str> {
         match self {

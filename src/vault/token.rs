@@ -39,7 +39,9 @@ use super::request::Call;
 use super::secret_id;
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::{AuthSettings, ClusterSettings};
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::{Finding, Level};
+use crate::text::capitalize;
 
 /// How long a new token may take to replicate to the standbys.
 const REPLICATION_LAG: Duration = Duration::from_secs(3);
@@ -249,23 +251,25 @@ impl TokenState {
         if let Some(forbidden) = self.forbidden_lookup.as_ref().filter(|_| self.has_token()) {
             let mut text = forbidden.explanation.clone();
             if let Some(error) = &forbidden.login_error {
-                text += &format!(". The last login did not help: {error}");
+                text += &format!(". The last login did not help. {}", capitalize(error));
             }
-            return Finding::new(subject, Level::Error, text);
+            return Finding::new(subject, Level::Error, text)
+                .with_kind(ProblemKind::VaultUnavailable);
         }
         if let Some((_, text)) = self.reload_failure.as_ref().filter(|_| self.has_token()) {
-            return Finding::new(subject, Level::Warning, text.clone());
+            return Finding::new(subject, Level::Warning, text)
+                .with_kind(ProblemKind::CredentialAtRisk);
         }
 
         let warning = match self.login_problem() {
             Some(error) => {
-                Some(format!("Vault requests will fail once the token expires: {error}"))
+                Some(format!("requests will fail once the token expires. {}", capitalize(error)))
             }
             None => self.use_limit_warning(auth).or_else(|| self.next_login.warning()),
         };
         let (level, text) = match (self.has_token(), warning, self.last_error()) {
             (false, _, Some(error)) => {
-                (Level::Error, format!("no token, so Vault requests fail: {error}"))
+                (Level::Error, format!("no token, so requests fail. {}", capitalize(error)))
             }
             (false, _, None) => (Level::Pending, "no token yet".to_owned()),
             (true, Some(warning), _) => match &self.renewal_error {
@@ -278,7 +282,13 @@ impl TokenState {
             (true, None, Some(error)) => (Level::Pending, format!("has a token; {error}")),
             (true, None, None) => (Level::Ok, "has a token".to_owned()),
         };
-        Finding::new(subject, level, text)
+        let kind = match (level, self.has_token()) {
+            (Level::Error, _) => ProblemKind::LoginFails,
+            (Level::Warning, _) => ProblemKind::CredentialAtRisk,
+            (_, false) => ProblemKind::Starting,
+            (_, true) => ProblemKind::Other,
+        };
+        Finding::new(subject, level, text).with_kind(kind)
     }
 
     /// Returns a notice if changes to the role take effect only after the daemon is restarted.
@@ -474,8 +484,13 @@ impl TokenManager {
             (None, None) => self.describe_pending_login(&state),
         };
         let reason = match state.token {
-            Some(_) if state.has_token() => format!("the token could not be verified: {cause}"),
-            Some(_) => format!("the previous token has expired and was not replaced yet: {cause}"),
+            Some(_) if state.has_token() => {
+                format!("the token could not be verified. {}", capitalize(cause))
+            }
+            Some(_) => format!(
+                "the previous token has expired and was not replaced yet. {}",
+                capitalize(cause)
+            ),
             None => cause,
         };
         let cluster = self.endpoints.cluster.clone();

@@ -433,7 +433,7 @@ fn client_fault(error: &ClientError) -> Fault {
     let cause =
         find_cause::<io::Error>(error).map_or_else(|| root_cause(error).to_string(), explain_io);
     if error.is_connect() {
-        return Fault::Unreachable(format!("cannot connect: {cause}"));
+        return Fault::Unreachable(format!("cannot connect ({cause})"));
     }
     match find_cause::<hyper::Error>(error) {
         Some(hyper) if hyper.is_canceled() => {
@@ -443,7 +443,7 @@ fn client_fault(error: &ClientError) -> Fault {
             Fault::Connection("the connection was closed before a response arrived".to_owned())
         }
         Some(hyper) if hyper.is_parse() => Fault::Broken(format!("not HTTP: {hyper}")),
-        _ => Fault::Connection(format!("the connection failed: {cause}")),
+        _ => Fault::Connection(format!("the connection failed ({cause})")),
     }
 }
 

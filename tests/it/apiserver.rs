@@ -10,6 +10,7 @@ mod reencrypt;
 mod robustness;
 mod rollout;
 mod troubleshooting;
+mod verdicts;
 mod versions;
 
 /// Makes a file look as if it was last changed `age` ago.

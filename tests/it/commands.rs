@@ -1,6 +1,6 @@
 //! Tests of the operator commands that need no kube-apiserver.
 
-mod backup;
+pub(crate) mod backup;
 mod check;
 mod command_line;
 mod configuration_files;
@@ -9,3 +9,4 @@ mod enable_print;
 mod etcd;
 pub(crate) mod json_output;
 mod status;
+mod verdicts;

@@ -1,5 +1,6 @@
 //! Fixtures that the integration tests share. The `lab` crate starts the servers and the daemon.
 
+pub(crate) mod transcript;
 pub(crate) mod troubleshooting;
 pub(crate) mod vault_fixtures;
 

@@ -119,7 +119,7 @@
       # half enabled. If that is the only failure, ignore it, so that the second step can run.
       failed_when:
         - check.rc != 0
-        - "not ('FAIL encryption:' in check.stdout and 'Failed checks: 1.' in check.stdout)"
+        - "not ('FAIL encryption:' in check.stdout and check.stdout.count('  FAIL ') == 1)"
 
     # Do not set `owner` here, because Kubespray manages it.
     - name: Create /etc/kubernetes

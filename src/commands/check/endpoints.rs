@@ -10,11 +10,12 @@ use tower::ServiceExt as _;
 
 use super::report::Report;
 use crate::clock::Deadline;
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::tls::LoadedTls;
 use crate::vault::certificates::new_client;
 use crate::vault::endpoints::{Endpoint, Endpoints, OTHER_CLUSTER};
 use crate::vault::role::Role;
-use crate::vault::{Call, Cluster, Explanation, Fault, Response, health_check};
+use crate::vault::{Call, Cluster, EndpointName, Explanation, Fault, Response, health_check};
 
 /// The number of authenticated requests to send to each endpoint. Each request uses a new
 /// connection, so that a load balancer spreads them across its backends.
@@ -34,8 +35,22 @@ struct HealthCheck {
     latency: Duration,
 }
 
+impl HealthCheck {
+    /// Returns `None` if the endpoint may be able to serve requests.
+    fn problem(&self) -> Option<ProblemKind> {
+        match &self.result {
+            Ok((role, _)) => role.problem().map(|_| role.problem_kind()),
+            Err(fault) => Some(fault.kind()),
+        }
+    }
+}
+
+fn endpoint_down(name: &EndpointName) -> Diagnosis {
+    ProblemKind::EndpointDown.of(format!("endpoint {name}"))
+}
+
 /// Reports the health of each endpoint, and returns the endpoints that are expected to accept the
-/// daemon's token.
+/// daemon's token. If there are none, that counts as one failure.
 pub(super) async fn check_health(
     report: &mut Report,
     endpoints: &Endpoints,
@@ -44,11 +59,19 @@ pub(super) async fn check_health(
     let current = endpoints.current();
     let checks = join_all(current.iter().map(|endpoint| request_health(endpoint, timeout))).await;
     let is_responsive = |endpoint: &Endpoint| {
-        let mut endpoint_checks =
-            checks.iter().filter(|check| check.endpoint.name == endpoint.name);
-        endpoint_checks
-            .any(|check| check.result.as_ref().is_ok_and(|(role, _)| role.problem().is_none()))
+        checks.iter().any(|check| check.endpoint.name == endpoint.name && check.problem().is_none())
     };
+
+    let unresolved = endpoints.unresolved_host_errors();
+    let unresolved_problems = unresolved.iter().map(|error| Some(error.fault.kind()));
+    let all_problems: Option<Vec<_>> =
+        checks.iter().map(HealthCheck::problem).chain(unresolved_problems).collect();
+    let outage =
+        all_problems.map(|kinds| ProblemKind::of_outage(kinds).of(endpoints.cluster.label()));
+    let diagnosis = |name: &EndpointName| outage.clone().unwrap_or_else(|| endpoint_down(name));
+    for error in &unresolved {
+        report.fail_once(diagnosis(&error.endpoint), error);
+    }
 
     let mut first_cluster_id = None;
     let mut healthy = Vec::new();
@@ -62,13 +85,13 @@ pub(super) async fn check_health(
                     .filter(|_| fault.is_no_response())
                 {
                     Some(mismatch) => report.warn(format_args!("{name}: {fault}. {mismatch}")),
-                    None => report.fail(format_args!("{name}: {fault}")),
+                    None => report.fail_once(diagnosis(name), format_args!("{name}: {fault}")),
                 }
                 continue;
             }
         };
         if let Some(problem) = role.problem() {
-            report.fail(format_args!("{name}: {problem}"));
+            report.fail_once(diagnosis(name), format_args!("{name}: {problem}"));
             continue;
         }
         if *role == Role::Unknown {
@@ -79,8 +102,8 @@ pub(super) async fn check_health(
                 .as_ref()
                 .map_or_else(|| Explanation::NotFromVault.to_string(), Fault::to_string);
             report.warn(format_args!(
-                "{name}: sys/health: {reason}. Without sys/health, the daemon cannot identify \
-                 the active node, and may not notice a lost key"
+                "sys/health at {name}: {reason}. Without sys/health, the daemon cannot \
+                 identify the active node, and may not notice a lost key"
             ));
             healthy.push(Arc::clone(endpoint));
             continue;
@@ -90,7 +113,7 @@ pub(super) async fn check_health(
         let summary = format!("{name}: {role}, {version}, {} ms", latency.as_millis());
         let cluster_id = response.body["cluster_id"].as_str();
         if cluster_id.is_some_and(|id| *first_cluster_id.get_or_insert(id) != id) {
-            report.fail(format_args!("{summary}, but it {OTHER_CLUSTER}"));
+            report.fail(endpoint_down(name), format_args!("{summary}, but it {OTHER_CLUSTER}"));
         } else {
             report.ok(summary);
             healthy.push(Arc::clone(endpoint));
@@ -124,11 +147,14 @@ pub(super) async fn check_authenticated_requests(
     // requests may still work, so only warn.
     let is_forbidden_everywhere =
         results.iter().flatten().all(|result| matches!(result, Err(Fault::Forbidden(_))));
+    let all_problems: Option<Vec<_>> =
+        results.iter().flatten().map(|result| result.as_ref().err().map(Fault::kind)).collect();
+    let outage = all_problems.map(|kinds| ProblemKind::of_outage(kinds).of(cluster.name().label()));
     for (endpoint, results) in endpoints.iter().zip(results) {
         let faults: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
         let Some(fault) = faults.last() else { continue };
         let text = format!(
-            "{}: {} of {} authenticated requests failed: {fault}",
+            "{}: {} of {} authenticated requests failed. Last error: {fault}",
             endpoint.name,
             faults.len(),
             results.len()
@@ -139,7 +165,7 @@ pub(super) async fn check_authenticated_requests(
         if is_transient || is_forbidden_everywhere || faults.len() < results.len() {
             report.warn(text);
         } else {
-            report.fail(text);
+            report.fail_once(outage.clone().unwrap_or_else(|| endpoint_down(&endpoint.name)), text);
         }
     }
 }

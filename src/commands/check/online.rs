@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::endpoints::{check_authenticated_requests, check_health};
 use super::policy::{self, Operation, Rule};
-use super::report::Report;
+use super::report::{CONFIGURATION, Report};
 use crate::clock::Deadline;
 use crate::config::settings::{
     AuthSettings, ClusterSettings, KekSettings, KeyringSettings, Settings,
@@ -15,6 +15,8 @@ use crate::config::settings::{
 use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{is_legacy_rsa_key, unusable_reason};
 use crate::secret::Plaintext;
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::text::capitalize;
 use crate::tls::LoadedTls;
 use crate::transit::{HttpTransitKey, KeyMetadata, TransitError, TransitKey, VaultRefusal};
 use crate::vault::token::{LOOKUP_SELF, NextLogin, role_name};
@@ -53,32 +55,35 @@ pub(super) async fn check_cluster(
     cluster_settings: &Arc<ClusterSettings>,
     timeout: Duration,
 ) {
-    report.heading(format_args!("cluster {}", cluster_settings.name));
+    let vault = cluster_settings.name.label();
+    report.heading(format_args!("{vault}"));
     let tls = match LoadedTls::read(&cluster_settings.tls) {
         Ok(tls) => tls,
-        Err(error) => return report.fail(error),
+        Err(error) => return report.fail(ProblemKind::UnusableFile.of(CONFIGURATION), error),
     };
     let cluster = Cluster::connect(Arc::clone(cluster_settings), &tls);
 
     let endpoints = Arc::clone(&cluster.endpoints);
     let _ = tokio::time::timeout(timeout, endpoints.wait_for_dns()).await;
-    for error in endpoints.unresolved_host_errors() {
-        report.fail(error);
-    }
     let healthy = check_health(report, &endpoints, timeout).await;
 
     let mut checker = ClusterChecker { report, cluster, timeout, role: None };
     clone_detection::wait_for_detection(&endpoints).await;
     if let Some(clone) = &*endpoints.cloned_cluster.load() {
-        checker.report.fail(clone);
+        checker.report.fail(ProblemKind::VaultCopy.of(format!("copy of {vault}")), clone);
     }
 
     if let Err(error) = checker.cluster.ready(checker.deadline()).await {
+        if checker.report.has_failed(&vault) {
+            return checker.report.note("the login and the keys could not be tested");
+        }
         // Without a token, the KEKs cannot be checked.
-        return checker.report.fail(match error.kind {
-            CallErrorKind::NoToken(reason) => format!("no token: {reason}"),
-            _ => format!("no token: {error}"),
-        });
+        let diagnosis = error.diagnosis();
+        let reason = match error.kind {
+            CallErrorKind::NoToken(reason) => capitalize(reason),
+            _ => error.to_string(),
+        };
+        return checker.report.fail(diagnosis, format_args!("no token. {reason}"));
     }
 
     checker.check_secret_id().await;
@@ -107,6 +112,10 @@ impl ClusterChecker<'_> {
         Deadline::after(self.timeout)
     }
 
+    fn vault_problem(&self, kind: ProblemKind) -> Diagnosis {
+        kind.of(self.cluster.name().label())
+    }
+
     /// Reports whether the AppRole secret ID can be used for another login. Waits for the lookup of
     /// the secret ID, which runs in the background after the login.
     async fn check_secret_id(&mut self) {
@@ -131,8 +140,8 @@ impl ClusterChecker<'_> {
             result => result,
         };
         if next_login == NextLogin::UsedUp {
-            self.report.has_used_up_secret_id = true;
             self.report.fail(
+                self.vault_problem(ProblemKind::SecretIdUsedUp),
                 "this check has used up the secret ID, so the daemon cannot log in with it. Set \
                  secret_id_num_uses=0 on the role to allow unlimited uses, and issue a new secret \
                  ID. Alternatively, start the daemon with a new secret ID without checking again",
@@ -156,7 +165,10 @@ impl ClusterChecker<'_> {
         let auth = &self.cluster.settings.auth;
         let method = auth.title();
         if let Some(limit) = state.use_limit_warning(auth) {
-            return self.report.fail(format_args!("{method}: {limit}"));
+            return self.report.fail(
+                self.vault_problem(ProblemKind::CredentialAtRisk),
+                format_args!("{method}: {limit}"),
+            );
         }
         let Some(lease) = state.lease() else {
             return self.report.warn(format_args!(
@@ -164,8 +176,10 @@ impl ClusterChecker<'_> {
             ));
         };
         if let Some(refusal) = state.login_problem() {
-            self.report
-                .warn(format_args!("Vault requests will fail once the token expires: {refusal}"));
+            self.report.warn(format_args!(
+                "Vault requests will fail once the token expires. {}",
+                capitalize(refusal)
+            ));
         }
         let Some(ttl) = lease.ttl else {
             return self.report.warn(format_args!(
@@ -201,7 +215,7 @@ impl ClusterChecker<'_> {
         let policies = token["policies"].as_array().into_iter().flatten();
         let policies: Vec<&str> = policies.filter_map(Value::as_str).collect();
         self.role = role_name(&token["meta"]).or(self.role.take());
-        let role = self.role.as_ref().map(|role| format!("role: {role}; ")).unwrap_or_default();
+        let role = self.role.as_ref().map(|role| format!("role {role}; ")).unwrap_or_default();
         self.report.ok(format_args!("{role}policies: {}", policies.join(", ")));
     }
 
@@ -265,19 +279,25 @@ impl ClusterChecker<'_> {
         };
 
         let has_capabilities = missing.is_some();
-        let explain = |operation: Operation, error: TransitError| {
-            if has_capabilities && error.refusal() == Some(&VaultRefusal::PolicyDenied) {
+        let fail = |report: &mut Report, operation: Operation, error: TransitError| {
+            let reason = if has_capabilities && error.refusal() == Some(&VaultRefusal::PolicyDenied)
+            {
                 policy::explain_constraints(operation, kek)
             } else {
-                error.to_string()
-            }
+                error.describe_cause()
+            };
+            let diagnosis = match operation {
+                Operation::Hmac if !error.is_outage() => ProblemKind::NotProtected.of_key(name),
+                _ => error.diagnosis(kek),
+            };
+            report.fail_once(diagnosis, format_args!("{operation}: {reason}"));
         };
 
         let metadata = match metadata {
             Ok(metadata) => metadata,
             // The key may not exist. Skip the round-trip test, because an encrypt request could
             // make Vault create the key.
-            Err(error) => return self.report.fail(explain(Operation::Read, error)),
+            Err(error) => return fail(self.report, Operation::Read, error),
         };
         if !self.check_metadata(kek, is_primary, &metadata) || !may_encrypt {
             return;
@@ -291,12 +311,12 @@ impl ClusterChecker<'_> {
         if needs_local_key && let Some((version, created)) = metadata.versions.last_key_value() {
             match key.hmac(&hmac_input(*created), *version, self.deadline()).await {
                 Ok(_) => self.report.ok("the local key for outage protection can be derived"),
-                Err(error) => self.report.fail(explain(Operation::Hmac, error)),
+                Err(error) => fail(self.report, Operation::Hmac, error),
             }
         }
         let version = kek.pinned_version.unwrap_or(metadata.latest_version);
         if let Err((operation, error)) = self.check_round_trip(&key, version).await {
-            self.report.fail(format_args!("{operation}: {}", explain(operation, error)));
+            fail(self.report, operation, error);
         }
     }
 
@@ -322,7 +342,10 @@ impl ClusterChecker<'_> {
         if decrypted == value {
             self.report.ok(format_args!("encrypted and decrypted a test value with v{version}"));
         } else {
-            self.report.fail("the decrypted test value does not match the original");
+            self.report.fail(
+                self.vault_problem(ProblemKind::VaultUnavailable),
+                "the decrypted test value does not match the original",
+            );
         }
         Ok(())
     }
@@ -346,7 +369,7 @@ impl ClusterChecker<'_> {
                 return None;
             }
             Err(error) => {
-                self.report.warn(format_args!("the policy was not checked: {error}"));
+                self.report.warn(format_args!("the policy was not checked. {error}"));
                 return None;
             }
         };
@@ -380,14 +403,18 @@ impl ClusterChecker<'_> {
         // If only `hmac` is missing, the token can already encrypt and decrypt with this key. The
         // role and the key are therefore correct, and the policy is the only thing to fix.
         if missing == [Operation::Hmac] {
-            return self.report.fail(format_args!(
-                "the policy lacks: {}. Add this rule for outage protection, or set \
-                 outage.enabled to false",
-                policy::format_rules(missing, kek)
-            ));
+            return self.report.fail(
+                ProblemKind::NotProtected.of_key(&kek.name),
+                format_args!(
+                    "the policy lacks: {}. Add this rule for outage protection, or set \
+                     outage.enabled to false",
+                    policy::format_rules(missing, kek)
+                ),
+            );
         }
         let auth = &self.cluster.settings.auth;
-        self.report.fail(policy::explain_denial(auth, self.role.as_deref(), kek, denied, missing));
+        let advice = policy::explain_denial(auth, self.role.as_deref(), kek, denied, missing);
+        self.report.fail(ProblemKind::PolicyDenied.of_key(&kek.name), advice);
     }
 
     /// Reads the token's capabilities on the paths of `rules`.
@@ -406,10 +433,12 @@ impl ClusterChecker<'_> {
     /// key can only be used to decrypt, so it is reported as a failure if it is the primary KEK
     /// (the first one in `keyNames`).
     fn check_metadata(&mut self, kek: &KekSettings, is_primary: bool, key: &KeyMetadata) -> bool {
+        let unusable = ProblemKind::KeyUnusable.of_key(&kek.name);
         let only_decrypts = is_legacy_rsa_key(key);
         if let Some(reason) = unusable_reason(key).filter(|_| is_primary || !only_decrypts) {
             let advice = "An RSA key can only decrypt: list the new key before it in keyNames";
-            self.report.fail(if only_decrypts { format!("{reason}. {advice}") } else { reason });
+            self.report
+                .fail(unusable, if only_decrypts { format!("{reason}. {advice}") } else { reason });
             return false;
         }
         self.report.ok(format_args!(
@@ -417,11 +446,14 @@ impl ClusterChecker<'_> {
             key.key_type, key.latest_version, key.min_decryption_version
         ));
         if let Some(pinned) = kek.pinned_version.filter(|pinned| !key.may_encrypt(*pinned)) {
-            self.report.fail(format_args!(
-                "activeVersion is {pinned}, but that version does not exist or cannot encrypt \
-                 (min_encryption_version is {}); correct or remove activeVersion",
-                key.min_encryption_version
-            ));
+            self.report.fail(
+                unusable,
+                format_args!(
+                    "activeVersion is {pinned}, but that version does not exist or cannot \
+                     encrypt (min_encryption_version is {}); correct or remove activeVersion",
+                    key.min_encryption_version
+                ),
+            );
             return false;
         }
         !only_decrypts

@@ -5,10 +5,19 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::config::diagnostics::Problem;
+use crate::daemon::statusz::{self, DaemonStatus};
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::text::one_line;
+
+/// The component of a problem with the configuration, as the daemon calls it.
+pub(super) const CONFIGURATION: &str = "configuration";
+
+const NOTE_LABEL: &str = "  note ";
 
 /// Collects the results, and streams the text of each to a sink as soon as it is available. The
 /// serialized form is part of `check --output json`.
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
     #[serde(skip)]
     sink: fn(&str),
@@ -17,11 +26,13 @@ pub(crate) struct Report {
     section: Option<String>,
     /// The number of failed checks and configuration errors.
     pub(crate) failures: usize,
-    /// Whether the login of a check used up an AppRole secret ID.
-    #[serde(skip)]
-    pub(crate) has_used_up_secret_id: bool,
-    warnings: usize,
+    pub(crate) warnings: usize,
+    host: String,
+    /// Whether the configuration was tested against Vault.
+    pub(crate) online: bool,
     entries: Vec<Entry>,
+    /// The state of the daemon that uses this configuration. `None` if it was not read.
+    pub(crate) running_daemon: Option<DaemonStatus>,
 }
 
 #[derive(Debug, Serialize)]
@@ -29,6 +40,8 @@ struct Entry {
     section: Option<String>,
     level: Level,
     message: String,
+    #[serde(flatten)]
+    diagnosis: Option<Diagnosis>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -49,15 +62,17 @@ impl Report {
             sink,
             section: None,
             failures: 0,
-            has_used_up_secret_id: false,
             warnings: 0,
+            host: statusz::host_name(),
+            online: false,
             entries: Vec::new(),
+            running_daemon: None,
         }
     }
 
     /// Reports information that does not count as a result.
     pub(crate) fn info(&mut self, text: impl fmt::Display) {
-        self.add(Level::Info, "", text);
+        self.add(Level::Info, "", text, None);
     }
 
     /// Begins a section.
@@ -68,33 +83,84 @@ impl Report {
 
     /// Reports a check that passed.
     pub(crate) fn ok(&mut self, text: impl fmt::Display) {
-        self.add(Level::Ok, "  ok   ", text);
+        self.add(Level::Ok, "  ok   ", text, None);
     }
 
     /// Reports something that works but should be changed.
     pub(crate) fn warn(&mut self, text: impl fmt::Display) {
-        self.add(Level::Warning, "  warn ", text);
+        self.add(Level::Warning, "  warn ", text, None);
+    }
+
+    /// Reports a consequence of a failure, which does not count as another one.
+    pub(crate) fn note(&mut self, text: impl fmt::Display) {
+        self.add(Level::Info, NOTE_LABEL, text, None);
     }
 
     /// Reports a check that failed.
-    pub(crate) fn fail(&mut self, text: impl fmt::Display) {
-        self.add(Level::Failure, "  FAIL ", text);
+    pub(crate) fn fail(&mut self, diagnosis: Diagnosis, text: impl fmt::Display) {
+        self.add(Level::Failure, "  FAIL ", text, Some(diagnosis));
+    }
+
+    /// Like [`Self::fail`], but only adds a note if the same component has already failed.
+    pub(crate) fn fail_once(&mut self, diagnosis: Diagnosis, text: impl fmt::Display) {
+        if self.has_failed(&diagnosis.component) {
+            self.add(Level::Info, NOTE_LABEL, text, Some(diagnosis));
+        } else {
+            self.fail(diagnosis, text);
+        }
+    }
+
+    /// Reports a problem of the running daemon, without repeating what a check has found.
+    pub(crate) fn daemon_problem(&mut self, problem: &statusz::Problem) {
+        let statusz::Problem { diagnosis, message, details } = problem;
+        let has_several_causes = matches!(
+            diagnosis.kind,
+            ProblemKind::VaultUnavailable | ProblemKind::KeyUnusable | ProblemKind::Other
+        );
+        if !has_several_causes && self.diagnoses().any(|known| known == diagnosis) {
+            self.note(format_args!("{}: the daemon has the same problem", diagnosis.component));
+        } else {
+            self.fail_once(diagnosis.clone(), one_line(message));
+        }
+        details.iter().for_each(|detail| self.note(one_line(detail)));
     }
 
     /// Reports an error or a warning about the configuration.
     pub(crate) fn problem(&mut self, problem: &Problem) {
-        self.add(if problem.is_error { Level::Failure } else { Level::Warning }, "", problem);
-    }
-
-    /// Writes the summary line, if the report has any sections.
-    pub(crate) fn finish(&self) {
-        if self.section.is_some() {
-            (self.sink)(&format!("\n{}\n", self.summary()));
+        if problem.is_error {
+            self.add(Level::Failure, "", problem, Some(ProblemKind::Other.of(CONFIGURATION)));
+        } else {
+            self.add(Level::Warning, "", problem, None);
         }
     }
 
+    /// Whether a failure of `component` has been reported.
+    pub(crate) fn has_failed(&self, component: &str) -> bool {
+        self.diagnoses().any(|known| known.component == component)
+    }
+
+    /// Whether the login of a check used up an AppRole secret ID.
+    pub(crate) fn has_used_up_secret_id(&self) -> bool {
+        self.diagnoses().any(|diagnosis| diagnosis.kind == ProblemKind::SecretIdUsedUp)
+    }
+
+    /// Returns `None` if no check has failed.
+    pub(crate) fn most_urgent_problem(&self) -> Option<&Diagnosis> {
+        self.diagnoses().min_by_key(|diagnosis| diagnosis.kind)
+    }
+
+    fn diagnoses(&self) -> impl Iterator<Item = &Diagnosis> {
+        self.entries.iter().filter_map(|entry| entry.diagnosis.as_ref())
+    }
+
     /// Records an entry, and writes it to the sink after `label`.
-    fn add(&mut self, level: Level, label: &str, text: impl fmt::Display) {
+    fn add(
+        &mut self,
+        level: Level,
+        label: &str,
+        text: impl fmt::Display,
+        diagnosis: Option<Diagnosis>,
+    ) {
         match level {
             Level::Failure => self.failures += 1,
             Level::Warning => self.warnings += 1,
@@ -102,32 +168,6 @@ impl Report {
         }
         let message = text.to_string();
         (self.sink)(&format!("{label}{message}\n"));
-        self.entries.push(Entry { section: self.section.clone(), level, message });
-    }
-
-    fn summary(&self) -> String {
-        let result = match self.failures {
-            0 if self.warnings == 0 => "All checks passed.".to_owned(),
-            0 => "No check failed.".to_owned(),
-            failures => format!("Failed checks: {failures}."),
-        };
-        if self.warnings == 0 { result } else { format!("{result} Warnings: {}.", self.warnings) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_summary_counts_failures_and_warnings() {
-        let mut report = Report::new(|_| {});
-        report.ok("a");
-        assert_eq!(report.summary(), "All checks passed.");
-        let mut report = Report::new(|_| {});
-        report.warn("b");
-        assert_eq!(report.summary(), "No check failed. Warnings: 1.");
-        report.fail("c");
-        assert_eq!(report.summary(), "Failed checks: 1. Warnings: 1.");
+        self.entries.push(Entry { section: self.section.clone(), level, message, diagnosis });
     }
 }

@@ -3,17 +3,20 @@
 
 use std::time::Duration;
 
-use super::report::Report;
+use super::report::{CONFIGURATION, Report};
 use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::change::{differences, rejected_changes};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::text::one_line;
 
 /// How long to wait for the daemon to respond. It fetches the metadata of every Transit key from
 /// Vault before it responds to `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+const RUNNING_DAEMON: &str = "running daemon";
 
 /// Reports what a reload would change. Each of the following is reported as a failure:
 ///
@@ -32,8 +35,10 @@ pub(crate) async fn compare(
     if let Some(url) = url {
         return match daemon_client::fetch(url, "/configz", TIMEOUT).await {
             Ok(running) => compare_with(report, &running, sources),
-            Err(error) => report
-                .fail(format_args!("cannot read the running configuration from {url}: {error}")),
+            Err(error) => report.fail(
+                ProblemKind::Other.of(RUNNING_DAEMON),
+                format_args!("cannot read the running configuration from {url}: {error}"),
+            ),
         };
     }
     if let Some(running) = daemon_client::running_config(settings, sources.file.as_deref()).await {
@@ -43,15 +48,14 @@ pub(crate) async fn compare(
 
 /// Reports the running daemon's problems and warnings. These include key versions that are missing
 /// from Vault, which only the daemon can detect because it records the versions that it has seen.
-/// Each problem starts with its *subject*, as in `socket: …`. Problems whose subject is in
-/// `ignored_subjects` are skipped.
+/// The problems of the `ignored_components` are skipped.
 ///
 /// Reports nothing if no daemon listens, or if it uses a different configuration file.
 pub(crate) async fn check_status(
     report: &mut Report,
     sources: &Sources,
     settings: &Settings,
-    ignored_subjects: &[&str],
+    ignored_components: &[&str],
 ) {
     let Some(url) = daemon_client::admin_url(settings) else { return };
     let mut status: DaemonStatus = match daemon_client::fetch(&url, "/statusz", TIMEOUT).await {
@@ -59,25 +63,28 @@ pub(crate) async fn check_status(
         Err(AdminError::Request(error)) if error.is_connect() && !error.is_timeout() => return,
         Err(error) => {
             report.heading(format_args!("running daemon"));
-            return report.fail(format_args!(
-                "not tested, because {url}/statusz cannot be read: {error}. Check the daemon's \
-                 log, and that no other program uses this address"
-            ));
+            return report.fail(
+                ProblemKind::Other.of(RUNNING_DAEMON),
+                format_args!(
+                    "not tested, because {url}/statusz cannot be read: {error}. Check the \
+                     daemon's log, and that no other program uses this address"
+                ),
+            );
         }
     };
     if daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref()) {
         report.heading(format_args!("running daemon (pid {})", status.pid));
-        let is_ignored = |problem: &str| {
-            ignored_subjects.iter().any(|subject| problem.starts_with(&format!("{subject}: ")))
-        };
-        status.problems.retain(|problem| !is_ignored(problem));
+        status
+            .problems
+            .retain(|problem| !ignored_components.contains(&&*problem.diagnosis.component));
         match &status.problems[..] {
             [] => report.ok("no problems reported"),
-            problems => problems.iter().for_each(|problem| report.fail(one_line(problem))),
+            problems => problems.iter().for_each(|problem| report.daemon_problem(problem)),
         }
         for warning in &status.warnings {
             report.warn(one_line(warning));
         }
+        report.running_daemon = Some(status);
     }
 }
 
@@ -102,9 +109,12 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
         // A reload does not pass this shell's variables to the daemon, so use the daemon's value,
         // and report a failure if it differs.
         if loaded.redacted.copy_setting(setting, current) {
-            report.fail(format_args!(
-                "{setting}: the running daemon's value differs from {variable} in this shell"
-            ));
+            report.fail(
+                ProblemKind::Other.of(setting),
+                format_args!(
+                    "{setting}: the running daemon's value differs from {variable} in this shell"
+                ),
+            );
         }
     }
     let problems = rejected_changes(&loaded, started_with, configuration.as_ref(), in_use);
@@ -126,11 +136,13 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     let lines: String = changes.iter().map(|line| format!("\n  {}", one_line(line))).collect();
     report.info(format_args!("A reload of {daemon} would change{suffix}{lines}"));
 
-    if let Some(reason) = running.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
-        report.info(format_args!("The last reload was rejected: {}", one_line(reason)));
-    }
+    let last_rejection = running.last_reload.as_ref().and_then(|last| last.rejection.as_ref());
     if !problems.is_empty() {
         report.info("The daemon would reject the reload:");
-        problems.iter().for_each(|problem| report.fail(problem.one_line()));
+        for problem in &problems {
+            report.fail_once(ProblemKind::ReloadRejected.of(CONFIGURATION), problem.one_line());
+        }
+    } else if let Some(reason) = last_rejection {
+        report.info(format_args!("The last reload was rejected. {}", one_line(reason)));
     }
 }

@@ -45,12 +45,13 @@ pub(crate) enum DecryptOutcome {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DaemonError {
     #[error(
-        "{socket}: {cause}; is the plugin running, and does this user have permission to connect?"
+        "cannot connect to {socket}. {cause}. Check that the plugin is running, and that this user \
+         has permission to connect"
     )]
     Connect { socket: PathBuf, cause: String },
     #[error("{}", .0.message())]
     Call(#[from] tonic::Status),
-    #[error("the daemon on this node cannot encrypt: {0}")]
+    #[error("the daemon on this node cannot encrypt. {0}")]
     Unhealthy(String),
 }
 

@@ -11,6 +11,7 @@ use super::daemon_client::{DecryptOutcome, Plugin};
 use super::inventory::{Category, Inventory, MAX_EXAMPLES, RequiredKek};
 use super::progress::Progress;
 use crate::commands::etcd::value::Body;
+use crate::text::capitalize;
 
 /// The maximum number of concurrent requests to the daemon.
 const CONCURRENCY: usize = 16;
@@ -48,8 +49,8 @@ pub(crate) enum Verdict {
 /// The result for one version of a key encryption key (KEK).
 #[derive(Debug, Default)]
 pub(crate) struct KeyVersionResult {
-    /// The name of the KEK. Empty if the ciphertexts do not record the name.
-    pub(crate) kek: String,
+    /// The name of the KEK. `None` if the ciphertexts do not record the name.
+    pub(crate) kek: Option<String>,
     pub(crate) version: Option<u32>,
     /// The number of objects of each resource.
     objects: BTreeMap<String, u64>,
@@ -82,8 +83,8 @@ pub(crate) async fn verify(
     let mut versions = BTreeMap::<_, Vec<_>>::new();
     for (category, count) in inventory.sorted() {
         let kek = match &category.kek {
-            RequiredKek::Named(name) => name.clone(),
-            RequiredKek::Unnamed | RequiredKek::Unknown => String::new(),
+            RequiredKek::Named(name) => Some(name.clone()),
+            RequiredKek::Unnamed | RequiredKek::Unknown => None,
             RequiredKek::None => continue,
         };
         versions.entry((kek, category.version)).or_default().push((category, count));
@@ -131,18 +132,13 @@ pub(crate) async fn test_keys<'a>(
     stream::iter(tests).buffer_unordered(CONCURRENCY).collect().await
 }
 
-/// Describes the objects that are encrypted with a static key from the EncryptionConfiguration.
-/// [`verify`] does not test these objects.
-pub(crate) fn static_key_objects(inventory: &Inventory) -> Vec<String> {
-    let mut descriptions = Vec::new();
-    for (category, count) in inventory.sorted() {
-        if category.kek == RequiredKek::None && !category.is_unencrypted() {
-            let objects = HumanCount(count.objects);
-            descriptions
-                .push(format!("{}: {objects} with {}", category.resource, category.provider));
-        }
+/// Formats a KEK's name and version for messages, such as `prod-1 v3`.
+pub(crate) fn key_label(name: Option<&str>, version: Option<u32>) -> String {
+    let name = name.unwrap_or("an unnamed key");
+    match version {
+        Some(version) => format!("{name} v{version}"),
+        None => name.to_owned(),
     }
-    descriptions
 }
 
 // === impl Verification ===
@@ -172,8 +168,10 @@ impl Verification {
         for version in &self.0 {
             for ((provider, reason), etcd_keys) in &version.undecryptable_objects {
                 let key = version.key_label();
-                text +=
-                    &format!("\nUndecryptable objects ({key}, provider {provider}): {reason}\n");
+                text += &format!(
+                    "\nUndecryptable objects ({key}, provider {provider}). {}\n",
+                    capitalize(reason)
+                );
                 text.extend(etcd_keys.iter().map(|etcd_key| format!("  {etcd_key}\n")));
             }
         }
@@ -190,8 +188,8 @@ impl Verification {
                 .map(|(name, count)| format!("{name}: {}", HumanCount(*count)))
                 .collect();
             let result = match (&version.undecryptable, &version.inconclusive) {
-                (Some(reason), _) => format!("cannot be decrypted: {reason}"),
-                (None, Some(reason)) => format!("could not be tested: {reason}"),
+                (Some(reason), _) => format!("cannot be decrypted. {}", capitalize(reason)),
+                (None, Some(reason)) => format!("could not be tested. {}", capitalize(reason)),
                 (None, None) if version.tested == 1 => "Vault decrypted the only DEK".to_owned(),
                 (None, None) => format!("Vault decrypted all {} DEKs", version.tested),
             };
@@ -203,54 +201,10 @@ impl Verification {
                 text += &format!("  such as {}\n", examples.join(", "));
             }
             if let (Some(_), Some(reason)) = (&version.undecryptable, &version.inconclusive) {
-                text += &format!("  other objects could not be tested: {reason}\n");
+                text += &format!("  other objects could not be tested. {}\n", capitalize(reason));
             }
         }
         text
-    }
-
-    /// Describes the verdict for the operator. `subject` is what was scanned, such as "This
-    /// backup", and `untested` comes from [`static_key_objects`].
-    pub(crate) fn conclusion(&self, subject: &str, untested: &[String]) -> String {
-        let mut text = match self.verdict() {
-            _ if self.0.is_empty() => "No Transit key is needed.\n".to_owned(),
-            Verdict::Decryptable => {
-                let needed: Vec<_> = self.0.iter().map(KeyVersionResult::key_label).collect();
-                let except = if untested.is_empty() {
-                    ""
-                } else {
-                    ", except for the untested objects below"
-                };
-                format!(
-                    "{subject} can be decrypted{except}. It needs {}.\n{}",
-                    needed.join(", "),
-                    self.min_version_advice()
-                )
-            }
-            Verdict::Undecryptable => "Some objects cannot be decrypted.\n".to_owned(),
-            Verdict::NotTested => "Some objects could not be tested.\n".to_owned(),
-        };
-        if !untested.is_empty() {
-            text += &format!(
-                "Not tested, because their keys are in the EncryptionConfiguration: {}. Keep that \
-                 file with the backup.\n",
-                untested.join(", ")
-            );
-        }
-        text
-    }
-
-    /// One line per KEK, stating how high the Transit key's `min_decryption_version` may be set.
-    fn min_version_advice(&self) -> String {
-        let mut oldest = BTreeMap::new();
-        for result in &self.0 {
-            let version = oldest.entry(result.key_name()).or_insert(result.version);
-            *version = (*version).min(result.version);
-        }
-        let lines = oldest.into_iter().map(|(kek, version)| {
-            format!("Keep min_decryption_version of {kek} at {} or below.\n", version.unwrap_or(1))
-        });
-        lines.collect()
     }
 }
 
@@ -295,31 +249,7 @@ impl KeyVersionResult {
         }
     }
 
-    /// The KEK's name for messages.
-    fn key_name(&self) -> &str {
-        if self.kek.is_empty() { "an unnamed key" } else { &self.kek }
-    }
-
-    /// The KEK's name and version for messages, such as `prod-1 v3`.
     fn key_label(&self) -> String {
-        let name = self.key_name();
-        match self.version {
-            Some(version) => format!("{name} v{version}"),
-            None => name.to_owned(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_advice_describes_a_key_without_a_name() {
-        let result = KeyVersionResult { version: Some(2), ..KeyVersionResult::default() };
-        assert_eq!(
-            Verification(vec![result]).min_version_advice(),
-            "Keep min_decryption_version of an unnamed key at 2 or below.\n"
-        );
+        key_label(self.kek.as_deref(), self.version)
     }
 }

@@ -407,7 +407,7 @@ impl fmt::Display for Drift {
                 let resource_flag = requested.to_option();
                 write!(
                     f,
-                    "Encryption of {resource} is only half enabled: the daemon's KMS v2 provider \
+                    "Encryption of {resource} is only half enabled. The daemon's KMS v2 provider \
                      is in the EncryptionConfiguration, but is not used for encryption. To finish, \
                      run `vault-kms-proxy enable{resource_flag} --apply` on every control plane \
                      node at the same time. {MANAGED_FILE_HINT}"

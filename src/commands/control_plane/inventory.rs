@@ -16,7 +16,7 @@ const MAX_CATEGORIES: usize = 5_000;
 pub(super) const UNCLASSIFIED: &str = "(others)";
 
 /// The maximum number of example etcd keys and DEKs per category.
-pub(super) const MAX_EXAMPLES: usize = 3;
+pub(crate) const MAX_EXAMPLES: usize = 3;
 
 /// Objects of one resource that are encrypted in the same way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]

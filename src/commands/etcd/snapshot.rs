@@ -16,6 +16,8 @@ use sha2::{Digest as _, Sha256};
 use super::Revision;
 use crate::proto::etcd::mvccpb::KeyValue;
 
+pub mod search;
+
 /// The length of the SHA-256 hash at the end of a snapshot.
 const HASH_LEN: u64 = 32;
 

@@ -21,7 +21,7 @@ use crate::keyring::envelope::{BAO_ANNOTATION, Format, Parts};
 mod tests;
 
 /// The prefix of all encrypted values.
-const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+pub(super) const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// How many bytes of a value are searched for the end of its prefix.
 const MAX_PREFIX_LEN: usize = 512;

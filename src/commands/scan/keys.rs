@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use indicatif::HumanCount;
-
 use crate::commands::control_plane::inventory::{Inventory, RequiredKek};
 use crate::config::settings::{KekSettings, Settings};
+use crate::text;
 
 /// The daemon's configuration, used to look up the KEKs that objects need.
 pub(crate) struct ConfiguredKeys {
@@ -75,24 +74,13 @@ pub(super) fn missing_key_warnings(
     let warning_for = |name: &str| {
         let count = inventory.count(|category| category.needs(name));
         format!(
-            "WARNING: {} `{name}`, which is not in keyNames in {}. A daemon with this \
-             configuration cannot decrypt them. Append the key to keyNames now, and reload the \
-             daemon. Examples: {}",
-            count_with_verb(count.objects),
+            "WARNING: {} `{name}`, which is not in keyNames in {}. Examples: {}",
+            text::count(count.objects, "object needs", "objects need"),
             configured.file,
             count.examples.join(", ")
         )
     };
     missing.into_iter().map(warning_for).collect()
-}
-
-/// Formats a count with the matching verb, such as `1 object needs` or `2 objects need`.
-pub(super) fn count_with_verb(count: u64) -> String {
-    if count == 1 {
-        "1 object needs".to_owned()
-    } else {
-        format!("{} objects need", HumanCount(count))
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,11 @@ use std::str::FromStr;
 use indicatif::HumanCount;
 
 use super::keys::ConfiguredKeys;
-use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
+use crate::commands::control_plane::inventory::{Category, Inventory, MAX_EXAMPLES, RequiredKek};
+use crate::commands::etcd::snapshot::search::UnencryptedCopies;
+
+/// The [`Target`] for unencrypted objects.
+pub(crate) const IDENTITY: &str = "identity";
 
 /// An argument of `--require-none-on`: a KEK, some of its versions, or `identity` (the provider
 /// that stores objects unencrypted).
@@ -33,7 +37,11 @@ enum TargetKind {
 /// The result of checking a [`Target`].
 #[derive(Debug)]
 pub(crate) struct Requirement {
+    /// The argument as the operator typed it.
+    pub(crate) target: String,
     pub(crate) is_met: bool,
+    /// The number of objects whose current value needs, or might need, the target.
+    pub(crate) objects: u64,
     /// A description of the result for the operator.
     pub(crate) message: String,
 }
@@ -50,7 +58,7 @@ impl FromStr for Target {
 
     fn from_str(text: &str) -> Result<Self, InvalidTarget> {
         let error = || InvalidTarget(text.to_owned());
-        if text == "identity" {
+        if text == IDENTITY {
             return Ok(Self { text: text.to_owned(), kind: TargetKind::Identity });
         }
 
@@ -73,10 +81,12 @@ impl Target {
     ///
     /// If the target is a KEK, the check also fails in two other cases: the KEK is not in the
     /// daemon's configuration, or the target is the entire primary KEK (not a range of its
-    /// versions), which still encrypts new objects.
+    /// versions), which still encrypts new objects. If the target is `identity`, it also fails for
+    /// the unencrypted `copies` of Secrets in a snapshot.
     pub(super) fn check(
         &self,
         inventory: &Inventory,
+        copies: Option<&UnencryptedCopies>,
         configured: Option<&ConfiguredKeys>,
     ) -> Requirement {
         let encrypted_resources = inventory.resources_to_encrypt();
@@ -107,6 +117,7 @@ impl Target {
         let mut problems = String::new();
         let needed = inventory.count(needs);
         let possibly_needed = inventory.count(|category| !needs(category) && may_need(category));
+        let objects = needed.objects + possibly_needed.objects;
         for (relation, count) in [("need it", needed), ("may need it", possibly_needed)] {
             if count.objects > 0 {
                 let objects = HumanCount(count.objects);
@@ -114,6 +125,18 @@ impl Target {
                 let _ =
                     write!(problems, "\n  objects that {relation}: {objects}, such as {examples}");
             }
+        }
+
+        if let (TargetKind::Identity, Some(UnencryptedCopies { keys, .. })) = (&self.kind, copies)
+            && !keys.is_empty()
+        {
+            let examples: Vec<_> = keys.iter().take(MAX_EXAMPLES).map(String::as_str).collect();
+            let _ = write!(
+                problems,
+                "\n  unencrypted Secrets anywhere in the file: {}, such as {}",
+                HumanCount(keys.len() as u64),
+                examples.join(", ")
+            );
         }
 
         if let TargetKind::Kek { name, versions } = &self.kind {
@@ -127,18 +150,11 @@ impl Target {
             }
         }
 
-        let text = &self.text;
+        let target = self.text.clone();
         let is_met = problems.is_empty();
-        let message = if is_met {
-            format!(
-                "--require-none-on {text}: passed\n  Before you trim a version or remove a key, \
-                 check that /readyz shows the new key_id on every node. A node that could not \
-                 reach Vault may still be encrypting with the old key."
-            )
-        } else {
-            format!("--require-none-on {text}: failed{problems}")
-        };
-        Requirement { is_met, message }
+        let result = if is_met { "passed" } else { "failed" };
+        let message = format!("--require-none-on {target}: {result}{problems}");
+        Requirement { target, is_met, objects, message }
     }
 }
 
@@ -179,8 +195,11 @@ mod tests {
     /// two share a Transit key. A fourth KEK, `gone`, is listed in the `retired` setting.
     fn check(target: &str, ciphertexts: &[&str]) -> Result<String, String> {
         let configured = keys("[new, kube, { name: again, transitKey: kube }]");
-        let result =
-            target.parse::<Target>().unwrap().check(&inventory(ciphertexts), Some(&configured));
+        let result = target.parse::<Target>().unwrap().check(
+            &inventory(ciphertexts),
+            None,
+            Some(&configured),
+        );
         if result.is_met { Ok(result.message) } else { Err(result.message) }
     }
 
@@ -232,7 +251,8 @@ mod tests {
     fn fails_for_a_key_that_is_misspelled_or_in_use() {
         assert!(check("kub", &[]).unwrap_err().contains("check the spelling"));
         assert!(check("new", &[]).unwrap_err().contains("first in keyNames"));
-        let without_configuration = "kube".parse::<Target>().unwrap().check(&inventory(&[]), None);
+        let without_configuration =
+            "kube".parse::<Target>().unwrap().check(&inventory(&[]), None, None);
         assert!(!without_configuration.is_met);
         assert!(without_configuration.message.contains("(--config FILE)"));
     }

@@ -82,7 +82,7 @@ impl ClusterSettings {
 /// describes a single cluster named `default`.
 pub(super) fn read_clusters(report: &mut Report<'_>, root: &Field<'_>) -> Vec<ParsedCluster> {
     let Some(clusters_mapping) = root.get("clusters") else {
-        let name = ClusterName::try_new("default").expect("`default` is a valid name");
+        let name = ClusterName::try_new(ClusterName::DEFAULT).expect("`default` is a valid name");
         return vec![read_cluster(report, root, root, name)];
     };
 

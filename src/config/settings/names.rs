@@ -57,6 +57,22 @@ macro_rules! impl_name {
 impl_name!(KekName);
 impl_name!(ClusterName);
 
+impl ClusterName {
+    /// The name of the only cluster in a file without `clusters`.
+    pub(super) const DEFAULT: &str = "default";
+
+    /// Returns what messages call this cluster. See [`vault_label`].
+    pub fn label(&self) -> String {
+        vault_label(&self.0)
+    }
+}
+
+/// Returns what messages call the Vault cluster `name`: `Vault`, followed by the name if the
+/// operator has chosen one. To a Kubernetes operator, "cluster" would mean something else.
+pub fn vault_label(name: &str) -> String {
+    if name == ClusterName::DEFAULT { "Vault".to_owned() } else { format!("Vault {name}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
 //! How reloads and restarts treat the history of a KEK, lost Transit keys, and local keys.
 
 use super::*;
+use crate::daemon::statusz::Problem;
 
 /// Starts a daemon, and lets it confirm that the Transit key `name` was replaced.
 async fn start_and_lose(name: &str, configure: fn(&mut Setup)) -> Node {
@@ -133,7 +134,7 @@ async fn a_kek_that_a_restart_removes_is_reported_until_it_is_retired() {
     first.setup.keks().pop();
     let mut node = first.restart().await;
     assert_eq!(node.shared.diagnostics.lock().missing_keks, ["old"]);
-    let is_about_missing_keys = |problem: &String| problem.starts_with("missing keys");
+    let is_about_missing_keys = |problem: &Problem| problem.message.starts_with("missing keys");
     assert!(node.shared.status().problems.iter().any(is_about_missing_keys));
     node.setup.retire_old_kek();
     node.reload().await.unwrap();

@@ -15,6 +15,7 @@ use crate::keyring::outage::{LocalKeyEntry, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
+use crate::text::capitalize;
 use crate::transit::RequiredNode;
 
 // === impl Kek: Encrypt and Decrypt ===
@@ -76,7 +77,7 @@ impl Kek {
             if state.is_encrypt_only && *caller == EncryptCaller::V1 && entry.is_none() {
                 return Ok(None);
             }
-            return Err(self.not_ready_error(format!("no local key: {reason}")));
+            return Err(self.not_ready_error(format!("no local key. {}", capitalize(reason))));
         }
 
         let Some(entry) = entry else { return Ok(None) };

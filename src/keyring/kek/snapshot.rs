@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::Kek;
-use crate::clock::{UnixSeconds, node_time};
+use crate::clock::UnixSeconds;
 use crate::config::settings::KekSettings;
 use crate::keyring::KeyId;
 use crate::keyring::rotation::is_legacy_rsa_key;
@@ -32,14 +34,33 @@ pub struct KekSnapshot {
     pub since_last_success: Option<Duration>,
     /// Whether the Transit key was replaced, or is missing a version that objects may need.
     pub is_lost: bool,
-    /// Whether outage protection is enabled, and supports this type of key.
-    pub expects_protection: bool,
-    /// Until when the KEK can encrypt without Vault. `None` if it cannot.
-    pub protected_until: Option<UnixSeconds>,
+    /// `None` if outage protection is disabled, or does not support this type of key.
+    pub protection: Option<Protection>,
     /// Whether the state key is unusable. `None` if outage protection is disabled.
     pub is_state_key_lost: Option<bool>,
     /// See [`Kek::can_replace_state_key`].
     pub can_replace_state_key: bool,
+}
+
+/// How well a KEK works without Vault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Protection {
+    /// How long the KEK can encrypt without Vault. `None` if it cannot.
+    pub seconds_left: Option<u64>,
+    pub survives: Persistence,
+    /// Whether kube-apiserver has asked for an object that only Vault can decrypt, since the last
+    /// scan that found every object encrypted with the current key.
+    pub has_needed_vault: bool,
+}
+
+/// The most disruptive event that the local keys survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Persistence {
+    Nothing,
+    DaemonRestart,
+    Reboot,
 }
 
 impl Kek {
@@ -51,16 +72,23 @@ impl Kek {
         let state = self.state.lock();
         let last_active_version = active_version.or(state.last_activated);
         let is_lost = state.history.is_data_at_risk();
-        let protection = state.local_keys.protection.as_ref();
+        let state_key =
+            state.local_keys.protection.as_ref().map(|protection| &protection.state_key);
         let metadata = state.history.metadata.as_ref();
         let is_unsupported =
             metadata.is_some_and(|key| is_legacy_rsa_key(key) || key.is_external());
-        let expects_protection = protection.is_some() && !is_unsupported;
-        let lifetime = protection
-            .and(status_version)
-            .and_then(|version| state.local_keys.encrypt_lifetime(version));
-        let is_state_key_lost =
-            protection.map(|protection| matches!(protection.state_key, StateKey::Lost(_)));
+        let lifetime =
+            status_version.and_then(|version| state.local_keys.encrypt_lifetime(version));
+        let protection = state_key.filter(|_| !is_unsupported).map(|state_key| Protection {
+            seconds_left: lifetime.map(|lifetime| lifetime.as_secs()),
+            survives: match state_key {
+                StateKey::Persistent(_) if state.local_keys.is_saved() => Persistence::Reboot,
+                StateKey::Volatile(_) if state.local_keys.is_saved() => Persistence::DaemonRestart,
+                _ => Persistence::Nothing,
+            },
+            has_needed_vault: state.history.record.vault_needed.is_some(),
+        });
+        let is_state_key_lost = state_key.map(|state_key| matches!(state_key, StateKey::Lost(_)));
         drop(state);
 
         KekSnapshot {
@@ -73,8 +101,7 @@ impl Kek {
             creation_times: self.creation_times(),
             since_last_success: self.time_since_last_success(),
             is_lost,
-            expects_protection,
-            protected_until: lifetime.map(|lifetime| node_time().plus(lifetime)),
+            protection,
             is_state_key_lost,
             can_replace_state_key: self.can_replace_state_key(),
         }

@@ -15,13 +15,15 @@ use std::time::Duration;
 use super::{Kek, SUSPECTED_LOSS, State, unconfirmed_reason};
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
-use crate::keyring::error::DO_NOT_RESTART;
+use crate::keyring::error::{DO_NOT_RESTART, KeyLoss};
 use crate::keyring::outage::Verdict;
 use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
 use crate::keyring::state_key::StateKey;
 use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
+use crate::text::capitalize;
 use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 
 /// Reported when the Vault policy denies fetching the key's metadata.
@@ -103,7 +105,7 @@ impl Kek {
             && let Some(reason) = state.local_keys.unavailable_reason(version)
             && self.refresh_progress.borrow().local_keys_initialized
         {
-            let reason = format!("no local key: {reason}");
+            let reason = format!("no local key. {}", capitalize(reason));
             return EncryptProblem { reason, is_transient: false };
         }
 
@@ -112,11 +114,11 @@ impl Kek {
 
     /// Formats an unhealthy `healthz` value, which starts with the name of the KEK.
     fn describe_unhealthy(&self, reason: &str, outage_duration: Option<Duration>) -> String {
-        let prefix = format!("KEK `{}`: ", self.name());
-        let reason = reason.trim_start_matches(&prefix);
-        match outage_duration {
-            Some(duration) => format!("{prefix}not usable for {} s: {reason}", duration.as_secs()),
-            None => format!("{prefix}{reason}"),
+        let name = format!("KEK `{}`", self.name());
+        match outage_duration.map(|duration| duration.as_secs()) {
+            Some(seconds) => format!("{name}: not usable for {seconds} s. {}", capitalize(reason)),
+            None if reason.starts_with(&name) => reason.to_owned(),
+            None => format!("{name}: {reason}"),
         }
     }
 }
@@ -133,29 +135,70 @@ impl Kek {
 
         // Possible data loss is urgent, so it takes precedence over every other problem. A replaced
         // key has its own instructions.
-        let loss = describe_lost_versions(&state).or_else(|| self.describe_needed_versions(&state));
+        let (kind, loss) = match describe_lost_versions(&state) {
+            Some(loss) => (ProblemKind::VersionLost, Some(loss)),
+            None => (ProblemKind::VersionArchived, self.describe_needed_versions(&state)),
+        };
         if let Some(loss) = loss.filter(|_| !state.history.is_replaced()) {
             let current = key_id.unwrap_or_else(|error| self.describe_key(&state, Err(error)).1);
-            return Finding::new(subject, Level::Error, format!("{current}; {loss}"));
+            return Finding::new(subject, Level::Error, format!("{current}; {loss}"))
+                .with_diagnosis(kind.of_key(self.name()));
         }
         if state.history.suspected_loss.is_some() {
-            return Finding::new(subject, Level::Pending, SUSPECTED_LOSS.to_owned());
+            return Finding::new(subject, Level::Pending, SUSPECTED_LOSS)
+                .with_diagnosis(self.diagnosis(&state));
         }
 
         let (level, text) = self.describe_key(&state, key_id);
         let finding = match self.describe_lost_pending_versions(&state) {
             Some(warning) if level == Level::Ok => {
                 Finding::new(subject, Level::Warning, format!("{text}; {warning}"))
+                    .with_diagnosis(ProblemKind::PendingVersionLost.of_key(self.name()))
             }
-            _ => Finding::new(subject, level, text),
+            _ => Finding::new(subject, level, text).with_diagnosis(self.diagnosis(&state)),
         };
         let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
             || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
         if is_outage && !state.history.is_replaced() {
-            finding.caused_by(format!("cluster {}", self.settings.cluster))
+            finding.caused_by(self.settings.cluster.label())
         } else {
             finding
         }
+    }
+
+    /// Identifies why Status is not `ok`.
+    pub(in crate::keyring) fn status_diagnosis(&self) -> Diagnosis {
+        self.diagnosis(&self.state.lock())
+    }
+
+    /// Identifies why the key cannot be used through Vault. Call this only if that is the case.
+    fn diagnosis(&self, state: &State) -> Diagnosis {
+        let is_local_key_denied = state
+            .local_keys
+            .usable_for_decrypt()
+            .any(|(entry, _)| entry.verdict == Verdict::Denied);
+        let kind = match (&state.round_trip_error, &state.metadata_error) {
+            _ if state.history.is_replaced() => match state.loss_cause {
+                KeyLoss::Key => ProblemKind::KeyLost,
+                KeyLoss::Mount => ProblemKind::MountMoved,
+                KeyLoss::Cluster => ProblemKind::OtherVault,
+            },
+            _ if state.history.suspected_loss.is_some() => ProblemKind::LossSuspected,
+            (_, Some(error)) if error.is_outage() => return error.diagnosis(&self.settings),
+            (None, _) if state.is_encrypt_only && !is_local_key_denied => ProblemKind::ReadDenied,
+            (_, Some(error)) => return error.diagnosis(&self.settings),
+            (Some(KeyringError::Transit { source, .. }), _) => {
+                return source.diagnosis(&self.settings);
+            }
+            _ if state.history.metadata.is_none() => {
+                return ProblemKind::Starting.of(self.settings.cluster.label());
+            }
+            (Some(error), _) => {
+                error.refusal().map_or(ProblemKind::KeyUnusable, VaultRefusal::kind)
+            }
+            (None, None) => ProblemKind::KeyUnusable,
+        };
+        kind.of_key(self.name())
     }
 
     /// Describes the key, given the active key_id or the reason that no version is active.
@@ -173,7 +216,7 @@ impl Kek {
             _ if state.is_encrypt_only => (Level::Error, READ_DENIED.to_owned()),
             (Ok(key_id), None) => (Level::Ok, key_id),
             (Ok(key_id), Some(error)) => {
-                (Level::Warning, format!("{key_id}; its metadata cannot be read: {error}"))
+                (Level::Warning, format!("{key_id}; its metadata cannot be read. {error}"))
             }
             (Err(_), _) if metadata.is_some_and(is_legacy_rsa_key) => {
                 (Level::Ok, "only decrypts".to_owned())
@@ -196,7 +239,7 @@ impl Kek {
         let key_ids: Vec<_> = key_ids.iter().map(KeyId::as_str).collect();
         Some(format!(
             "{} missing from Vault, probably because of a restore, but no object should be \
-             affected: the activation delay had not passed. Run `vault-kms-proxy scan --verify`. \
+             affected. The activation delay had not passed. Run `vault-kms-proxy scan --verify`. \
              If it succeeds, add `retired: [{}]` to the configuration on each node, and reload the \
              daemon",
             lost_versions_with_verb(state)?,
@@ -242,7 +285,7 @@ impl Kek {
             [(trimmed, VaultRefusal::Trimmed), (archived, VaultRefusal::TooOld)]
         {
             if !numbers.is_empty() {
-                let description = format!("{}: {refusal}", format_versions(&numbers));
+                let description = format!("{}, but {refusal}", format_versions(&numbers));
                 descriptions.push(description.replace("<mount>/keys/<key>", &key_path));
             }
         }
@@ -300,14 +343,14 @@ impl Kek {
         let state_key = &protection.state_key;
         let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
 
-        let (level, text) = self.describe_protection(&state, state_key, active, lifetime);
-        if level == Level::Ok
+        let finding = self.describe_protection(&state, state_key, active, lifetime);
+        if finding.level == Level::Ok
             && state.local_keys.unused_records().any(|record| record.is_from_other_epoch)
             && let Some(warning) = self.unused_records_finding(&state)
         {
             return Some(warning);
         }
-        Some(Finding::new(format!("outage protection {}", self.name()), level, text))
+        Some(finding)
     }
 
     /// Describes the state of the local keys. `lifetime` is how long the `active` version can keep
@@ -318,39 +361,44 @@ impl Kek {
         state_key: &StateKey,
         active: Option<KeyVersion>,
         lifetime: Option<Duration>,
-    ) -> (Level, String) {
+    ) -> Finding {
+        let subject = format!("outage protection {}", self.name());
+        let warning = |text: &str, diagnosis| {
+            Finding::new(&subject, Level::Warning, text).with_diagnosis(diagnosis)
+        };
+        let vault_outage = ProblemKind::VaultUnavailable.of(self.settings.cluster.label());
         let metadata = state.history.metadata.as_ref();
         let local_keys = &state.local_keys;
         let persistence = describe_persistence(state, state_key);
 
         if metadata.is_some_and(KeyMetadata::is_external) {
-            let text = "not available: the key is in an HSM, so every call requires Vault";
-            return (Level::Ok, text.to_owned());
+            let text = "not available for a key in an HSM, so every call requires Vault";
+            return Finding::new(subject, Level::Ok, text);
         }
 
         let active_entry = active.and_then(|version| local_keys.get(version));
         if let (Some(entry), Some(lifetime)) = (active_entry, lifetime.map(human_duration)) {
             if entry.verdict == Verdict::Denied {
                 let text = format!(
-                    "Vault denies access to the local key, so it will be erased in {lifetime}: {}. \
+                    "Vault denies access to the local key, so it will be erased in {lifetime}. {}. \
                      If this is unintended, fix the policy",
                     entry.last_error
                 );
-                return (Level::Warning, text);
+                return warning(&text, ProblemKind::PolicyDenied.of_key(self.name()));
             }
             if entry.is_unconfirmed {
                 let text = format!(
                     "local keys encrypt and decrypt without Vault for another {lifetime}; \
                      {persistence}"
                 );
-                return (Level::Warning, text);
+                return warning(&text, vault_outage);
             }
         }
 
         if state.history.is_replaced() && local_keys.usable_for_decrypt().next().is_some() {
             let text = "the local keys still decrypt, but they do not encrypt while the Transit \
                         key is missing";
-            return (Level::Warning, text.to_owned());
+            return warning(text, self.diagnosis(state));
         }
 
         let lacks_local_key = lifetime.is_none() && !metadata.is_some_and(is_legacy_rsa_key);
@@ -358,7 +406,16 @@ impl Kek {
             let is_initialized = self.refresh_progress.borrow().local_keys_initialized;
             let level = if is_initialized { Level::Warning } else { Level::Pending };
             let reason = missing_local_key_reason(state, state_key, active);
-            return (level, format!("not protected: no local key: {reason}"));
+            let diagnosis = if state.metadata_error.as_ref().is_some_and(TransitError::is_outage) {
+                vault_outage
+            } else if state.history.metadata.is_none() {
+                self.diagnosis(state)
+            } else {
+                ProblemKind::NotProtected.of_key(self.name())
+            };
+            let text =
+                format!("not protected, because there is no local key. {}", capitalize(reason));
+            return Finding::new(subject, level, text).with_diagnosis(diagnosis);
         }
 
         let mut numbers: Vec<_> =
@@ -371,7 +428,9 @@ impl Kek {
             StateKey::Lost(_) => local_keys.is_saved(),
         };
         let level = if is_persistence_ok { Level::Ok } else { Level::Warning };
-        (level, format!("ready, with the local keys of {versions}; {persistence}"))
+        let text = format!("ready, with the local keys of {versions}; {persistence}");
+        Finding::new(subject, level, text)
+            .with_diagnosis(ProblemKind::ProtectionNotSaved.of("stateDir"))
     }
 
     /// Whether the state key can be replaced without losing a local key. The state key encrypts the
@@ -425,17 +484,19 @@ fn describe_persistence(state: &State, state_key: &StateKey) -> String {
     const NOT_PERSISTENT: &str = "does not survive a reboot";
     match state_key {
         StateKey::Absent => format!("{NOT_PERSISTENT} or a restart of the daemon"),
-        StateKey::Lost(reason) => format!("{NOT_PERSISTENT} or a restart of the daemon: {reason}"),
+        StateKey::Lost(reason) => {
+            format!("{NOT_PERSISTENT} or a restart of the daemon. {}", capitalize(reason))
+        }
         _ if state.local_keys.is_save_overdue() => {
-            format!("{NOT_PERSISTENT}: `stateDir` cannot be written, or is in memory")
+            format!("{NOT_PERSISTENT}, because `stateDir` cannot be written, or is in memory")
         }
         _ if !state.local_keys.is_saved() => {
-            format!("{NOT_PERSISTENT} or a restart of the daemon: the keys are not saved yet")
+            format!("{NOT_PERSISTENT} or a restart of the daemon until the keys are saved")
         }
         StateKey::Volatile(_) => format!("survives a restart of the daemon, but {NOT_PERSISTENT}"),
         StateKey::Persistent(_) if state.history.record.vault_needed.is_some() => format!(
-            "{NOT_PERSISTENT} until `vault-kms-proxy reencrypt` has run on this node: an older \
-             object can only be decrypted by Vault"
+            "{NOT_PERSISTENT} until `vault-kms-proxy reencrypt` has run on this node, because an \
+             older object can only be decrypted by Vault"
         ),
         StateKey::Persistent(_) => "survives a reboot".to_owned(),
     }
@@ -461,7 +522,7 @@ fn missing_local_key_reason(
         .unwrap_or_else(|| default_reason.to_owned());
 
     match state_key {
-        StateKey::Lost(state_key_error) => format!("{reason}, and {state_key_error}"),
+        StateKey::Lost(state_key_error) => format!("{reason}. {}", capitalize(state_key_error)),
         StateKey::Persistent(_) | StateKey::Volatile(_) | StateKey::Absent => reason,
     }
 }

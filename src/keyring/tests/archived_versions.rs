@@ -25,9 +25,9 @@ async fn explains_archived_and_trimmed_versions_separately() {
     harness.decrypt(b"kube:v1:AAEC").await.unwrap_err();
     harness.decrypt(b"kube:v2:AAEC").await.unwrap_err();
     let text = problem_text(&harness, "kek kube").unwrap();
-    assert!(text.contains("needs v1: this key version was trimmed"), "{text}");
-    let advice = "; v2: this key version is below min_decryption_version; lower it with `vault write \
-        transit/keys/kube/config";
+    assert!(text.contains("needs v1, but this key version was trimmed"), "{text}");
+    let advice = "; v2, but this key version is below min_decryption_version; lower it with \
+                  `vault write transit/keys/kube/config";
     assert!(text.contains(advice), "{text}");
 }
 
@@ -50,7 +50,10 @@ async fn reports_an_archived_version_that_is_still_needed() {
 
     let assert_needed = |text: &Option<String>, expected: &str| {
         let text = text.as_deref().unwrap_or_default();
-        assert!(text.contains("; kube-apiserver needs v1: ") && text.contains(expected), "{text}");
+        assert!(
+            text.contains("; kube-apiserver needs v1, but ") && text.contains(expected),
+            "{text}"
+        );
     };
     assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
     assert_needed(&problem_text(&harness, "kek kube"), "remain readable for another 11h ");
@@ -88,7 +91,7 @@ async fn reports_writes_with_an_archived_version() {
     harness.wait_seconds(15).await;
     let reported = problem_text(&harness, "kek kube").unwrap();
     assert!(
-        reported.contains("needs v1: ") && reported.contains("remain readable for another"),
+        reported.contains("needs v1, but ") && reported.contains("remain readable for another"),
         "{reported}"
     );
 }

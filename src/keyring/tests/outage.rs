@@ -57,7 +57,7 @@ async fn local_key_works_without_vault() {
     let last = harness.encrypt_v2().await.unwrap();
     harness.wait_seconds(HOUR).await;
     assert!(
-        harness.healthz().contains("no endpoint could serve the request"),
+        harness.healthz().contains("Vault could not serve the request"),
         "{}",
         harness.healthz()
     );
@@ -161,7 +161,7 @@ async fn falls_back_to_vault_if_derivation_is_denied() {
     harness.wait_seconds(120).await;
     assert_eq!(harness.status_version(), "v2");
     assert!(
-        outage_finding_text(&harness).starts_with("not protected: no local key"),
+        outage_finding_text(&harness).starts_with("not protected, because there is no local key"),
         "{}",
         outage_finding_text(&harness)
     );
@@ -240,7 +240,7 @@ async fn explains_why_an_expired_local_key_was_erased() {
     let error = harness.encrypt_v2().await.unwrap_err().to_string();
     for text in [outage_finding_text(&harness), error] {
         let reason =
-            "no local key: it was erased because Vault has not confirmed it within outage.maxAge";
+            "no local key. It was erased because Vault has not confirmed it within outage.maxAge";
         assert!(text.contains(reason), "{text}");
     }
 }

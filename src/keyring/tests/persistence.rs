@@ -87,7 +87,7 @@ async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
     harness.save();
     assert!(!survives(), "the state key is gone");
     assert!(
-        outage_finding_text(&harness).contains("cannot read"),
+        outage_finding_text(&harness).contains("Cannot read"),
         "{}",
         outage_finding_text(&harness)
     );
@@ -302,7 +302,7 @@ async fn lost_state_key_is_reported_and_not_replaced_until_vault_responds() {
     std::fs::remove_file(&state_key).unwrap();
     let restarted = harness.restart();
     restarted.wait_seconds(5).await;
-    let reason = format!("cannot read {}", state_key.display());
+    let reason = format!("Cannot read {}", state_key.display());
     assert!(
         outage_finding_text(&restarted).contains(&reason),
         "{}",

@@ -14,7 +14,7 @@ async fn stays_ok_during_the_grace_period() {
     assert_eq!(harness.healthz(), "ok");
     harness.wait_seconds(120).await;
     let report = harness.keyring.status().unwrap();
-    assert!(report.healthz.contains("no endpoint could serve the request"), "{}", report.healthz);
+    assert!(report.healthz.contains("Vault could not serve the request"), "{}", report.healthz);
     assert!(report.key_id.as_str().starts_with("kube:v1:"));
 
     harness.fake_vault(0).is_down = false;
@@ -103,11 +103,9 @@ async fn findings_are_pending_until_the_first_fetch_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn the_status_finding_names_its_cause() {
-    for (operation, has_key, cause) in [
-        (Some("read"), true, "cluster default"),
-        (Some("encrypt"), true, "cluster default"),
-        (None, false, "kek kube"),
-    ] {
+    for (operation, has_key, cause) in
+        [(Some("read"), true, "Vault"), (Some("encrypt"), true, "Vault"), (None, false, "kek kube")]
+    {
         let harness = Harness::start(&["kube"], |_| ());
         harness.fake_vault(0).unavailable_operation = operation;
         harness.fake_vault(0).key = has_key.then(|| key_with_version_count(1));
@@ -135,7 +133,7 @@ async fn a_key_that_cannot_have_local_keys_is_not_reported_as_unprotected() {
         set_key_type(&harness, key_type);
         harness.wait_seconds(1).await;
         assert_eq!(problem_text(&harness, "outage protection kube"), None, "{key_type}");
-        assert_eq!(harness.keyring.primary().snapshot().expects_protection, is_supported);
+        assert_eq!(harness.keyring.primary().snapshot().protection.is_some(), is_supported);
     }
 }
 

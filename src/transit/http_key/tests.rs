@@ -54,7 +54,11 @@ async fn a_rejected_login_is_reported_before_any_call_fails() {
     assert_eq!(key.known_problem(), None);
     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     let problem = key.known_problem().unwrap();
-    assert!(problem.contains("cluster bao: no token: AppRole login refused"), "{problem}");
+    assert!(
+        problem
+            .contains("Vault bao cannot be used, because there is no token. AppRole login refused"),
+        "{problem}"
+    );
     let (cluster, _) = cluster_with_root_token(|_| ok(r#"{"data":{}}"#));
     cluster.ready(default_deadline()).await.unwrap();
     assert_eq!(HttpTransitKey::new(cluster, &kek(None)).known_problem(), None);
@@ -103,7 +107,7 @@ async fn an_invalid_response_is_an_error_that_names_the_endpoint() {
     let error = key.encrypt(&test_plaintext(), Some(4), default_deadline()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "key `team a/transit/kube`: https://b0:8200 returned a ciphertext of key version 3 \
+        "Transit key `team a/transit/kube`: https://b0:8200 returned a ciphertext of key version 3 \
          although version 4 was requested; the response was discarded"
     );
     let ciphertext = VaultCiphertext::parse("vault:v3:AAEC").unwrap();

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::{Address, Endpoint, Endpoints};
+use crate::telemetry::diagnosis::ProblemKind;
 use crate::telemetry::findings::{Finding, Level};
 use crate::vault::Fault;
 
@@ -14,7 +15,7 @@ pub(crate) const OTHER_CLUSTER: &str = "belongs to a different Vault cluster tha
     out which one has your key, and remove the other one from `addr`";
 
 /// The advice if no endpoint works, and at least one does not respond at all.
-const UNREACHABLE_ADVICE: &str = ". Check that Vault is running, and that this node can reach it";
+const UNREACHABLE_ADVICE: &str = "Check that Vault is running, and that this node can reach it";
 
 impl Endpoints {
     /// Returns a finding for each endpoint and host name that has a problem. If no endpoint works,
@@ -32,12 +33,15 @@ impl Endpoints {
 
         let mut findings = Vec::new();
         if is_outage {
-            findings.push(Finding::new(cluster_subject, Level::Error, self.outage_summary()));
+            findings.push(self.outage_finding(cluster_subject));
         }
-        findings.extend(problems.into_iter().map(|finding| finding.part_of(cluster_subject)));
+        for problem in problems {
+            findings.push(problem.with_kind(ProblemKind::EndpointDown).part_of(cluster_subject));
+        }
         if let Some(cloned) = self.cloned_cluster.load_full() {
-            let subject = format!("copy of the Vault in cluster {}", self.cluster);
-            findings.push(Finding::new(subject, Level::Error, cloned.to_string()));
+            let subject = format!("copy of {cluster_subject}");
+            let finding = Finding::new(subject, Level::Error, cloned.to_string());
+            findings.push(finding.with_kind(ProblemKind::VaultCopy));
         }
         findings
     }
@@ -95,7 +99,7 @@ impl Endpoints {
         duration: Duration,
         error: &Fault,
     ) -> (Level, String) {
-        let failure = describe_failure(duration, error);
+        let failure = format!("has been failing for {} s. Last error: {error}", duration.as_secs());
         // Add advice only if the endpoint does not respond. The message for an error response
         // already includes advice.
         if !error.is_no_response() {
@@ -116,36 +120,39 @@ impl Endpoints {
     }
 
     /// Explains why no endpoint works.
-    fn outage_summary(&self) -> String {
-        let mut causes = Vec::new();
-        let mut is_any_unreachable = false;
+    fn outage_finding(&self, subject: &str) -> Finding {
+        let mut sentences = vec!["no endpoint can serve requests".to_owned()];
+        let mut kinds = Vec::new();
         for endpoint in self.current().iter() {
-            if let Some((duration, error)) = endpoint.health.state().outage() {
-                is_any_unreachable |= error.is_no_response();
-                let failure = describe_failure(duration, error);
-                causes.push(format!("endpoint {}: {failure}", endpoint.name));
+            let health = endpoint.health.state();
+            if let Some((duration, error)) = health.outage() {
+                let seconds = duration.as_secs();
+                sentences.push(format!("{} (failing for {seconds} s): {error}", endpoint.name));
+                kinds.push(match error {
+                    Fault::Unusable(_) => health.role.problem_kind(),
+                    _ => error.kind(),
+                });
             }
+        }
+        if kinds.contains(&ProblemKind::VaultUnreachable) {
+            sentences.push(UNREACHABLE_ADVICE.to_owned());
         }
         for address in self.addresses.lock().iter() {
             if let Some(error) = &address.dns_error {
-                causes.push(format!("host {}: cannot be resolved: {error}", address.host()));
+                sentences.push(format!("The host {} cannot be resolved ({error})", address.host()));
+                kinds.push(ProblemKind::VaultUnreachable);
             }
         }
-
-        let advice = if is_any_unreachable { UNREACHABLE_ADVICE } else { "" };
-        format!("no endpoint can serve requests: {}{advice}", causes.join("; "))
+        Finding::new(subject, Level::Error, sentences.join(". "))
+            .with_kind(ProblemKind::of_outage(kinds))
     }
 }
 
 fn dns_finding(address: &Address) -> Option<Finding> {
     let error = address.dns_error.as_ref()?;
     let text = format!(
-        "cannot be resolved: {error}. Correct DNS or `addr`. Any IP addresses that were resolved \
+        "cannot be resolved ({error}). Correct DNS or `addr`. Any IP addresses that were resolved \
          earlier stay in use"
     );
     Some(Finding::new(format!("host {}", address.host()), Level::Warning, text))
-}
-
-fn describe_failure(duration: Duration, error: &Fault) -> String {
-    format!("has been failing for {} s: {error}", duration.as_secs())
 }

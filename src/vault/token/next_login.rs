@@ -309,7 +309,7 @@ impl NextLogin {
     /// Describes the limits of the secret ID, or why they are unknown.
     pub(crate) fn caveat(&self) -> Option<String> {
         match self {
-            Self::Untested(reason) => Some(format!("next login not tested: {reason}")),
+            Self::Untested(reason) => Some(format!("next login not tested ({reason})")),
             Self::Found(limits) => limits.describe(),
             Self::Unknown | Self::Works | Self::UsedUp | Self::Fails(_) => None,
         }

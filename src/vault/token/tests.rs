@@ -203,7 +203,7 @@ async fn the_next_login_is_tested_by_looking_up_the_secret_id() {
         (204, Some("the secret ID has expired, was destroyed or is used up"), None),
         (500, Some("role \"kms\" does not exist"), None),
         (201, None, Some("the secret ID works for 2 more logins and has expired")),
-        (403, None, Some("next login not tested: secret ID lookup denied by policy")),
+        (403, None, Some("next login not tested (secret ID lookup denied by policy)")),
         (200, None, None),
     ] {
         lookup_status.store(status, Ordering::Relaxed);
@@ -283,7 +283,8 @@ async fn a_static_token_is_renewed_and_its_revocation_is_explained() {
     let error = cluster.call(decrypt(default_deadline())).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "cluster bao: no token: Vault does not accept the token: check whether it is wrong, \
+        "Vault bao cannot be used, because there is no token. Vault does not accept the token: \
+         check whether it is wrong, \
          expired, revoked or used up, its entity is disabled, or it is not allowed from this \
          machine (token_bound_cidrs); set a new token in the configuration and reload"
     );
@@ -321,7 +322,7 @@ async fn the_error_for_a_used_up_token_includes_the_fix() {
         _ => Reply::Http(403, BARE_403.to_owned()),
     });
     let error = cluster.call(decrypt(default_deadline())).await.unwrap_err().to_string();
-    let expected = "no token: the token is valid for only 10 requests; run `vault write \
+    let expected = "no token. The token is valid for only 10 requests; run `vault write \
                     auth/approle/role/ROLE token_num_uses=0`";
     assert!(error.contains(expected), "{error}");
 }
@@ -413,7 +414,7 @@ async fn calls_wait_for_a_new_token_instead_of_using_an_expired_one() {
     wait_seconds(6).await;
     let sent = scripted.count(Verb::Decrypt);
     let error = cluster.call(decrypt(default_deadline())).await.unwrap_err().to_string();
-    assert!(error.contains("no token: the previous token has expired"), "{error}");
+    assert!(error.contains("no token. The previous token has expired"), "{error}");
     assert!(!cluster.token_state().has_token());
     assert_eq!(scripted.count(Verb::Decrypt), sent);
     let waiting = tokio::spawn({

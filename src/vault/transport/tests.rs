@@ -195,7 +195,7 @@ async fn connection_refused_is_reported_as_unreachable() {
     drop(listener);
     let fault = send(&plain_transport(port)).await.unwrap_err();
     assert!(matches!(fault, Fault::Unreachable(_)), "{fault:?}");
-    assert_eq!(fault.to_string(), "cannot connect: connection refused");
+    assert_eq!(fault.to_string(), "cannot connect (connection refused)");
 }
 
 #[tokio::test]
@@ -245,7 +245,7 @@ async fn an_oversized_response_is_a_fault() {
         let fault = send(&plain_transport(port)).await.unwrap_err();
         assert_eq!(
             fault.to_string(),
-            "malformed response: its body cannot be read: length limit exceeded"
+            "malformed response (its body cannot be read: length limit exceeded)"
         );
     }
 }
@@ -258,7 +258,7 @@ async fn a_response_that_is_not_http_is_a_fault() {
     })
     .await;
     let fault = send(&plain_transport(port)).await.unwrap_err();
-    assert!(fault.to_string().starts_with("malformed response: not HTTP"), "{fault}");
+    assert!(fault.to_string().starts_with("malformed response (not HTTP"), "{fault}");
 }
 
 #[tokio::test]

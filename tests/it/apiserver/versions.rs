@@ -86,6 +86,6 @@ async fn a_snapshot_needs_only_the_new_version(bed: &Testbed) -> lab::Result {
     let (code, text) = scan.run().await?.code_and_text();
     assert_eq!(code, 0, "{text}");
     assert!(text.contains("secrets: 10"), "{text}");
-    assert!(text.contains("This backup can be decrypted. It needs kube v2."), "{text}");
+    assert!(text.contains("This backup can be decrypted with kube v2."), "{text}");
     Ok(())
 }

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use lab::apiserver::sample;
 use lab::{Daemon, DevNode, Etcd, WAIT_TIMEOUT};
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use super::json_output::run_json;
 use crate::DAEMON;
 use crate::support::{Run as _, cli};
 
@@ -51,12 +52,13 @@ async fn count_failed_calls(daemon: &Daemon) -> lab::Result<usize> {
 }
 
 /// Does what `etcdctl snapshot save` does: copies the database, and appends its hash.
-async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
-    let revision = format!("at revision {}\n", etcd.client().revision().await?);
+pub(crate) async fn save(etcd: &Etcd, file: &Path) -> lab::Result {
+    let revision = etcd.client().revision().await?;
     lab::eventually("etcd has written its database", WAIT_TIMEOUT, || async {
         copy(etcd, file)?;
-        let scan = cli(["scan", "--snapshot"]).arg(file).run().await?;
-        Ok(scan.stdout.contains(&revision).then_some(()))
+        let scan = cli(["scan", "--output=json", "--snapshot"]).arg(file).run().await?;
+        let report: Value = serde_json::from_str(&scan.stdout)?;
+        Ok((report["etcdRevision"].as_i64() >= Some(revision)).then_some(()))
     })
     .await
 }
@@ -90,7 +92,7 @@ async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     assert_eq!(code, 0, "{text}");
     assert!(text.starts_with("600 objects in the snapshot"), "{text}");
     assert!(text.contains("kube v1  secrets: 600  Vault decrypted all 301 DEKs"), "{text}");
-    assert!(text.contains("This backup can be decrypted. It needs kube v1."), "{text}");
+    assert!(text.contains("This backup can be decrypted with kube v1."), "{text}");
     println!("{} requests to Vault", bao.count_requests("transit/decrypt") - before);
 
     let backup = admin.backup(KEY).await?;
@@ -195,5 +197,44 @@ async fn scan_does_not_test_every_resource_while_vault_is_down() -> lab::Result 
     let calls = count_failed_calls(&daemon).await?;
     assert!((1..RESOURCES).contains(&calls), "{calls} calls");
     assert!(!text.contains("/default/a"), "an untested object is named: {text}");
+    Ok(())
+}
+
+/// Takes a snapshot, and checks that `scan` counts as many unencrypted Secrets as there are
+/// passwords in the file. Returns that number.
+async fn count_unencrypted(etcd: &Etcd, passwords: &[String]) -> lab::Result<usize> {
+    let snapshot = etcd.directory().join("backup.db");
+    save(etcd, &snapshot).await?;
+    let content = String::from_utf8_lossy(&std::fs::read(&snapshot)?).into_owned();
+    let readable = passwords.iter().filter(|password| content.contains(*password)).count();
+
+    let report =
+        run_json(cli(["scan", "--require-none-on=identity", "--snapshot"]).arg(snapshot)).await?;
+    assert_eq!(report["result"] == "passed", readable == 0);
+    assert_eq!(report["unencryptedSecretsInFile"], readable);
+    Ok(readable)
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn scan_counts_unencrypted_secrets_until_etcd_is_defragmented() -> lab::Result {
+    let etcd = Etcd::start().await?;
+    let client = etcd.client();
+    let passwords: Vec<_> = (0..OBJECTS).map(|n| format!("password-{n:04}")).collect();
+    let key = |n| format!("/registry/secrets/default/secret-{n}");
+    // Small values never span pages, so a password is overwritten only together with its key.
+    let unencrypted = |n: usize| (key(n), format!("k8s\0{:300}", passwords[n]).into_bytes());
+    let encrypted = |n| (key(n), sample::v1("vault", "kube:v1:AAAA"));
+    client.put_all(&Vec::from_iter((0..OBJECTS).map(unencrypted))).await?;
+    client.put_all(&Vec::from_iter((1..OBJECTS).map(encrypted))).await?;
+    client.delete(&key(0)).await?;
+    assert_eq!(count_unencrypted(&etcd, &passwords).await?, OBJECTS, "in old revisions");
+
+    client.put_all(&[encrypted(1)]).await?;
+    client.compact(client.revision().await?).await?;
+    assert_ne!(count_unencrypted(&etcd, &passwords).await?, 0, "in free pages");
+
+    client.defragment().await?;
+    assert_eq!(count_unencrypted(&etcd, &passwords).await?, 0);
     Ok(())
 }

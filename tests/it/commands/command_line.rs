@@ -18,8 +18,8 @@ async fn the_environment_can_replace_the_file() -> lab::Result {
         .await?;
     assert_eq!(output.code, 0, "{output}");
     assert_eq!(
-        output.to_string(),
-        "the environment: no errors, no warnings. Encrypts with kube; decrypts with kube.\n"
+        output.stdout.lines().next(),
+        Some("the environment: no errors, no warnings. Encrypts with kube; decrypts with kube.")
     );
     Ok(())
 }
@@ -28,6 +28,20 @@ async fn the_environment_can_replace_the_file() -> lab::Result {
 async fn the_help_fits_on_one_screen() -> lab::Result {
     let help = cli(["--help"]).run().await?.to_string();
     assert!(help.lines().count() <= 24, "{help}");
+    for name in ["serve", "check", "status", "enable", "disable", "scan", "reencrypt"] {
+        let help = cli([name, "-h"]).env("COLUMNS", "80").run().await?.to_string();
+        assert!(help.lines().count() <= 24, "{help}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn probe_uses_the_default_socket() -> lab::Result {
+    let output = cli(["probe"]).run().await?;
+    assert!(
+        output.stderr.starts_with("error: cannot connect to /run/vault-kms-proxy/kms.sock"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -39,13 +53,11 @@ async fn a_password_in_an_etcd_url_is_not_printed() -> lab::Result {
 }
 
 #[tokio::test]
-async fn a_missing_configuration_is_reported() -> lab::Result {
-    for name in ["serve", "check"] {
-        let output = cli([name]).run().await?;
-        assert_eq!(output.code, 64, "{output}");
-        for phrase in ["keyNames", "addr"] {
-            assert!(output.to_string().contains(phrase), "{name}: {output}");
-        }
+async fn a_missing_configuration_is_one_error() -> lab::Result {
+    for line in ["serve", "check", "enable", "disable", "reencrypt", "status -c /nowhere.yaml"] {
+        let output = cli(line.split(' ')).run().await?;
+        assert_eq!((output.code, output.stderr.matches("error:").count()), (64, 1), "{output}");
+        assert!(output.stderr.contains("does not exist"), "{output}");
     }
     Ok(())
 }
@@ -63,11 +75,13 @@ async fn invalid_utf8_in_the_environment_is_ignored() -> lab::Result {
 
 #[tokio::test]
 async fn status_needs_no_valid_configuration() -> lab::Result {
-    let output = cli(["status", "--config", "/nowhere.yaml"]).run().await?;
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, "keyNames: []")?;
+    let output = cli(["status", "--config"]).arg(file.path()).run().await?;
     let warning =
         "warning: falling back to http://127.0.0.1:9480, because the configuration is invalid:\n";
     assert!(output.stderr.starts_with(warning), "{output}");
-    assert!(output.stderr.contains("this file does not exist"), "{output}");
+    assert!(output.stderr.contains("keyNames"), "{output}");
     Ok(())
 }
 

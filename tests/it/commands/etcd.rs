@@ -210,7 +210,7 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     assert!(code == 1 && text.contains("Not tested: "), "there is no kube-apiserver: {text}");
     let on = |kek: &str, api: &str| -> u64 {
         let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let matching = rows.filter(|row| row.get(3..5) == Some(&[api, kek]));
+        let matching = rows.filter(|row| row.get(3) == Some(&api) && row[4].starts_with(kek));
         matching.map(|row| row[1].replace(',', "").parse::<u64>().unwrap()).sum()
     };
     assert_eq!(on("kube-2026", "v2"), 1_250);
@@ -225,7 +225,6 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     assert!(text.contains(
         "--require-none-on kube-2025: failed\n  objects that need it: 2,500, such as /registry/"
     ));
-    assert!(text.contains("Not counted: backups"), "{text}");
     assert_eq!(scan(&server, &["--require-none-on=kube-2030:v2"]).await?.0, 0);
 
     let gate = "--require-none-on=kube-2030";
@@ -265,7 +264,7 @@ async fn scan_counts_objects_and_shows_if_a_key_is_needed() -> lab::Result {
     let (code, text, _) = scan(&server, &["--object", key]).await?;
     println!("{text}");
     assert_eq!(code, 0, "{text}");
-    assert!(text.lines().count() == 2 && text.contains("  kube-202"), "{text}");
+    assert!(text.lines().count() == 4 && text.contains("  kube-202"), "{text}");
     assert_eq!(scan(&server, &["--object", "/registry/none"]).await?.0, 1);
 
     server.kill();
@@ -303,7 +302,7 @@ async fn scan_detects_a_configuration_that_omits_secrets() -> lab::Result {
     let file = server.directory().join("encryption.yaml");
     std::fs::write(&file, lab::encryption_config("secret: V2, PLAIN", "/kms.sock".as_ref()))?;
     let (code, text, _) = scan(&server, &[&format!("--file={}", file.display())]).await?;
-    assert!(code == 2 && text.contains("Secrets are stored unencrypted"), "{code}: {text}");
+    assert!(code == 2 && text.contains("does not list `secrets`"), "{code}: {text}");
     Ok(())
 }
 

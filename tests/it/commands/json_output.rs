@@ -50,13 +50,13 @@ async fn status_prints_the_documented_fields() -> lab::Result {
     let (_bao, daemon) = start().await?;
     let url = daemon.admin_url().await?;
     let healthy = run_json(&mut cli(["status", "--wait", "--running", &url])).await?;
-    assert_documented_fields("status", &[&healthy]);
     assert_eq!(healthy["result"], "passed");
     assert_eq!(healthy["keyId"], daemon.kms().v2().status().await?.key_id);
 
     daemon.reload("keyNames: [", lab::RELOAD_FAILED).await?;
     let rejected = run_json(&mut cli(["status", "--running", &url])).await?;
     assert_eq!(rejected["result"], "needs_attention");
+    assert_documented_fields("status", &[&healthy, &rejected]);
     Ok(())
 }
 
@@ -77,6 +77,7 @@ async fn check_attributes_a_failure_to_its_section() -> lab::Result {
     let text = daemon.command("check").arg("--online").run().await?.stdout;
     let message = failure["message"].as_str().context("no message")?;
     assert!(text.contains(&format!("  FAIL {message}\n")), "{text}");
+    assert_eq!(text.lines().last(), failed["verdict"].as_str());
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The output of `status` when the daemon is healthy, cannot reach a Vault node, or is not running.
+//! How `status` finds the daemon, and follows its state. `verdicts` covers the wording.
 
 use lab::{
     Cluster, Config, Context as _, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually, free_port,
@@ -34,49 +34,6 @@ async fn healthy_daemon() -> lab::Result<(DevNode, Daemon)> {
 fn without_vault(admin: &str) -> Config {
     let config = Config::new().keys(&["kube"]).addresses(&["https://127.0.0.1:1"]).token("none");
     config.with("admin", json!({ "listen": admin }))
-}
-
-/// Replaces each number by 0, and the space between columns by two spaces.
-fn without_numbers(text: &str) -> String {
-    let mut out = String::new();
-    for c in text.chars() {
-        match c {
-            '0'..='9' if out.ends_with('0') => {}
-            '0'..='9' => out.push('0'),
-            ' ' if out.ends_with("  ") => {}
-            _ => out.push(c),
-        }
-    }
-    out
-}
-
-const HEALTHY: &str = "\
-All keys work.
-
-vault-kms-proxy 0.3.0 on cp-1: pid 4711, up 3s, generation 1
-KMS v2 Status: ok, key_id kube:v1:f48ffedbca3a1862
-Last scan of etcd: none
-
-KEK   VERSION  AGE  KEY_ID                    LAST SUCCESS  NOTE
-kube  v1       4s   kube:v1:f48ffedbca3a1862  2s ago        -
-
-Cluster default: token valid for 59m 57s
-ENDPOINT                ROLE    CIRCUIT  LATENCY  REQUESTS  LAST ERROR
-https://127.0.0.1:8200  active  closed    1.2 ms         9  -
-";
-
-#[tokio::test]
-async fn status_reports_a_healthy_daemon() -> lab::Result {
-    let (_bao, daemon) = healthy_daemon().await?;
-    let (code, text) = status(&["--running", &daemon.admin_url().await?]).await?;
-    println!("{text}");
-    let key_id = daemon.kms().v2().status().await?.key_id;
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let text = text.replace(&key_id, "kube:v1:f48ffedbca3a1862");
-    let text = text.replace(&format!(" on {host}: "), " on cp-1: ");
-    assert_eq!(without_numbers(&text), without_numbers(HEALTHY));
-    assert_eq!(code, 0);
-    Ok(())
 }
 
 #[tokio::test]
@@ -124,7 +81,7 @@ async fn status_shows_the_activation_time_right_after_a_rotation() -> lab::Resul
     bao.admin().rotate("kube").await?;
     let url = daemon.admin_url().await?;
     let (_, text) = status(&["--running", &url]).await?;
-    assert!(text.contains("\nkube  v1 ") && text.contains(" v2 exists, encrypts in "), "{text}");
+    assert!(text.contains("\nkube:v1:") && text.contains(" v2 exists, encrypts in "), "{text}");
     Ok(())
 }
 
@@ -148,8 +105,6 @@ async fn status_names_the_vault_node_that_is_down() -> lab::Result {
     })
     .await?;
     println!("{text}");
-    let begin = format!("KMS v2 Status is ok, but this needs attention:\n{problem}");
-    assert!(text.starts_with(&begin), "{text}");
     let row = |address: &str| text.lines().find(|line| line.starts_with(address));
     let down = row(node.address()).context("no row for the node")?;
     assert!(down.contains("  unknown  open  "), "{text}");
@@ -234,7 +189,6 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
     daemon.admin_url().await?;
     let (code, text) = status(&["--config", &daemon.config_file().display().to_string()]).await?;
     println!("{text}");
-    assert!(text.starts_with("KMS v2 Status is not ok. Problems:\n- status: "), "{text}");
     assert!(text.contains(&format!(": pid {}, ", daemon.pid())), "{text}");
     assert_eq!(code, 2);
 
@@ -246,18 +200,5 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
     assert!(code == 1 && text.starts_with(&begin) && text.contains("`admin.listen`"), "{text}");
     let (_, text) = status(&["--running", &address]).await?;
     assert!(text.contains(&format!(": pid {}, ", daemon.pid())), "{text}");
-    Ok(())
-}
-
-#[tokio::test]
-async fn status_without_a_daemon_suggests_where_to_look() -> lab::Result {
-    let url = format!("http://127.0.0.1:{}", free_port()?);
-    let (code, text) = status(&["--running", &url]).await?;
-    println!("{text}");
-    let begin = format!("error: cannot reach the daemon at {url}: Connection refused");
-    assert!(text.starts_with(&begin), "{text}");
-    assert!(text.contains("`systemctl status vault-kms-proxy`"), "{text}");
-    assert!(text.contains("`journalctl -u vault-kms-proxy`"), "{text}");
-    assert_eq!(code, 1);
     Ok(())
 }

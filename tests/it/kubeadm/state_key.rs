@@ -14,7 +14,7 @@ const PAGE: &str = include_str!("../../../docs/operate/outage-protection.md");
 pub(super) const SURVIVES_REBOOT: &str = "; survives a reboot";
 pub(super) const SURVIVES_RESTART: &str = "; survives a restart of the daemon, but";
 const WORKS_WITHOUT_VAULT: &str = "local keys encrypt and decrypt without Vault";
-const LOST: &str = "the state key cannot be decrypted (systemd-creds: ";
+const LOST: &str = "The state key cannot be decrypted (systemd-creds: ";
 
 const METRICS: &str = "python3 -c 'import urllib.request as r; \
                        print(r.urlopen(\"http://127.0.0.1:9480/metrics\").read().decode())'";
@@ -56,7 +56,7 @@ pub(super) async fn power_cut_leaves_no_local_key(node: &mut Machine) -> lab::Re
     assert!(!node.disk_contains(&key).await?, "the state key is on the disk");
 
     node.start().await?;
-    wait_for_status(node, "not protected: no local key").await?;
+    wait_for_status(node, "not protected, because there is no local key").await?;
     assert!(!has_credential(node)? && read_key(node)? != key, "the state key has survived");
     let kms = connect(node)?.with_apiserver_deadline();
     assert!(kms.v2().decrypt(&encrypted, "after").await.is_err());

@@ -186,13 +186,16 @@ impl<C: ControlPlane> Demo<'_, C> {
     }
 
     async fn check_outage_is_reported(&self) -> Result {
-        const PROBLEM: &str = "no endpoint can serve requests";
-        eventually("`status` reports the outage", WAIT_TIMEOUT, || async {
+        let report = eventually("`status` reports the outage", WAIT_TIMEOUT, || async {
             let output = self.daemon.command("status").output().await?;
-            Ok(contains(&output.stdout, PROBLEM).then_some(()))
+            let report = String::from_utf8(output.stdout)?;
+            Ok(report.starts_with("Vault does not respond. This node keeps").then_some(report))
         })
         .await?;
-        print_result(&format!("`vault-kms-proxy status` reports the outage: \"{PROBLEM}\""));
+        print_result("`vault-kms-proxy status` reports the outage:");
+        for line in report.lines().take_while(|line| !line.is_empty()) {
+            println!("    {line}");
+        }
         Ok(())
     }
 

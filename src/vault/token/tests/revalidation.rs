@@ -60,6 +60,6 @@ async fn the_error_of_an_early_login_is_reported_until_a_lookup_succeeds() {
         tokens.state.send_modify(|state| state.forbidden_lookup = Some(forbidden));
         tokens.revalidate(&token).await;
         let finding = finding(&tokens.state.borrow());
-        assert_eq!(finding.text.contains("the role is locked"), is_reported, "{finding}");
+        assert_eq!(finding.text.contains("The role is locked"), is_reported, "{finding}");
     }
 }

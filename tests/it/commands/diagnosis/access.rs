@@ -194,7 +194,7 @@ async fn a_denial_despite_the_capability_points_to_parameter_constraints() -> la
         let capability = format!("capability on transit/{operation}/{KEY}");
         check_beside(&daemon)
             .await?
-            .expect(2, &["FAIL", &capability, CONSTRAINTS, "running daemon", "FAIL"])
+            .expect(2, &["FAIL", &capability, CONSTRAINTS, "running daemon", "note"])
             .expect_none_of(&["the policy allows", "check --online"]);
     }
     Ok(())

@@ -48,6 +48,9 @@ async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
 
     vault.seal().await?;
     status_with(&daemon, "no endpoint can serve requests").await?.expect(2, &["unseal it"]);
-    check().await?.expect(2, &[&format!("FAIL {address} (::1): ")]);
+    check()
+        .await?
+        .expect(2, &[&format!("{address} (::1): cannot connect")])
+        .expect_none_of(&[advice]);
     Ok(())
 }

@@ -65,7 +65,7 @@ async fn hidden_login_failures_do_not_lock_the_role() -> lab::Result {
     let directives = intercept("400 403", HTML) + NO_HEALTH_CHECKS;
     let nginx = ReverseProxy::nginx(vault.address(), &directives).await?;
     let daemon = Daemon::start(DAEMON, config.clone().addresses(&[nginx.address()])).await?;
-    daemon.wait_readyz("no token, so Vault requests fail", WAIT_TIMEOUT).await?;
+    daemon.wait_readyz("no token, so requests fail", WAIT_TIMEOUT).await?;
     let logins = vault.count_requests(APPROLE_LOGIN);
     assert!(logins <= 2, "{logins} logins");
     status_with(&daemon, "the response has no error message from Vault").await?;
@@ -91,7 +91,7 @@ async fn a_valid_token_is_kept_while_a_proxy_denies_everything() -> lab::Result 
     std::fs::remove_file(&switch)?;
     round_trip(&daemon).await?;
     assert_eq!(vault.count_requests(APPROLE_LOGIN), 1);
-    daemon.wait_readyz("[+] cluster default: has a token", WAIT_TIMEOUT).await
+    daemon.wait_readyz("[+] Vault: has a token", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]
@@ -153,7 +153,7 @@ async fn a_blocked_health_check_is_only_a_warning() -> lab::Result {
     round_trip(&daemon).await?;
     check_beside(&daemon)
         .await?
-        .expect(0, &["warn", "sys/health: forbidden", "no problems reported"]);
+        .expect(0, &["warn", "sys/health at", ": forbidden", "no problems reported"]);
     Ok(())
 }
 
@@ -190,7 +190,7 @@ async fn a_token_that_cannot_be_looked_up_is_not_reported_as_expired() -> lab::R
     let nginx = ReverseProxy::nginx(vault.address(), "location /v1/auth/ { return 403; }").await?;
     check(&config.token(vault.root_token()).addresses(&[nginx.address()]))
         .await?
-        .expect(2, &["the token could not be verified", "HTTP 403"])
+        .expect(2, &["The token could not be verified", "HTTP 403"])
         .expect_none_of(&["has expired"]);
     Ok(())
 }

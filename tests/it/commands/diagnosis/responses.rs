@@ -5,7 +5,8 @@ use serde_json::json;
 use super::{DEK, check, check_beside, ready_daemon, status_with, vault};
 
 /// Parts of the messages about an endpoint that does not respond.
-const SILENCE: &[&str] = &["no response", "Check that Vault is running", "decommissioned"];
+const SILENCE: &[&str] =
+    &["no response", "does not respond", "Check that Vault is running", "decommissioned"];
 
 #[tokio::test]
 #[ignore = "slow: uses a short deadline"]
@@ -16,10 +17,7 @@ async fn a_rate_limit_with_a_single_address_points_to_the_quota() -> lab::Result
         json!({ "rate": 1.0, "interval": "5m", "block_interval": "5m", "path": "transit/" });
     vault.admin().set_rate_limit("kms", quota).await?;
     let advice = ["vault list sys/quotas/rate-limit"];
-    status_with(&daemon, "cluster default: no endpoint")
-        .await?
-        .expect(2, &advice)
-        .expect_none_of(SILENCE);
+    status_with(&daemon, "Vault: no endpoint").await?.expect(2, &advice).expect_none_of(SILENCE);
     check_beside(&daemon).await?.expect(2, &advice).expect_none_of(SILENCE);
     let error = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
     assert!(error.message().contains(advice[0]), "{error}");
@@ -31,9 +29,9 @@ async fn a_sealed_node_is_not_reported_as_gone() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;
     vault.seal().await?;
-    status_with(&daemon, "cluster default: no endpoint")
+    status_with(&daemon, "Vault: no endpoint")
         .await?
-        .expect(2, &["unseal it"])
+        .expect(2, &["Vault is sealed.", "unseal it"])
         .expect_none_of(SILENCE);
     Ok(())
 }

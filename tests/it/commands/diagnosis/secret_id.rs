@@ -17,7 +17,7 @@ use crate::{DAEMON, replace};
 const ISSUE_PATH: &str = "auth/approle/role/kms/secret-id";
 
 /// The series on which the alert `VaultKmsProxyNextStartFails` fires.
-const FAILED_CHECK: &str = r#"vault_kms_proxy_check_ok{check="cluster default"} 0"#;
+const FAILED_CHECK: &str = r#"vault_kms_proxy_check_ok{check="Vault"} 0"#;
 
 /// Returns `config` with a role that has these `limits`, and that lacks Vault's `default` policy.
 async fn with_limits(vault: &DevNode, config: Config, mut limits: Value) -> lab::Result<Config> {
@@ -96,7 +96,7 @@ async fn an_expiring_secret_id_is_a_warning_until_it_is_replaced() -> lab::Resul
 
     vault.admin().write("auth/approle/role/kms", json!({ "secret_id_ttl": "2h" })).await?;
     install_secret_id(&daemon, &config, &vault.admin().new_secret_id("kms").await?).await?;
-    daemon.wait_readyz("[+] cluster default", WAIT_TIMEOUT).await
+    daemon.wait_readyz("[+] Vault", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]
@@ -126,7 +126,7 @@ async fn a_used_up_secret_id_is_a_warning_until_it_is_replaced() -> lab::Result 
     expect_only_a_warning(&daemon).await?;
 
     install_secret_id(&daemon, &config, &vault.admin().new_secret_id("kms").await?).await?;
-    daemon.wait_readyz("[+] cluster default", WAIT_TIMEOUT).await
+    daemon.wait_readyz("[+] Vault", WAIT_TIMEOUT).await
 }
 
 #[tokio::test]

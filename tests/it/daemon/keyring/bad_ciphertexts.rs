@@ -62,7 +62,7 @@ async fn a_bad_ciphertext_is_rejected_with_a_code_and_a_remedy() -> lab::Result 
             "one bit changed",
             altered.into_bytes(),
             Code::InvalidArgument,
-            &["KEK `kube-2026`: key `transit/kube-2026`", "or it is corrupted"],
+            &["KEK `kube-2026` (transit/kube-2026)", "or it is corrupted"],
         ),
         ("binary", [0xff, 0, 0xfe, 9].repeat(20), Code::InvalidArgument, &["(80 bytes)"]),
         (
@@ -189,7 +189,7 @@ async fn a_ciphertext_without_a_key_name_is_tried_with_all_keys() -> lab::Result
     assert_eq!(lab.kms.v1().decrypt(other.as_bytes()).await?, DEK, "by the other KEK");
     let refused = lab.kms.v1().decrypt(foreign.as_bytes()).await.unwrap_err();
     let phrases =
-        &["no configured KEK can decrypt the ciphertext: KEK `kube-2025`", "; KEK `kube-2026`"];
+        &["no configured KEK can decrypt the ciphertext. KEK `kube-2025`", ". KEK `kube-2026`"];
     assert_error("foreign", foreign.as_bytes(), &refused, Code::InvalidArgument, phrases);
     assert_eq!(lab.daemon.stop().await?, 0);
     Ok(())

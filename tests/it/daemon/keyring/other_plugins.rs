@@ -99,7 +99,7 @@ async fn scan_identifies_what_an_apiserver_stored() -> lab::Result {
     for (key, provider) in [("/registry/a/a", "old       v1"), ("/registry/b/b", "new       v2")] {
         let (code, text) = scan(key, &socket).await?;
         assert_eq!(code, 0, "{text}");
-        for part in [provider, "kube-2026  v1", "This object can be decrypted"] {
+        for part in [provider, "kube-2026:v1", "This object can be decrypted"] {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("hunter2"), "{text}");

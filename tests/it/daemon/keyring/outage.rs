@@ -255,7 +255,7 @@ async fn a_new_state_key_is_used_without_vault() -> lab::Result {
     protected.reported("survives a reboot").await?;
     protected.proxy.refuse().await?;
     std::fs::remove_file(directory.path().join("key"))?;
-    protected.reported("does not survive a reboot or a restart of the daemon: cannot read").await?;
+    protected.reported("does not survive a reboot or a restart of the daemon. Cannot read").await?;
     write_private(&directory.path().join("key"), &"new!".repeat(8))?;
     protected.reported("; survives a reboot").await?;
     protected.daemon.kill();
@@ -285,7 +285,9 @@ async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Resu
         let change = |config| sealed(&config, directory.path()).with("stateDir", json!(state));
         let protected = Protected::start_with("12h", change).await?;
         protected
-            .reported("does not survive a reboot: `stateDir` cannot be written, or is in memory")
+            .reported(
+                "does not survive a reboot, because `stateDir` cannot be written, or is in memory",
+            )
             .await?;
     }
     Ok(())

@@ -69,7 +69,7 @@ async fn a_changed_file_causes_a_reload() -> lab::Result {
     let (_, checks) = daemon.admin_get("/readyz").await?;
     assert!(
         checks
-            .contains("The last reload was rejected, and a restart would load the rejected file: "),
+            .contains("The last reload was rejected, and a restart would load the rejected file. "),
         "{checks}"
     );
 

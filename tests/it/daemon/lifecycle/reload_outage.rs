@@ -98,7 +98,7 @@ async fn an_unreachable_decrypt_only_cluster_does_not_block_a_reload() -> lab::R
     println!("{line}");
     let file = daemon.config_file().display();
     assert!(line.contains(&format!("{file}:1:")) && line.contains(other_closed), "{line}");
-    assert!(line.contains(": clusters.a-dead.addr: cluster a-dead: "), "{line}");
+    assert!(line.contains(": clusters.a-dead.addr: Vault a-dead "), "{line}");
     // The dead cluster can always be removed together with its key.
     let mut gone = config(json!({ "bao": alive }), json!([kube, next]));
     gone["retired"] = json!(["lost"]);

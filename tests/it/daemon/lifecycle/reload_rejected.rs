@@ -68,31 +68,33 @@ fn invalid_variants(config: &Config, directory: &Path, closed: &str) -> lab::Res
             "a file without a certificate",
             with("vaultCACert", json!(path("not.pem"))),
             "addr:",
-            &["addr: cluster default: ", "not.pem contains no certificate"],
+            &["addr: the TLS settings for Vault are unusable. ", "not.pem contains no certificate"],
         ),
         invalid(
             "a CA that did not sign the server certificate",
             with("vaultCACert", json!(path("other-ca.pem"))),
             "addr:",
-            &["addr: cluster default: ", "is not signed by the CA in vaultCACert"],
+            &["addr: Vault ", "is not signed by the CA in vaultCACert"],
         ),
         invalid(
             "an address without a listener",
             with("addr", json!(format!("https://{closed}"))).keys(&KEYS),
             "addr:",
-            &["addr: cluster default: ", closed, "refused"],
+            &["addr: Vault ", closed, "refused"],
         ),
         invalid(
             "a token that Vault does not know",
             config.clone().token("s.unknown"),
             "addr:",
-            &["addr: cluster default: no token: Vault does not accept the token"],
+            &[
+                "addr: Vault cannot be used, because there is no token. Vault does not accept the token",
+            ],
         ),
         invalid(
             "a role that Vault does not know",
             with("roleID", json!("6a174c20-f6de-a53c-74d2-6018fcceff64")),
             "addr:",
-            &["addr: cluster default: no token: AppRole login refused"],
+            &["addr: Vault cannot be used, because there is no token. AppRole login refused"],
         ),
         invalid(
             "a first key that Vault does not have",
@@ -182,7 +184,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
         assert_eq!(count("vault_kms_proxy_config_last_reload_successful", "").await?, 0.0);
         let (status, checks) = daemon.admin_get("/readyz").await?;
         let readyz_line = format!(
-            "[-] configuration: generation 1. The last reload was rejected, and a restart would load the rejected file: {error}"
+            "[-] configuration: generation 1. The last reload was rejected, and a restart would load the rejected file. {error}"
         );
         assert!(status == 200 && checks.contains(&readyz_line), "{checks}");
         let running: Value = serde_json::from_str(&daemon.admin_get("/configz").await?.1)?;

@@ -47,8 +47,8 @@ async fn the_active_version_survives_a_restart() -> lab::Result {
     std::fs::remove_dir_all(&state)?;
     std::os::unix::fs::symlink("/proc/nowhere", &state)?;
     let daemon = Daemon::start(DAEMON, &config).await?;
-    daemon.wait_for_log("stateDir: cannot be used", WAIT_TIMEOUT).await?;
-    daemon.wait_readyz("[-] stateDir: cannot be used: ", WAIT_TIMEOUT).await?;
+    daemon.wait_for_log("stateDir: cannot use", WAIT_TIMEOUT).await?;
+    daemon.wait_readyz("[-] stateDir: cannot use ", WAIT_TIMEOUT).await?;
     assert_eq!(daemon.kms().v2().wait_ok(WAIT_TIMEOUT).await?.key_id, second);
     Ok(())
 }

@@ -60,7 +60,7 @@ async fn livez_ignores_vault_and_readyz_names_the_fault() -> lab::Result {
     let body = wait_readyz(&daemon, 503, &proxy.https()).await?;
     println!("{body}");
     assert!(body.starts_with("[ ] status: KEK `kube` is not ready: "), "{body}");
-    assert!(body.contains("\n[-] cluster default: no endpoint can serve requests: "), "{body}");
+    assert!(body.contains("\n[-] Vault: no endpoint can serve requests. "), "{body}");
 
     // Vault answers.
     proxy.heal().await?;
@@ -285,7 +285,7 @@ async fn the_json_log_is_valid_and_omits_healthy_calls() -> lab::Result {
     // Log more errors. Every log line must still be a JSON object.
     proxy.reset().await?;
     kms.with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log("cluster default: no endpoint can serve requests", WAIT_TIMEOUT).await?;
+    daemon.wait_for_log("Vault: no endpoint can serve requests", WAIT_TIMEOUT).await?;
     daemon.write_config(config.with("log", json!({ "format": "json", "level": "debug" })))?;
     daemon.stop().await?;
 

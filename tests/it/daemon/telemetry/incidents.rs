@@ -123,7 +123,7 @@ async fn secret_id_destroyed(lab: &Lab) -> lab::Result {
     replace(&file, &destroyed)?;
     scene.fires_early().await?;
     replace(&file, &admin.new_secret_id(name).await?)?;
-    scene.logs("cluster default: recovered.").await
+    scene.logs("Vault: recovered.").await
 }
 
 /// A link to `/sys` takes the place of the directory. Nobody can create files there, not even root.
@@ -145,7 +145,7 @@ async fn token_expired(lab: &Lab) -> lab::Result {
     let alerts = ["VaultKmsProxyTokenExpires", "VaultKmsProxyNotReady", "VaultKmsProxyCallsFail"];
     scene.fires(&alerts).await?;
     lab.write_token("1h").await?;
-    scene.logs("cluster default: recovered.").await
+    scene.logs("Vault: recovered.").await
 }
 
 async fn ca_file_damaged(lab: &Lab) -> lab::Result {
@@ -156,7 +156,7 @@ async fn ca_file_damaged(lab: &Lab) -> lab::Result {
     replace(&file, "no certificate")?;
     scene.fires(&["VaultKmsProxyCertificateRejected"]).await?;
     replace(&file, lab.cluster.ca().pem())?;
-    scene.logs("certificates of cluster default: recovered.").await
+    scene.logs("certificates of Vault: recovered.").await
 }
 
 impl Lab {

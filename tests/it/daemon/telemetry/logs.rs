@@ -39,7 +39,7 @@ async fn a_total_outage_logs_one_error_and_one_recovery() -> lab::Result {
     standbys[0].kill();
     leader.seal().await?;
     standbys[1].seal().await?;
-    let begin = "cluster default: no endpoint can serve requests: ";
+    let begin = "Vault: no endpoint can serve requests. ";
     eventually("the log has the outage and a summary of the calls", WAIT_TIMEOUT, || async {
         let _ = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await;
         let log = daemon.log();
@@ -47,7 +47,7 @@ async fn a_total_outage_logs_one_error_and_one_recovery() -> lab::Result {
     })
     .await?;
     cluster.heal().await?;
-    let end = "cluster default: recovered. duration=";
+    let end = "Vault: recovered. duration=";
     daemon.wait_for_log_after(mark, end, WAIT_TIMEOUT).await?;
 
     let log = daemon.log();
@@ -86,17 +86,14 @@ async fn a_revoked_token_logs_one_error_until_it_is_replaced() -> lab::Result {
     let mark = daemon.log_mark();
     bao.admin().revoke_token(&first).await?;
     daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    daemon.wait_for_log_after(mark, "cluster default: no token", WAIT_TIMEOUT).await?;
+    daemon.wait_for_log_after(mark, "Vault: no token", WAIT_TIMEOUT).await?;
     replace(&file, &second)?;
-    daemon.wait_for_log_after(mark, "cluster default: recovered. duration=", WAIT_TIMEOUT).await?;
+    daemon.wait_for_log_after(mark, "Vault: recovered. duration=", WAIT_TIMEOUT).await?;
 
     println!("{}", &daemon.log()[mark..]);
     let errors = messages(&daemon, mark, "ERROR");
     assert_eq!(errors.len(), 1, "{errors:?}");
-    assert!(
-        errors[0].contains("so Vault requests fail: Vault does not accept the token"),
-        "{errors:?}"
-    );
+    assert!(errors[0].contains("so requests fail. Vault does not accept the token"), "{errors:?}");
     assert!(errors[0].contains("replace the token in its file"), "{errors:?}");
     assert_eq!(warnings(&daemon, mark), [""; 0]);
     Ok(())
@@ -158,7 +155,7 @@ async fn readyz_marks_nothing_as_failed_before_the_first_response() -> lab::Resu
     let (status, checks) = daemon.admin_get("/readyz").await?;
     assert_eq!(status, 503, "{checks}");
     let expected = "[ ] status: KEK `kube` is not ready: its metadata has not been read yet\n\
-                    [ ] kek kube: its metadata has not been read yet\n[ ] cluster default: no token yet\n";
+                    [ ] kek kube: its metadata has not been read yet\n[ ] Vault: no token yet\n";
     assert!(checks.starts_with(expected), "{checks}");
     Ok(())
 }

@@ -152,7 +152,7 @@ async fn a_jwt_file_is_read_again_at_each_login() -> lab::Result {
     let config = bao.config(json!({ "jwt": jwt }));
 
     let printed = bao.check(&config, 2).await?;
-    assert!(printed.contains("FAIL no token: JWT login refused"), "{printed}");
+    assert!(printed.contains("FAIL no token. JWT login refused"), "{printed}");
     let daemon = Daemon::start(DAEMON, &config).await?;
     let line = daemon.wait_for_log("JWT login refused", WAIT_TIMEOUT).await?;
     assert!(line.contains("replace the token in its file"), "{line}");

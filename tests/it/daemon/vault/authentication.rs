@@ -153,7 +153,7 @@ async fn a_token_that_expired_in_an_outage_causes_one_login() -> lab::Result {
     let kms = daemon.kms().timeout(Duration::from_millis(500));
     eventually("the token has expired", WAIT_TIMEOUT, || async {
         let refused = kms.v1().encrypt(&DEK).await.unwrap_err();
-        Ok(refused.message().contains("the previous token has expired").then_some(()))
+        Ok(refused.message().contains("The previous token has expired").then_some(()))
     })
     .await?;
     proxy.heal().await?;
@@ -468,11 +468,11 @@ async fn a_token_with_a_limited_life_is_used_with_a_warning() -> lab::Result {
         ),
         (
             json!({ "policies": ["kms"], "ttl": "1h", "type": "batch" }),
-            "the configured token cannot be renewed",
+            "The configured token cannot be renewed",
         ),
         (
             json!({ "policies": ["kms"], "ttl": "1h", "renewable": false }),
-            "the configured token cannot be renewed",
+            "The configured token cannot be renewed",
         ),
     ] {
         let token = bao.node.admin().create_token(options).await?;

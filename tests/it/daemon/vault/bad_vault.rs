@@ -39,7 +39,7 @@ async fn an_unreachable_vault_is_reported_with_the_cause() -> lab::Result {
             what: "no listener",
             config: config.clone().addresses(&[&closed]),
             code: Code::Unavailable,
-            phrases: &["not ready", &closed, "cannot connect: connection refused"],
+            phrases: &["not ready", &closed, "cannot connect (connection refused)"],
         },
         Case {
             what: "slow from the start",
@@ -227,7 +227,7 @@ async fn a_missing_permission_is_reported_with_a_remedy() -> lab::Result {
         Daemon::start(DAEMON, config.clone().token(&token)).await
     };
     let denied =
-        ["key `transit/kube`: the token's policy does not allow it", "the policy's capabilities"];
+        ["the token's policy does not allow it", "transit/kube", "the policy's capabilities"];
 
     let daemon = without("/encrypt/").await?;
     let kms = daemon.kms();

@@ -174,7 +174,7 @@ async fn a_wrong_scheme_is_reported() -> lab::Result {
         let config = config.clone().addresses(&[address]);
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
         assert_eq!(code, 2, "{text}");
-        assert!(text.contains(&format!("  FAIL {address}: TLS: {error}\n")), "{text}");
+        assert!(text.contains(&format!("  FAIL {address}: TLS failed; {error}\n")), "{text}");
     }
     let daemon = Daemon::start(DAEMON, config.addresses(&[plain])).await?;
     daemon.wait_for_log("the server expects HTTPS on this port", WAIT_TIMEOUT).await?;
@@ -211,7 +211,7 @@ async fn the_target_of_every_redirect_is_reported() -> lab::Result {
         fake.on(path, redirect.clone());
         let (code, text) = check(&config, &["--online", "--timeout", "2s"], &[]).await?;
         assert_eq!(code, 2, "{text}");
-        assert!(text.contains(&format!("FAIL no token: {}: {problem}", fake.address())), "{text}");
+        assert!(text.contains(&format!("FAIL no token. {}: {problem}", fake.address())), "{text}");
     }
     let daemon = Daemon::start(DAEMON, &config).await?;
     lab::eventually("status names the redirect", WAIT_TIMEOUT, || async {

@@ -200,7 +200,7 @@ impl Server {
         let rows: Vec<Vec<_>> = output
             .lines()
             .filter(|line| line.starts_with("secrets "))
-            .map(|line| line.split_whitespace().take(6).collect())
+            .map(|line| line.split([' ', ':']).filter(|word| !word.is_empty()).take(6).collect())
             .collect();
         assert_eq!(rows, [["secrets", count, "vault-v2", "v2", "prod-1", version]]);
         assert!(!output.contains("Not tested"), "{output}");

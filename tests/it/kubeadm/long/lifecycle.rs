@@ -152,7 +152,7 @@ async fn upgrade_and_downgrade_daemon(site: &Site, node: &Machine) -> lab::Resul
 
     // The check needs Vault, but the local keys survive a restart without it.
     let kms = Kms::new(node.path("run/vault-kms-proxy/kms.sock")?).timeout(WAIT_TIMEOUT);
-    wait_for_status(node, "outage protection: ready").await?;
+    wait_for_status(node, "outage protection prod-1: ready").await?;
     site.set_vault_unreachable(true).await?;
     assert_ne!(node.exit_code(&check).await?.0, 0);
     let encrypted = kms.v2().encrypt(b"seed", "before").await.expect("a local key encrypts");

@@ -1,7 +1,6 @@
 //! The procedures that restore etcd and recover a lost key version, with their commands taken from
 //! the pages.
 
-use lab::migration::Transcript;
 use lab::{Machine, Site};
 
 use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
@@ -82,9 +81,8 @@ async fn back_up_etcd(node: &Machine) -> lab::Result {
         node.run(&block(BACKUP, heading, phrase)?).await?;
     }
     let output = node.run(&block(BACKUP, "## Verify a backup", "vault-kms-proxy")?).await?;
-    let mut transcript = Transcript::default();
-    transcript.command("scan", &output);
-    assert_eq!(transcript.first_mismatch(BACKUP), None, "{output}");
+    let shown = block(BACKUP, "## Verify a backup", "[…]")?;
+    assert!(output.contains(shown.trim_start_matches("[…]").trim_end()), "{output}");
     Ok(())
 }
 

@@ -233,8 +233,8 @@ fn objects(prefix: &str) -> impl Iterator<Item = (&'static str, String)> {
 // === impl Scan ===
 
 impl Scan {
-    /// The number of objects with `value` in this column of the table, such as `KEK`.
-    pub(super) fn of(&self, column: &str, value: &str) -> usize {
+    /// The number of objects that use any version of the key with this name.
+    pub(super) fn with_key(&self, name: &str) -> usize {
         let cells = |line: &str| -> Vec<String> {
             let cells = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty());
             cells.map(str::to_owned).collect()
@@ -245,9 +245,10 @@ impl Scan {
             .map(cells)
             .skip_while(|row| row.first().is_none_or(|cell| cell != "RESOURCE"));
         let head = rows.next().unwrap_or_default();
-        let column = head.iter().position(|name| name == column).unwrap_or(usize::MAX);
+        let column = head.iter().position(|title| title == "KEY").unwrap_or(usize::MAX);
         let rows = rows.take_while(|row| !row.is_empty());
-        let matching = rows.filter(|row| row.get(column).is_some_and(|cell| cell == value));
+        let matching = rows
+            .filter(|row| row.get(column).is_some_and(|cell| cell.split(':').next() == Some(name)));
         matching.filter_map(|row| row[1].replace(',', "").parse::<usize>().ok()).sum()
     }
 }

@@ -42,7 +42,7 @@ impl Steps {
             Callers::start(&plane.daemon.kms().with_apiserver_deadline(), 4, &[(old, vec![7; 32])]);
         callers.wait_for_successes(50, WAIT_TIMEOUT).await?;
         // kube-apiserver itself has created a few more.
-        let before = plane.count(self.from, false).await?.of("KEK", self.from);
+        let before = plane.count(self.from, false).await?.with_key(self.from);
         ensure!(before >= 2 * OBJECTS, "only {before} objects are encrypted");
 
         if let Some(before) = &self.before {
@@ -103,7 +103,7 @@ impl Steps {
     }
 
     fn check_scan(&self, scan: &Scan, expected: [usize; 2]) -> Result {
-        let counted = [scan.of("KEK", self.from), scan.of("KEK", self.to)];
+        let counted = [scan.with_key(self.from), scan.with_key(self.to)];
         ensure!(counted == expected, "{expected:?}: {}", scan.0);
         Ok(())
     }

@@ -48,7 +48,7 @@ pub(super) async fn run(daemon: &Path) -> Result<Transcript> {
     plane.inspect(ONE).await?;
     plane.run(&["scan"], 2).await?;
     // kube-apiserver itself has created a few more.
-    let all = plane.count(OLD, false).await?.of("KEK", "(not named)");
+    let all = plane.count(OLD, false).await?.with_key("(not named)");
     ensure!(all >= 2 * OBJECTS, "only {all} objects are encrypted");
     // The ciphertexts contain no key name, so scan must assume that each key is still needed.
     for key in [OLD, NEW] {
@@ -80,8 +80,8 @@ pub(super) async fn run(daemon: &Path) -> Result<Transcript> {
 
 /// Checks the number of objects without a key name, with the old key, and with the new key.
 fn check_scan(scan: &Scan, expected: [usize; 3]) -> Result {
-    let unnamed = scan.of("KEK", "(not named)");
-    let counted = [unnamed, scan.of("KEK", OLD), scan.of("KEK", NEW)];
+    let unnamed = scan.with_key("(not named)");
+    let counted = [unnamed, scan.with_key(OLD), scan.with_key(NEW)];
     ensure!(counted == expected, "{expected:?}: {}", scan.0);
     Ok(())
 }

@@ -37,8 +37,7 @@ const REPEAT: &str = "run this command";
 
 /// The phrases with which `scan` reports that the daemon does not encrypt a resource. That is the
 /// operator's choice, for example after `disable`, and needs no repair.
-const NOT_ENABLED: [&str; 2] =
-    ["Secrets are not encrypted through the daemon", "or another plugin"];
+const NOT_ENABLED: [&str; 2] = ["The daemon does not encrypt Secrets", "or another plugin"];
 
 /// The phrase that precedes the command with which the operator can abandon a `disable`.
 const COPY_FILE: &str = "copy this node's EncryptionConfiguration to the other nodes";

@@ -1,0 +1,236 @@
+//! The sentences for each kind of problem.
+
+use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::telemetry::scan_report::DriftKind;
+
+const FOLLOW_LOST_KEY: &str = "Follow docs/incidents/lost-key.md now.";
+
+/// The effect of a key or a version that Vault no longer has.
+const ONLY_IN_MEMORY: &str = "The affected Secrets may be readable only from the memory of \
+    kube-apiserver or the daemon, so do not restart either, or reboot a control plane node.";
+
+/// Returns what has happened, and the next step.
+pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static str) {
+    let component = &diagnosis.component;
+    match diagnosis.kind {
+        ProblemKind::KeyLost => {
+            (format!("The {component} was deleted or replaced in Vault."), FOLLOW_LOST_KEY)
+        }
+        ProblemKind::MountMoved => (
+            format!("The {component} is missing, because its mount was moved or disabled."),
+            "Find the mount with `vault secrets list`, and move it back. If it is gone, follow \
+             docs/incidents/lost-key.md.",
+        ),
+        ProblemKind::OtherVault => (
+            format!("A different Vault is responding, which lacks the original {component}."),
+            "Point `addr` and DNS at the original Vault.",
+        ),
+        ProblemKind::VersionLost => (
+            format!("Vault has lost a version of the {component}."),
+            "Run `vault-kms-proxy reencrypt` now to save those Secrets.",
+        ),
+        ProblemKind::VersionArchived => (
+            format!("kube-apiserver needs an archived or trimmed version of the {component}."),
+            "Lower the key's min_decryption_version in Vault if you can, and run \
+             `vault-kms-proxy reencrypt` now.",
+        ),
+        ProblemKind::LossSuspected => (
+            format!("Vault may have lost a version of the {component}."),
+            "Check again in ten seconds.",
+        ),
+        ProblemKind::KeyNotConfigured => (
+            format!("This node has used the {component}, which is no longer in keyNames."),
+            "Add the key to the end of keyNames, and reload the daemon.",
+        ),
+        ProblemKind::VaultCopy => (
+            format!("`addr` leads to the original and to a {component}."),
+            "Remove the copy from `addr` or DNS before you rotate a key.",
+        ),
+        ProblemKind::UnusableFile => (
+            "The certificate files in the configuration could not be loaded yet.".to_owned(),
+            "Repair the file that the details name.",
+        ),
+        ProblemKind::VaultSealed => (format!("{component} is sealed."), "Unseal Vault."),
+        ProblemKind::VaultUnreachable => (
+            format!("{component} does not respond."),
+            "Check that Vault is running, and that this node can reach it.",
+        ),
+        ProblemKind::TlsFails => (
+            format!("TLS connections to {component} fail."),
+            "Correct Vault's certificate or the daemon's TLS settings, as the details describe.",
+        ),
+        ProblemKind::RateLimited => (
+            format!("A rate limit rejects the requests to {component}."),
+            "Raise the limit in Vault, or in the proxy in front of it.",
+        ),
+        ProblemKind::SecretIdUsedUp => (
+            format!("The secret ID for {component} is now used up."),
+            "Allow unlimited uses on the role, and issue a new secret ID.",
+        ),
+        ProblemKind::LoginFails => (
+            format!("The login to {component} fails."),
+            "Follow \"Repair the login\" in docs/incidents/troubleshooting.md.",
+        ),
+        ProblemKind::VaultUnavailable => (
+            format!("The latest requests to {component} have failed."),
+            "Check Vault, and any proxy in front of it, for the errors in the details.",
+        ),
+        ProblemKind::KeyNotFound => (
+            format!("Vault has no {component}."),
+            "Check keyNames and transitPath. If the key was deleted, follow \
+             docs/incidents/lost-key.md.",
+        ),
+        ProblemKind::PolicyDenied | ProblemKind::ReadDenied => (
+            format!("A Vault policy denies a request for the {component}."),
+            "Follow \"Correct the policy\" in docs/incidents/troubleshooting.md.",
+        ),
+        ProblemKind::KeyUnusable => (
+            format!("The {component} cannot encrypt."),
+            "Fix the error that the details give for this key.",
+        ),
+        ProblemKind::Starting => (
+            "The daemon is waiting for Vault to respond.".to_owned(),
+            "Check again in ten seconds.",
+        ),
+        ProblemKind::CallsFail => (
+            "At least half of the recent calls to the daemon have failed.".to_owned(),
+            "Fix the last error, which the details show.",
+        ),
+        ProblemKind::Undecryptable => (
+            "In the last hour, kube-apiserver has needed a key that the daemon did not have."
+                .to_owned(),
+            "To find the affected objects, run `vault-kms-proxy scan --verify`.",
+        ),
+        ProblemKind::Drift(kind) => {
+            let (cause, _, next_step) = drift(kind);
+            (cause.to_owned(), next_step)
+        }
+        ProblemKind::SocketUnused => (
+            "kube-apiserver is not calling the daemon.".to_owned(),
+            "To see whether encryption is enabled, run `vault-kms-proxy scan`.",
+        ),
+        ProblemKind::CredentialAtRisk => (
+            format!("The next login to {component} may fail."),
+            "Repair or replace the credential before the daemon restarts or its token expires.",
+        ),
+        ProblemKind::CertificateAtRisk => (
+            "A TLS certificate expires soon, or a changed one does not work.".to_owned(),
+            "Replace the certificate that the details name before you restart the daemon.",
+        ),
+        ProblemKind::EndpointDown => (
+            format!("The Vault {component} cannot be used."),
+            "Repair that Vault node, or remove its address from `addr` or DNS.",
+        ),
+        ProblemKind::ReloadRejected => (
+            "The daemon rejects the changed configuration, and keeps the previous one.".to_owned(),
+            "Reload the daemon with a corrected file. Until then, a restart would load the rejected \
+             one.",
+        ),
+        ProblemKind::NotProtected => (
+            format!("The {component} has no outage protection, so it depends on Vault."),
+            "Check that Vault is available, and that the policy allows `hmac` for this key.",
+        ),
+        ProblemKind::ProtectionNotSaved => (
+            "The keys for outage protection are not saved, so a restart during a Vault outage \
+             could end the protection."
+                .to_owned(),
+            "Repair the state key or `stateDir`, as the details describe.",
+        ),
+        ProblemKind::PendingVersionLost => (
+            format!("Vault has lost a version of the {component} that was not active yet."),
+            "Run `vault-kms-proxy scan --verify`. If it succeeds, retire that version, as the \
+             details describe.",
+        ),
+        ProblemKind::ReencryptionIncomplete => (
+            "The last re-encryption did not finish, so some objects may be unencrypted or use an \
+             old key."
+                .to_owned(),
+            "To see why, run `vault-kms-proxy reencrypt`.",
+        ),
+        ProblemKind::Reloading => (
+            "The daemon is reloading its configuration.".to_owned(),
+            "To see the result, run `vault-kms-proxy status --wait`.",
+        ),
+        ProblemKind::Other => (
+            format!("There is a problem with \"{component}\"."),
+            "Follow the advice in the details.",
+        ),
+    }
+}
+
+/// Returns the effect on Secrets if it follows from the kind alone. Otherwise, it depends on which
+/// keys still work.
+pub(super) const fn inherent_effect(kind: ProblemKind) -> Option<&'static str> {
+    Some(match kind {
+        ProblemKind::KeyLost
+        | ProblemKind::MountMoved
+        | ProblemKind::OtherVault
+        | ProblemKind::VersionLost
+        | ProblemKind::VersionArchived => ONLY_IN_MEMORY,
+        ProblemKind::LossSuspected | ProblemKind::Undecryptable => {
+            "Some Secrets may be readable only from kube-apiserver's cache, so do not restart \
+             kube-apiserver."
+        }
+        ProblemKind::KeyNotConfigured => {
+            "The daemon cannot decrypt Secrets that still use it, so do not restart kube-apiserver."
+        }
+        ProblemKind::CallsFail => "Requests for Secrets can fail on this node.",
+        ProblemKind::SocketUnused => "It may be storing new Secrets unencrypted.",
+        ProblemKind::Drift(kind) => drift(kind).1,
+        _ => return None,
+    })
+}
+
+/// Returns the whole verdict for the most urgent of these `kinds` of drift, if there are any.
+pub(in crate::cli) fn of_drift(kinds: impl Iterator<Item = DriftKind>) -> Option<String> {
+    let (cause, effect, next_step) = drift(kinds.min()?);
+    Some(format!("{cause} {effect} {next_step}"))
+}
+
+/// Returns the cause, the effect and the next step. Most repairs depend on the nodes and resources,
+/// which only the drift's own message names.
+const fn drift(kind: DriftKind) -> (&'static str, &'static str, &'static str) {
+    match kind {
+        DriftKind::ManifestLostFlags => (
+            "A kube-apiserver has lost the encryption flags.",
+            "It cannot read encrypted Secrets, and stores new ones unencrypted.",
+            "Restore the flags now, as the details describe.",
+        ),
+        DriftKind::KubeadmLostFlags => (
+            "kubeadm's ConfigMap has lost the encryption flags.",
+            "The next `kubeadm upgrade` or `kubeadm join` would start a kube-apiserver that cannot \
+             read Secrets.",
+            "Run `vault-kms-proxy enable --apply` on any control plane node.",
+        ),
+        DriftKind::FilesDiffer => (
+            "The control plane nodes have different EncryptionConfigurations.",
+            "They may be unable to read each other's Secrets.",
+            "Finish the rollout on every control plane node, as the details describe.",
+        ),
+        DriftKind::HalfEnabled => (
+            "`enable` has not finished.",
+            "Secrets stay usable meanwhile, but some objects may be unencrypted.",
+            "Unless it is still running, finish it with the command in the details.",
+        ),
+        DriftKind::HalfDisabled => (
+            "`disable` has not finished.",
+            "New objects may be stored unencrypted, and older ones may still need the daemon.",
+            "Finish or undo it with a command in the details.",
+        ),
+        DriftKind::UnreadableObjects => (
+            "The EncryptionConfiguration lacks a provider that some objects need.",
+            "kube-apiserver cannot read those objects.",
+            "Repair it now, as the details describe.",
+        ),
+        DriftKind::UnknownResource => (
+            "The EncryptionConfiguration lists a resource that does not exist.",
+            "The resource that you meant may be unencrypted.",
+            "Remove the name, and encrypt that resource as the details describe.",
+        ),
+        DriftKind::NeverScanned => (
+            "No scan of etcd has completed on this node.",
+            "Unencrypted Secrets would go unnoticed.",
+            "To see why, run `vault-kms-proxy reencrypt`.",
+        ),
+    }
+}

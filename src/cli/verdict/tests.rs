@@ -1,0 +1,73 @@
+//! Combinations of facts that the transcripts in `tests/it/transcripts` do not cover.
+
+use super::*;
+use crate::daemon::statusz::Problem;
+use crate::keyring::kek::Protection;
+
+const HOUR: u64 = 3_600;
+
+fn kek(name: &str, seconds_left: u64) -> KekStatus {
+    let protection = Protection {
+        seconds_left: Some(seconds_left),
+        survives: Persistence::Reboot,
+        has_needed_vault: false,
+    };
+    KekStatus {
+        name: name.to_owned(),
+        cluster: "default".to_owned(),
+        protection: Some(protection),
+        ..KekStatus::default()
+    }
+}
+
+fn status(keks: Vec<KekStatus>, diagnosis: Diagnosis) -> DaemonStatus {
+    DaemonStatus {
+        problems: vec![Problem { diagnosis, message: String::new(), details: Vec::new() }],
+        status: "ok".to_owned(),
+        key_id: Some("prod-1:v1:0".to_owned()),
+        keks,
+        ..DaemonStatus::default()
+    }
+}
+
+fn sealed(keks: Vec<KekStatus>) -> String {
+    of_status(&status(keks, ProblemKind::VaultSealed.of("Vault")))
+}
+
+#[test]
+fn the_local_key_that_expires_first_limits_the_time() {
+    let verdict = sealed(vec![kek("prod-1", 12 * HOUR), kek("old", 2 * HOUR - 1)]);
+    assert!(verdict.contains("for another 1h 59m, even if the node reboots"), "{verdict}");
+}
+
+#[test]
+fn a_reboot_is_not_safe_once_a_decrypt_has_needed_vault() {
+    let mut old = kek("old", HOUR);
+    old.protection.as_mut().unwrap().has_needed_vault = true;
+    let verdict = sealed(vec![kek("prod-1", HOUR), old]);
+    assert!(verdict.contains("unless the node reboots. However, it has needed Vault"), "{verdict}");
+}
+
+#[test]
+fn a_denial_shortens_the_time_before_the_local_key_is_tested() {
+    let denied = status(vec![kek("prod-1", 12 * HOUR)], ProblemKind::ReadDenied.of_key("prod-1"));
+    assert!(of_status(&denied).contains("may stop in 15m,"), "{}", of_status(&denied));
+}
+
+#[test]
+fn an_unknown_problem_does_not_hide_a_failing_status() {
+    let unknown = serde_json::from_str(r#"{ "kind": "from_the_future", "component": "x" }"#);
+    let mut status = status(vec![kek("prod-1", HOUR)], unknown.unwrap());
+    assert!(of_status(&status).contains(STILL_WORKS));
+    status.status = "broken".to_owned();
+    assert!(of_status(&status).contains(CANNOT_START));
+}
+
+#[test]
+fn a_missing_key_does_not_hide_that_the_node_cannot_encrypt() {
+    let unprotected = KekStatus { protection: None, ..kek("prod-1", 0) };
+    let mut both = status(vec![unprotected], ProblemKind::KeyNotConfigured.of_key("old"));
+    assert!(!of_status(&both).contains(CANNOT_START));
+    both.problems.extend(status(Vec::new(), ProblemKind::VaultSealed.of("Vault")).problems);
+    assert!(of_status(&both).contains(CANNOT_START));
+}

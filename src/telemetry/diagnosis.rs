@@ -1,0 +1,132 @@
+//! What a problem is, and which component has it. The commands choose their verdict from this data,
+//! and report the problems of one component together.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::scan_report::DriftKind;
+
+/// Identifies a problem without describing it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Diagnosis {
+    pub kind: ProblemKind,
+    /// What needs to be repaired, as a sentence would name it, such as `Vault` or `key prod-1`.
+    pub component: String,
+}
+
+/// The problems that need different actions from the operator, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    /// The Transit key was deleted or replaced.
+    KeyLost,
+    /// The key's mount was moved or disabled.
+    MountMoved,
+    /// Another Vault cluster responds, with another key of the same name.
+    OtherVault,
+    VersionLost,
+    /// kube-apiserver needs a version that was archived or trimmed.
+    VersionArchived,
+    /// Versions are missing, but a second response has not confirmed that yet.
+    LossSuspected,
+    /// A key that this node has used is no longer in `keyNames`.
+    KeyNotConfigured,
+    /// The endpoints belong to a Vault cluster and to its copy.
+    VaultCopy,
+    /// A file that the configuration refers to cannot be used.
+    UnusableFile,
+    VaultSealed,
+    VaultUnreachable,
+    TlsFails,
+    RateLimited,
+    /// The login of a check has used up the AppRole secret ID.
+    SecretIdUsedUp,
+    LoginFails,
+    /// Requests fail for another reason, or for different reasons at each endpoint.
+    VaultUnavailable,
+    /// Vault has no such key or mount, and this node has never used it.
+    KeyNotFound,
+    PolicyDenied,
+    /// The policy denies reading the key's metadata, which KMS v1 can do without.
+    ReadDenied,
+    /// The key cannot be used for another reason, such as its type.
+    KeyUnusable,
+    /// The first login or the first read of a key has not finished.
+    Starting,
+    /// Most of the recent calls have failed, although the daemon's own tests pass.
+    CallsFail,
+    /// A recent Decrypt call matched no configured key.
+    Undecryptable,
+    Drift(DriftKind),
+    /// kube-apiserver does not call the daemon.
+    SocketUnused,
+    /// The credential or the token will stop working.
+    CredentialAtRisk,
+    /// A certificate expires soon, or does not work for new connections.
+    CertificateAtRisk,
+    /// One of several endpoints cannot be used.
+    EndpointDown,
+    ReloadRejected,
+    /// Outage protection is enabled, but there is no local key.
+    NotProtected,
+    /// The local keys cannot be saved as configured.
+    ProtectionNotSaved,
+    /// A version was lost before it started to encrypt.
+    PendingVersionLost,
+    /// The hourly scan has failed, or has left objects that need to be re-encrypted.
+    ReencryptionIncomplete,
+    Reloading,
+    /// Only the message describes the problem. Also used for the kinds of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl Diagnosis {
+    /// Returns the [`Self::component`] for the key with this name in `keyNames`.
+    pub fn key_component(name: impl fmt::Display) -> String {
+        format!("key {name}")
+    }
+}
+
+impl ProblemKind {
+    /// Attributes this problem to `component`.
+    pub fn of(self, component: impl Into<String>) -> Diagnosis {
+        Diagnosis { kind: self, component: component.into() }
+    }
+
+    /// Attributes this problem to the key with this name in `keyNames`.
+    pub fn of_key(self, name: impl fmt::Display) -> Diagnosis {
+        self.of(Diagnosis::key_component(name))
+    }
+
+    /// Whether the component's keys cannot be used through Vault, so that only local keys work.
+    pub const fn blocks_vault(self) -> bool {
+        matches!(
+            self,
+            Self::KeyLost
+                | Self::MountMoved
+                | Self::OtherVault
+                | Self::UnusableFile
+                | Self::VaultSealed
+                | Self::VaultUnreachable
+                | Self::TlsFails
+                | Self::RateLimited
+                | Self::SecretIdUsedUp
+                | Self::LoginFails
+                | Self::VaultUnavailable
+                | Self::KeyNotFound
+                | Self::PolicyDenied
+                | Self::ReadDenied
+                | Self::KeyUnusable
+                | Self::Starting
+        )
+    }
+
+    /// Returns the cause of an outage, given the problem of each endpoint. One sealed node among
+    /// unreachable ones does not make a sealed Vault, so the problems must agree.
+    pub fn of_outage(endpoint_problems: impl IntoIterator<Item = Self>) -> Self {
+        let shared = |kind, other| if kind == other { kind } else { Self::VaultUnavailable };
+        endpoint_problems.into_iter().reduce(shared).unwrap_or(Self::VaultUnavailable)
+    }
+}
