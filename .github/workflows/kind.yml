@@ -1,8 +1,10 @@
-# Runs config/examples/kind with a published image. After the first successful run, remove the notes that call the
-# example untested from its script, README.md and docs/reference/compatibility.md.
+# Runs the trial in config/examples/kind: on main with the image that it builds, and after a release with the published
+# image.
 name: kind
 
 on:
+  push:
+    branches: [main]
   workflow_call: # from release.yml
     inputs:
       image:
@@ -12,9 +14,8 @@ on:
   workflow_dispatch:
     inputs:
       image:
-        description: The image of vault-kms-proxy, with a tag or a digest
+        description: The image of vault-kms-proxy, with a tag or a digest. By default, the trial builds one.
         type: string
-        required: true
 
 permissions:
   contents: read
@@ -23,7 +24,7 @@ jobs:
   kind:
     name: kind
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 30
     permissions:
       contents: read
       packages: read # a new package is private until its owner makes it public
@@ -36,6 +37,7 @@ jobs:
       - name: Install kind
         run: GOBIN=$RUNNER_TEMP/bin go install sigs.k8s.io/kind@v0.33.0
       - name: Pull the image
+        if: inputs.image
         env:
           GH_TOKEN: ${{ github.token }}
         run: |

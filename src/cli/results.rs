@@ -88,7 +88,8 @@ pub(super) fn print_defragmentation_advice() {
         "etcd keeps old revisions in its database file, so a snapshot taken now may still \
          contain unencrypted values. Wait ten minutes for kube-apiserver to compact etcd, then \
          run `etcdctl defrag` on one member at a time before you take a new snapshot. Existing \
-         snapshots still contain unencrypted values.",
+         snapshots and etcd's write-ahead log keep the unencrypted values even then. See \
+         \"Remove unencrypted values from etcd\" in docs/get-started/kubeadm.md.",
     );
 }
 

@@ -61,6 +61,36 @@ fn both_packages_contain_the_same_files() -> lab::Result {
     Ok(())
 }
 
+#[test]
+fn a_tag_is_refused_while_a_packaged_file_has_a_placeholder() -> lab::Result {
+    let checkout = tempfile::tempdir()?;
+    let path = |name: &str| checkout.path().join(name);
+    for directory in [".ci", "config", "docs", "src"] {
+        std::fs::create_dir(path(directory))?;
+    }
+    for script in [".ci/release", ".ci/package-settings.sh"] {
+        std::fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join(script), path(script))?;
+    }
+    std::fs::write(path("Cargo.toml"), "version = \"1.2.3\"\n")?;
+    std::fs::write(path("CHANGELOG.md"), "## [1.2.3] - 2027-01-01\n\nA release.\n")?;
+    let check_tag =
+        || Command::new("bash").arg(path(".ci/release")).args(["notes", "v1.2.3"]).output();
+
+    // The placeholders are split, so that replacing them in the repository does not change this test.
+    for placeholder in [concat!("OWNER/", "REPOSITORY"), concat!("registry.", "example")] {
+        for file in ["README.md", "config/pod.yaml", "docs/page.txt"] {
+            std::fs::write(path(file), placeholder)?;
+            let output = check_tag()?;
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && error.contains(file), "{file}: {output:?}");
+            std::fs::remove_file(path(file))?;
+        }
+    }
+    let output = check_tag()?;
+    assert!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_version_is_followed_by_the_commit() -> lab::Result {
     let printed = cli(["--version"]).run().await?.stdout;

@@ -146,6 +146,20 @@ pub(crate) fn block(page: &str, heading: &str, phrase: &str) -> lab::Result<Stri
     found.context(format!("{heading} has no commands that begin with {phrase}"))
 }
 
+/// Returns the documented command that counts unencrypted Secrets, for these files or directories.
+pub(crate) fn unencrypted_secrets_search(paths: &str) -> lab::Result<String> {
+    let page = include_str!("../../docs/get-started/kubeadm.md");
+    let command = block(page, "### Count the unencrypted Secrets on a disk", "LC_ALL")?;
+    let grep = command.trim_end().strip_suffix(" /var/lib/etcd/").context(&command)?;
+    // grep exits with 1 if it finds nothing, and with 2 if it cannot read a file.
+    Ok(format!("{grep} --no-filename {paths} || [ $? = 1 ]"))
+}
+
+/// Adds up the numbers in `output`, which has one per line.
+pub(crate) fn sum_of_lines(output: &str) -> lab::Result<usize> {
+    output.lines().map(str::parse::<usize>).sum::<Result<_, _>>().context(output)
+}
+
 /// Returns the fenced code blocks of a Markdown text, without their fences and indentation.
 pub(crate) fn code_blocks(markdown: &str) -> impl Iterator<Item = String> {
     markdown.split("```").skip(1).step_by(2).map(|block| {

@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
 # Encrypts a Secret in a temporary kind cluster, stops Vault, restarts kube-apiserver, and reads the Secret.
 #
-# UNTESTED: this script has not been run on a real kind node or with Docker yet. It was written for kind 0.33.
+# You need Docker 26 or later, and kind. In a checkout on Linux with Rust and a C compiler, this command builds the
+# daemon, and needs no image of it:
 #
-# You need Linux or macOS, Docker 28 or later, kind, and the whole `config` directory. Run:
+#   config/examples/kind/try.sh
+#
+# To use an image instead, as you must on macOS, you need only the `config` directory:
 #
 #   IMAGE=registry.example/vault-kms-proxy:0.5.0 bash config/examples/kind/try.sh
 #
-# The script does not use your kubeconfig. When it ends, it deletes its cluster and its Vault. Only the downloaded
-# images and the Docker network `kind` remain. For a real cluster, follow docs/get-started/static-pod.md instead.
+# The script does not use your kubeconfig. When it ends, it deletes its cluster and its Vault. Only the build, the
+# downloaded images and the Docker network `kind` remain. For a real cluster, follow docs/get-started/static-pod.md.
 set -euo pipefail
 
-readonly IMAGE=${IMAGE:-registry.example/vault-kms-proxy:0.5.0}
 readonly VAULT_IMAGE=hashicorp/vault:1.21.4
 readonly VAULT_URL=https://127.0.0.1:8200
 readonly PASSWORD=correct-horse-battery
@@ -65,14 +67,34 @@ apiserver_is_ready() {
     kubectl get --raw '/readyz?verbose' | grep 'kms-providers ok'
 }
 
+# Creates an image with a debug build and the libraries that it loads. `.ci/package image` takes much longer, and works
+# only on Debian and Ubuntu.
+build_image() (
+    echo '== Build vault-kms-proxy'
+    cd "$config/.."
+    if [ "$(uname)" != Linux ] || [ ! -f Cargo.toml ] || ! command -v cargo >/dev/null; then
+        fail 'building needs Linux, cargo and a checkout of the repository. To use an image instead, set IMAGE.'
+    fi
+    binary=$(cargo build --locked --bin vault-kms-proxy --message-format=json-render-diagnostics |
+        sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
+    install -D "$binary" "$work/root/usr/bin/vault-kms-proxy"
+    ldd "$binary" | grep -o '/[^ ]*' | while read -r library; do
+        install -D "$library" "$work/root$library"
+    done
+    tar --create --owner=0 --group=0 --directory "$work/root" . | docker import - "$tagged_image"
+)
+
+pull_image() {
+    docker image inspect "$IMAGE" >/dev/null 2>&1 || docker pull "$IMAGE" || fail "cannot pull $IMAGE."
+    docker tag "$IMAGE" "$tagged_image"
+}
+
 create_cluster() {
     echo '== Create the cluster'
     kind create cluster --name "$cluster" --config "$config/examples/kind/kind.yaml"
     echo 'That context is in a temporary kubeconfig. Your own kubeconfig has not changed.'
-    # `kind load docker-image` fails if Docker has pulled only one platform of a multi-platform image.
-    docker tag "$IMAGE" "$tagged_image"
-    docker save --platform "linux/$(docker version --format '{{.Server.Arch}}')" --output image.tar "$tagged_image"
-    kind load image-archive --name "$cluster" image.tar
+    # `kind load` fails if Docker has pulled only one platform of a multi-platform image.
+    docker save "$tagged_image" | docker exec --interactive "$node" ctr --namespace k8s.io images import --no-unpack -
 }
 
 start_vault() {
@@ -176,17 +198,23 @@ clean_up() {
 for program in docker kind; do
     command -v $program >/dev/null || fail "$program is not on PATH."
 done
-if ! docker image inspect "$IMAGE" >/dev/null 2>&1; then
-    docker pull "$IMAGE" || fail "cannot pull $IMAGE. Check that Docker is running, and that IMAGE names the image."
-fi
+docker info >/dev/null || fail 'Docker is not running, or this user cannot connect to it.'
 
 work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+if [ -n "${IMAGE:-}" ]; then
+    pull_image
+else
+    build_image
+fi
+
 cd "$work"
 export KUBECONFIG=$work/kubeconfig
 export KIND_EXPERIMENTAL_PROVIDER=docker
 trap clean_up EXIT
 trap 'exit 1' HUP INT TERM
 
+docker run --rm --entrypoint /usr/bin/vault-kms-proxy "$tagged_image" --version
 create_cluster
 start_vault
 start_daemon

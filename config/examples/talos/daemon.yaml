@@ -1,24 +1,7 @@
-# A machine configuration patch for the control plane nodes of Talos 1.14. It runs the daemon, and
-# mounts the daemon's socket in kube-apiserver. It has not been tested on Talos. See
-# docs/get-started/static-pod.md.
+# A machine configuration patch that runs the daemon on the control plane nodes of Talos 1.14. It
+# has not been tested on Talos. See docs/get-started/static-pod.md.
 #
-# Only the deprecated cluster.apiServer section can mount a volume. Talos rejects a configuration
-# that has both that section and KubeAPIServerConfig, so this patch deletes KubeAPIServerConfig.
-apiVersion: v1alpha1
-kind: KubeAPIServerConfig
-$patch: delete
----
-cluster:
-  apiServer:
-    # Set this to the Kubernetes version of your cluster.
-    image: registry.k8s.io/kube-apiserver:v1.36.0
-    extraArgs:
-      encryption-provider-config-automatic-reload: "true"
-    extraVolumes:
-      - hostPath: /run/vault-kms-proxy
-        mountPath: /run/vault-kms-proxy
-        readonly: true
----
+# Talos replaces the files and the pod, so you can apply this patch again after each change.
 apiVersion: v1alpha1
 kind: EtcFileConfig
 name: vault-kms-proxy/vault-plugin.yaml

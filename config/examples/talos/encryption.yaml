@@ -1,5 +1,14 @@
-# The EncryptionConfiguration of a new cluster, as a machine configuration patch. Apply it after
-# remove-static-key.yaml.
+# A machine configuration patch that replaces the whole EncryptionConfiguration.
+#
+# Do not apply it unchanged to an existing cluster. It would delete the static key of Talos, without
+# which the cluster's Secrets cannot be read. See docs/get-started/static-pod.md.
+#
+# Keep the first document. Without it, Talos appends to the current list of resources, and the
+# current provider continues to encrypt every Secret.
+apiVersion: v1alpha1
+kind: KubeEtcdEncryptionConfig
+$patch: delete
+---
 apiVersion: v1alpha1
 kind: KubeEtcdEncryptionConfig
 config:

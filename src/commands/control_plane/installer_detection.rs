@@ -1,4 +1,4 @@
-//! Detects installers that generate kubeadm's configuration themselves, and would therefore revert
+//! Detects installers that generate the control plane themselves, and would therefore revert
 //! changes made directly on a node.
 
 use std::fmt;
@@ -16,11 +16,16 @@ const KUBESPRAY_CERTIFICATES: &str = "/etc/kubernetes/ssl";
 /// The Machine controller of Cluster API sets this annotation on every Node that it manages.
 const MACHINE_ANNOTATION: &str = "cluster.x-k8s.io/machine";
 
+/// Rancher sets this label on the Nodes of the RKE2 and k3s clusters that it provisions. It uses
+/// Cluster API internally, so these Nodes also have [`MACHINE_ANNOTATION`].
+const RANCHER_LABEL: &str = "rke.cattle.io/machine";
+
 /// A tool that owns kube-apiserver's flags and files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Installer {
     ClusterApi,
     Kubespray,
+    Rancher,
 }
 
 impl Installer {
@@ -30,7 +35,14 @@ impl Installer {
             return Ok(Some(Self::Kubespray));
         }
         let nodes = kubernetes.list(CONTROL_PLANE_NODES).await?;
-        Ok(nodes.iter().any(has_machine_annotation).then_some(Self::ClusterApi))
+        Ok(nodes.iter().find_map(Self::of_node))
+    }
+
+    fn of_node(node: &objects::Node) -> Option<Self> {
+        if node.metadata.labels.contains_key(RANCHER_LABEL) {
+            return Some(Self::Rancher);
+        }
+        node.metadata.annotations.contains_key(MACHINE_ANNOTATION).then_some(Self::ClusterApi)
     }
 
     /// The documentation page that explains how to configure encryption with this tool.
@@ -38,13 +50,14 @@ impl Installer {
         match self {
             Self::ClusterApi => "docs/get-started/cluster-api.md",
             Self::Kubespray => "docs/get-started/kubespray.md",
+            Self::Rancher => "docs/get-started/k3s-rke2.md",
         }
     }
 
     /// A phrase for messages that describes when the tool reverts a change made on a node.
     pub(crate) fn reverts_when(self) -> &'static str {
         match self {
-            Self::ClusterApi => "when it replaces a machine",
+            Self::ClusterApi | Self::Rancher => "when it replaces a machine",
             Self::Kubespray => "at the next upgrade",
         }
     }
@@ -55,6 +68,7 @@ impl fmt::Display for Installer {
         f.write_str(match self {
             Self::ClusterApi => "Cluster API",
             Self::Kubespray => "Kubespray",
+            Self::Rancher => "Rancher",
         })
     }
 }
@@ -64,10 +78,6 @@ fn is_from_kubespray(kubeadm_config: &str) -> bool {
         kubeadm_config.lines().filter_map(|line| line.strip_prefix("certificatesDir:"));
     directories
         .any(|directory| directory.trim().trim_matches(['"', '\'']) == KUBESPRAY_CERTIFICATES)
-}
-
-fn has_machine_annotation(node: &objects::Node) -> bool {
-    node.metadata.annotations.contains_key(MACHINE_ANNOTATION)
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 
 use lab::{Context, Machine};
 
+use crate::support::{sum_of_lines, unencrypted_secrets_search};
+
 pub(super) mod cloud_init;
 pub(super) mod cluster;
 mod examples;
@@ -31,11 +33,6 @@ pub(super) fn substitute(text: &str, placeholder: &str, value: &str) -> lab::Res
     found.context(format!("the example does not contain {placeholder}"))
 }
 
-/// The documented commands that count Secrets in etcd's files. The first line names the files.
-fn search_script() -> lab::Result<String> {
-    super::block(DECLARED_CLUSTERS, "## Verify that etcd has no unencrypted Secret", "files=")
-}
-
 /// How many Secrets the database file and the write-ahead log of an etcd member contain, including old revisions.
 #[derive(Debug)]
 pub(super) struct SecretsOnDisk {
@@ -46,25 +43,16 @@ pub(super) struct SecretsOnDisk {
 impl SecretsOnDisk {
     /// Searches the files of the etcd member on `node`.
     pub(super) async fn find(node: &Machine) -> lab::Result<Self> {
-        Self::search(node, &search_script()?).await
+        Self::find_in(node, "/var/lib/etcd").await
     }
 
-    /// Searches other `files` on `node`, which may contain shell patterns.
-    pub(super) async fn find_in(node: &Machine, files: &str) -> lab::Result<Self> {
-        let script = search_script()?;
-        let (_, searches) = script.split_once('\n').context("the script has only one line")?;
-        Self::search(node, &format!("files='{files}'\n{searches}")).await
-    }
-
-    async fn search(node: &Machine, script: &str) -> lab::Result<Self> {
-        // grep exits with 1 if it finds nothing. If it cannot read a file, its error fails to parse as a number.
-        let output = node.run(&format!("set +e +o pipefail\n{script}")).await?;
-        let counts: Vec<usize> =
-            output.lines().map(str::parse).collect::<Result<_, _>>().context(&output)?;
-        let [unencrypted, encrypted] = counts[..] else {
-            lab::fail!("expected two numbers: {output}")
-        };
-        Ok(Self { unencrypted, encrypted })
+    /// Searches other files or directories on `node`. `paths` may contain shell patterns.
+    pub(super) async fn find_in(node: &Machine, paths: &str) -> lab::Result<Self> {
+        let encrypted_search = format!("grep -rach k8s:enc:kms:v2:vault-v2: {paths} || [ $? = 1 ]");
+        Ok(Self {
+            unencrypted: sum_of_lines(&node.run(&unencrypted_secrets_search(paths)?).await?)?,
+            encrypted: sum_of_lines(&node.run(&encrypted_search).await?)?,
+        })
     }
 
     /// Asserts that the etcd member on `node` has stored Secrets, and that none of them was ever unencrypted.

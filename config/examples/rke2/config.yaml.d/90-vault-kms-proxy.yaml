@@ -8,6 +8,6 @@ kube-apiserver-arg+:
   - encryption-provider-config=/etc/kubernetes/encryption/config.yaml
   - encryption-provider-config-automatic-reload=true
 # kube-apiserver runs in a pod, and needs the daemon's socket. RKE2 mounts the
-# EncryptionConfiguration automatically.
+# EncryptionConfiguration automatically. Do not add a fourth field, because RKE2 then ignores `ro`.
 kube-apiserver-extra-mount+:
-  - /run/vault-kms-proxy:/run/vault-kms-proxy:ro:DirectoryOrCreate
+  - /run/vault-kms-proxy:/run/vault-kms-proxy:ro

@@ -1,5 +1,7 @@
 //! Storage compression (KEP-6264), which Kubernetes 1.38 applies to an object before it encrypts it.
 
+use std::path::Path;
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use lab::{Context as _, Etcd, Testbed};
@@ -9,11 +11,7 @@ use tokio::process::Command;
 use super::{reencrypt, save_snapshot};
 use crate::DAEMON;
 use crate::apiserver::decrypt_script::{decrypt, install_python};
-use crate::support::{Run as _, block};
-
-const KUBEADM_PAGE: &str = include_str!("../../../../docs/get-started/kubeadm.md");
-const DECLARED_CLUSTERS_PAGE: &str =
-    include_str!("../../../../docs/get-started/declared-clusters.md");
+use crate::support::{Run as _, sum_of_lines, unencrypted_secrets_search};
 
 const COMPRESSION: &str = "apiVersion: apiserver.config.k8s.io/v1alpha1
 kind: StorageCompressionConfiguration
@@ -62,23 +60,19 @@ fn incompressible() -> Vec<u8> {
     rand::random_iter().take(30_000).collect()
 }
 
-/// Counts the unencrypted Secrets with the documented commands: in a snapshot, and in the database
+/// Counts the unencrypted Secrets with the documented command: in a snapshot, and in the database
 /// and write-ahead log together.
 async fn count_unencrypted_secrets(etcd: &Etcd) -> lab::Result<(usize, usize)> {
     // This also makes etcd write its pending changes to the database.
     let snapshot = save_snapshot(etcd).await?;
-    let in_snapshot = block(KUBEADM_PAGE, "## Remove unencrypted values from etcd", "LC_ALL")?
-        .replace("/var/lib/etcd/member/snap/db", &snapshot.to_string_lossy());
-    let heading = "## Verify that etcd has no unencrypted Secret";
-    let on_disk = block(DECLARED_CLUSTERS_PAGE, heading, "files=")?
-        .replace("/var/lib/etcd", &etcd.directory().join("data").to_string_lossy());
-    Ok((first_number(&in_snapshot).await?, first_number(&on_disk).await?))
+    Ok((search(&snapshot).await?, search(&etcd.directory().join("data")).await?))
 }
 
-async fn first_number(script: &str) -> lab::Result<usize> {
-    let output = Command::new("bash").args(["-c", script]).run().await?;
+async fn search(path: &Path) -> lab::Result<usize> {
+    let script = unencrypted_secrets_search(&path.to_string_lossy())?;
+    let output = Command::new("bash").args(["-c", &script]).run().await?;
     assert_eq!(output.stderr, "");
-    output.stdout.lines().next().unwrap_or_default().parse().context(&output.stdout)
+    sum_of_lines(&output.stdout)
 }
 
 #[tokio::test]

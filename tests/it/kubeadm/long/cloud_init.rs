@@ -8,12 +8,13 @@ use crate::DAEMON;
 use crate::kubeadm::platforms::cloud_init::{PAGE, first_user_data, join_user_data};
 use crate::kubeadm::platforms::cluster::ControlPlane;
 use crate::kubeadm::platforms::{
-    DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute,
+    DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, SecretsOnDisk, substitute,
 };
 use crate::kubeadm::{SECRET, block, etcdctl, wait_for};
 use crate::support::troubleshooting::{KUBEADM_FAILS, WRITES_FAIL, quotes};
 
 const TROUBLESHOOTING: &str = include_str!("../../../../docs/incidents/troubleshooting.md");
+const KUBEADM_PAGE: &str = include_str!("../../../../docs/get-started/kubeadm.md");
 const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
 
 /// Twice the time for which kube-apiserver keeps writing without its KMS plugin.
@@ -23,6 +24,12 @@ const UNENCRYPTED_FIRST_NODE: &str = "#cloud-config
 runcmd:
   - kubeadm init --control-plane-endpoint kubernetes.example:6443 --kubernetes-version $(/usr/bin/kubeadm version -o short)
 ";
+
+/// Makes the 10,000 writes after which a new etcd member no longer receives the whole log.
+const AGE_ETCD: &str = r#"cd /etc/kubernetes/pki/etcd
+curl --silent --show-error --fail --fail-early --noproxy '*' --parallel --parallel-max 8 \
+    --cacert ca.crt --cert server.crt --key server.key --data '{"key": "YQ=="}' \
+    'https://127.0.0.1:2379/v3/kv/put?n=[1-10000]' >/dev/null"#;
 
 /// Stores kube-apiserver's flags and volumes in kubeadm's ConfigMap, as the page describes.
 async fn store_flags(node: &Machine) -> lab::Result {
@@ -35,6 +42,19 @@ async fn store_flags(node: &Machine) -> lab::Result {
         substitute(&std::fs::read_to_string(&file)?, "apiServer: {}\n", api_server)?,
     )?;
     node.run(&block(PAGE, heading, "kubeadm")?).await.map(drop)
+}
+
+/// Defragments etcd as the page describes, and checks that this clears only the database file.
+async fn defragment(node: &Machine) -> lab::Result {
+    // kube-apiserver would compact within ten minutes.
+    let revision = "kubectl create configmap marker -o jsonpath={.metadata.resourceVersion}";
+    etcdctl(node, &format!("compact --physical $({revision})")).await?;
+    node.run(&block(KUBEADM_PAGE, "### Defragment etcd", "kubectl")?).await?;
+
+    let database = SecretsOnDisk::find_in(node, "/var/lib/etcd/member/snap/db").await?;
+    let all_files = SecretsOnDisk::find(node).await?;
+    assert!(database.unencrypted == 0 && all_files.unencrypted > 0, "{database:?} {all_files:?}");
+    node.run("grep --recursive --quiet hunter2 /var/lib/etcd/member/wal").await.map(drop)
 }
 
 #[tokio::test]
@@ -53,8 +73,16 @@ async fn replacing_nodes_encrypts_an_existing_cluster() -> lab::Result {
         }
         cluster.encrypt_existing_secrets().await?;
 
+        // The last rollout also clears the write-ahead log.
+        defragment(cluster.oldest()).await?;
+        cluster.oldest().run(AGE_ETCD).await?;
         let user_data = join_user_data(&site, cluster.oldest(), ENCRYPTION).await?;
         cluster.replace_oldest_node(&user_data).await?;
+        cluster.assert_never_unencrypted().await?;
+        assert_eq!(
+            cluster.oldest().exit_code("grep --recursive hunter2 /var/lib/etcd").await?.0,
+            1
+        );
         cluster.stop_clients().await
     })
     .await

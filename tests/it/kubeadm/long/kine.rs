@@ -284,6 +284,23 @@ async fn an_unencrypted_k3s_cluster_ends_without_unencrypted_values() -> lab::Re
     .await
 }
 
+/// Runs `enable` while the cluster has a Node like those that Rancher provisions.
+async fn assert_refused_with_rancher(server: &Server, enable: &str) -> lab::Result {
+    let metadata = json!({
+        "name": "cp1",
+        "labels": { "node-role.kubernetes.io/control-plane": "true", "rke.cattle.io/machine": "1" },
+        "annotations": { "cluster.x-k8s.io/machine": "prod-1-abcde" },
+    });
+    let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata });
+    server.run(&format!("echo '{node}' | kubectl create -f -")).await?;
+    let refusal = server.run(&format!("! {} 2>&1", enable.trim())).await?;
+    assert!(
+        refusal.contains("through Rancher instead: see docs/get-started/k3s-rke2.md"),
+        "{refusal}"
+    );
+    server.run("kubectl delete node cp1").await.map(drop)
+}
+
 #[tokio::test]
 #[ignore = "needs kubeadm, kine and root"]
 async fn enable_replaces_the_static_key_of_k3s() -> lab::Result {
@@ -310,6 +327,7 @@ async fn enable_replaces_the_static_key_of_k3s() -> lab::Result {
         server.install_drop_in().await?;
         server.follow_and_list(procedure, "install").await?;
         let enable = block(PAGE, procedure, "vault-kms-proxy enable")?;
+        assert_refused_with_rancher(&server, &enable).await?;
         server.run(&format!("{} {NO_SLOW_WRITES}", enable.trim())).await?;
         server.assert_scan_finds("10", "v1").await?;
 

@@ -134,15 +134,16 @@ async fn stored_key_versions(node: &Machine) -> lab::Result<String> {
     crate::kubeadm::etcdctl(node, list).await
 }
 
-/// Returns the first document of an example that has every field of `fields`.
+fn documents(path: &str) -> lab::Result<Vec<Value>> {
+    let parse = |text| Ok(serde_saphyr::from_str(&format!("{text}\n"))?);
+    example(path)?.split("\n---\n").map(parse).collect()
+}
+
+/// Returns the last document of an example that has every field of `fields`.
 fn document(path: &str, fields: &[(&str, &str)]) -> lab::Result<Value> {
-    for text in example(path)?.split("\n---\n") {
-        let document: Value = serde_saphyr::from_str(&format!("{text}\n"))?;
-        if fields.iter().all(|(name, value)| document[name] == *value) {
-            return Ok(document);
-        }
-    }
-    None.context(format!("{path} has no document with {fields:?}"))
+    let has_fields = |document: &Value| fields.iter().all(|(name, value)| document[name] == *value);
+    let found = documents(path)?.into_iter().rfind(has_fields);
+    found.context(format!("{path} has no document with {fields:?}"))
 }
 
 /// Changes the `spec` of the tested Job's pod so that one volume has all files of kube-apiserver, as on Talos.
@@ -177,6 +178,22 @@ fn the_examples_have_the_encryption_configuration_for_a_new_cluster() -> lab::Re
     let expected: Value = serde_saphyr::from_str(ENCRYPTION)?;
     let talos = document("talos/encryption.yaml", &[("kind", "KubeEtcdEncryptionConfig")])?;
     assert_eq!(talos["config"], json!({ "resources": expected["resources"] }));
+    Ok(())
+}
+
+/// Talos appends the lists of a patch to those of the machine configuration. `EtcFileConfig` has no
+/// list, and the pod of a `KubeStaticPodConfig` is replaced. Any other document must be deleted first.
+#[test]
+fn the_talos_patches_for_later_changes_append_to_no_list() -> lab::Result {
+    for path in ["talos/credential.yaml", "talos/daemon.yaml", "talos/encryption.yaml"] {
+        let mut replaced_kinds = vec![json!("EtcFileConfig"), json!("KubeStaticPodConfig")];
+        for document in documents(path)? {
+            if document["$patch"] == "delete" {
+                replaced_kinds.push(document["kind"].clone());
+            }
+            assert!(replaced_kinds.contains(&document["kind"]), "{path}: {document}");
+        }
+    }
     Ok(())
 }
 
