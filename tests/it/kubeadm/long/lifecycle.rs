@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::{deliver_secret_id, revoke, stored_secret};
 use crate::DAEMON;
 use crate::kubeadm::{
-    MANIFEST, NODES, SECRET, UNINSTALL, block, etcdctl, install, join, wait_for, wait_for_status,
+    MANIFEST, NODES, READY, SECRET, UNINSTALL, block, etcdctl, install, join, wait_for,
+    wait_for_status,
 };
 use crate::vault_setup::Credential;
 
@@ -99,8 +100,12 @@ async fn add_node(node: &Machine, first: &Machine) -> lab::Result {
     wait_for(node, "kubectl --server=https://cp3:6443 get secret before upgraded").await
 }
 
-async fn upgrade_additional_node(node: &Machine) -> lab::Result {
+async fn upgrade_additional_node(node: &Machine, first: &Machine) -> lab::Result {
     node.run(&block(UPGRADE, "## Upgrade Kubernetes", "kubeadm upgrade node")?).await?;
+    // The restart of etcd costs the two members their quorum, so kubelet may restart a kube-apiserver.
+    // kubeadm does not wait for that, because this node's kube-apiserver already has the new version.
+    wait_for(first, READY).await?;
+    wait_for(node, READY).await?;
     check_encryption(node).await
 }
 
@@ -233,7 +238,7 @@ async fn follow_the_procedures() -> lab::Result {
 
     let third = site.boot(3).await?;
     add_node(&third, &first).await?;
-    upgrade_additional_node(&third).await?;
+    upgrade_additional_node(&third, &first).await?;
     remove_node(&third, &first).await?;
     drop(third);
 
