@@ -19,7 +19,7 @@ use crate::config::settings::{KekSettings, KeyringSettings};
 use crate::secret::Plaintext;
 use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::vault::request::{encode_path, encode_segment};
-use crate::vault::{AttemptError, Call, CallError, CallErrorKind, Fault, Verb};
+use crate::vault::{Call, CallError, CallErrorKind, Fault, Verb};
 
 pub use crate::vault::{RequiredNode, VaultRefusal};
 pub use http_key::HttpTransitKey;
@@ -256,12 +256,14 @@ impl TransitError {
         matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::QueueFull(_))
     }
 
-    /// Whether a Vault node rejected the request, but the active node could not confirm the
+    /// Returns why a Vault node last rejected the request, if the active node could not confirm the
     /// rejection. A standby can reject a valid request because it lags behind the active node.
-    pub fn is_unconfirmed_rejection(&self) -> bool {
-        let is_rejection = |attempt: &AttemptError| matches!(attempt.fault, Fault::Stale(_));
-        let TransitCause::Unavailable(error) = &self.cause else { return false };
-        error.attempts.iter().any(is_rejection)
+    pub fn unconfirmed_refusal(&self) -> Option<&VaultRefusal> {
+        let TransitCause::Unavailable(error) = &self.cause else { return None };
+        error.attempts.iter().rev().find_map(|attempt| match &attempt.fault {
+            Fault::Stale(refusal) => Some(refusal),
+            _ => None,
+        })
     }
 
     /// Returns why Vault rejected the request, or `None` if it failed for another reason.

@@ -20,7 +20,7 @@ use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::*;
 use crate::secret::Plaintext;
 use crate::transit::*;
-use crate::vault::{CallError, CallErrorKind};
+use crate::vault::{AttemptError, CallError, CallErrorKind, EndpointName, Fault};
 
 /// The time on Vault's clock when a fake is created.
 const START: i64 = 1_800_000_000;
@@ -47,7 +47,8 @@ pub(super) struct FakeVault {
     pub(super) key_material: u8,
     /// The key on the standbys, if it differs from the key on the active node.
     pub(super) standby: Option<KeyMetadata>,
-    /// Simulates a Vault cluster with no active node.
+    /// Simulates a Vault cluster with no active node, or one whose active node cannot be
+    /// identified. A rejection that replication lag could explain then remains unconfirmed.
     pub(super) is_leaderless: bool,
     /// Simulates two nodes that both claim to be active.
     pub(super) is_clone_suspected: bool,
@@ -322,25 +323,36 @@ impl FakeTransit {
         let mut vault = self.vault.lock().unwrap();
         vault.request_count += 1;
         vault.batches.insert((operation, Instant::now()));
-        let unavailable = |kind| {
+        let unavailable = |kind, attempts| {
             let cluster = ClusterName::try_new("default").unwrap();
-            TransitCause::Unavailable(Arc::new(CallError { cluster, kind, attempts: Vec::new() }))
+            TransitCause::Unavailable(Arc::new(CallError { cluster, kind, attempts }))
         };
         let cause = if latency_result.is_err() {
-            unavailable(CallErrorKind::Deadline)
+            unavailable(CallErrorKind::Deadline, Vec::new())
         } else if vault.is_down
             || vault.unavailable_operation == Some(operation)
             || vault.is_leaderless && node == RequiredNode::Active
         {
-            unavailable(CallErrorKind::Unavailable)
+            unavailable(CallErrorKind::Unavailable, Vec::new())
         } else {
             match handler(&mut vault) {
                 Ok(response) => return Ok(response),
+                Err(refusal) if vault.is_leaderless && needs_confirmation(&refusal) => {
+                    let endpoint = EndpointName::from_url(&http::Uri::from_static("https://fake"));
+                    let attempt = AttemptError { endpoint, fault: Fault::Stale(refusal) };
+                    unavailable(CallErrorKind::Unconfirmed, vec![attempt])
+                }
                 Err(refusal) => TransitCause::Refused { refusal, address: "https://fake".into() },
             }
         };
         Err(TransitError { mount: "transit".into(), key: "fake".into(), cause })
     }
+}
+
+/// Whether the real client needs the active node to confirm this `refusal` of a read or a Decrypt.
+fn needs_confirmation(refusal: &VaultRefusal) -> bool {
+    use VaultRefusal::{BadRequest, BelowMinimumEncryption, PolicyDenied};
+    !matches!(refusal, BadRequest(_) | BelowMinimumEncryption | PolicyDenied)
 }
 
 impl FakeVault {

@@ -524,13 +524,17 @@ impl Kek {
         decrypt_result
     }
 
-    /// Fails if requests are reaching a Vault cluster other than the one in which this control
+    /// Whether requests are reaching a Vault cluster other than the one in which this control
     /// plane node has been using the key. That can happen when the `addr` setting lists several
     /// Vault clusters and the key's own cluster is down.
+    fn has_cluster_changed(&self, state: &State) -> bool {
+        let cluster_ids = state.history.record.cluster_id.as_ref().zip(self.transit.cluster_id());
+        cluster_ids.is_some_and(|(expected, actual)| *expected != actual)
+    }
+
+    /// Fails if the Vault cluster [has changed](Self::has_cluster_changed).
     fn check_same_cluster(&self) -> Result<(), KeyringError> {
-        let expected = self.state.lock().history.record.cluster_id.clone();
-        let actual = self.transit.cluster_id();
-        if expected.is_some() && actual.is_some() && expected != actual {
+        if self.has_cluster_changed(&self.state.lock()) {
             // The refresh task checks whether the other cluster has the same key.
             self.wake_refresh.notify_one();
             let reason = "a different Vault cluster has started responding, and its key has not \

@@ -17,6 +17,7 @@
 //! sealed Vault node and a failed login are all inconclusive. While the Transit key or one of its
 //! versions is reported as lost, local keys keep decrypting indefinitely, unless a policy denies
 //! the test request. A version that was lost before its activation exempts only its own local key.
+//! While a loss awaits confirmation, an expired local key is kept, but not used.
 //!
 //! All control plane nodes derive the same local key from a given version of the Transit key. Every
 //! ciphertext also embeds its local key, *wrapped* (encrypted) by Vault, so the daemon can decrypt
@@ -588,12 +589,18 @@ impl LocalKeys {
     }
 
     /// Erases the local keys that are no longer allowed to decrypt.
-    pub(super) fn erase_expired(&mut self) {
+    ///
+    /// `is_loss_undecided` is whether Vault has responded, but has neither confirmed nor ruled out
+    /// a loss. An expired local key may then be the last copy, so only denied keys are erased.
+    pub(super) fn erase_expired(&mut self, is_loss_undecided: bool) {
         self.sealed = None;
         let entries = std::mem::take(&mut self.entries);
-        let (valid, expired): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            entries.into_iter().partition(|(_, entry)| self.can_decrypt(entry));
-        self.entries = valid;
+        let is_kept = |entry: &LocalKeyEntry| {
+            self.can_decrypt(entry) || (is_loss_undecided && entry.verdict != Verdict::Denied)
+        };
+        let (kept, expired): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            entries.into_iter().partition(|(_, entry)| is_kept(entry));
+        self.entries = kept;
 
         for entry in expired.into_values() {
             let reason = entry.unavailable_reason();
@@ -717,7 +724,7 @@ impl LocalKeyEntry {
                 Some(Verdict::Decrypted)
             }
             Ok(_) => Some(Verdict::Lost),
-            Err(KeyringError::Transit { source, .. }) if source.is_unconfirmed_rejection() => {
+            Err(KeyringError::Transit { source, .. }) if source.unconfirmed_refusal().is_some() => {
                 Some(Verdict::Lost)
             }
             Err(error) => match error.refusal() {

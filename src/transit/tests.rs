@@ -6,8 +6,8 @@ use super::*;
 use crate::config::settings::{
     ClusterName, KekName, OutageSettings, RotationSettings, WriteFormat,
 };
-use crate::vault::EndpointName;
 use crate::vault::testing::default_deadline;
+use crate::vault::{AttemptError, EndpointName};
 
 #[test]
 fn parses_only_well_formed_ciphertexts() {
@@ -80,7 +80,7 @@ fn errors_are_classified_by_their_cause() {
     ] {
         let error = TransitError { mount: "kms".into(), key: "prod-1".into(), cause };
         assert_eq!(error.is_outage(), is_outage, "{error}");
-        assert_eq!(error.is_unconfirmed_rejection(), is_unconfirmed, "{error}");
+        assert_eq!(error.unconfirmed_refusal().is_some(), is_unconfirmed, "{error}");
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::timeout_at;
 use tower::Service;
 
 use super::attempt::Attempt;
+use super::forwarding::X_VAULT_INDEX;
 use super::role::Role;
 use super::{Explanation, Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
 
@@ -58,8 +59,14 @@ where
 
 /// Remembers the [forwarding index](super::forwarding), a header value that makes a standby forward
 /// a request to the active node.
+///
+/// A login or a token lookup can supply the index too. OpenBao sends none with an error, so a daemon
+/// whose key is missing never gets one from Transit. The absence of the header counts only in a
+/// Transit response.
 fn record_forwarding_index(attempt: &Attempt, response: &Response) {
-    if attempt.call.verb.is_served_by_any_node() && response.status.is_success() {
+    let is_transit = attempt.call.verb.is_served_by_any_node();
+    if response.status.is_success() && (is_transit || response.headers.contains_key(X_VAULT_INDEX))
+    {
         attempt.endpoints.forwarding.observe(&response.headers);
     }
 }
@@ -161,7 +168,7 @@ mod tests {
 
     use super::*;
     use crate::vault::endpoints::Endpoints;
-    use crate::vault::forwarding::{X_VAULT_INDEX, highest_index_for_cluster};
+    use crate::vault::forwarding::highest_index_for_cluster;
     use crate::vault::role::HealthReport;
     use crate::vault::testing::{
         WRONG_SECRET, attempt, attempt_of, call, endpoints, endpoints_with_transport, error,
@@ -299,18 +306,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_successful_transit_response_sets_the_forwarding_index() {
-        for (verb, status, expected) in [
-            (Verb::Decrypt, 200, true),
-            (Verb::Decrypt, 500, false),
-            (Verb::LookupSelf, 200, false),
-        ] {
+    async fn only_a_successful_response_sets_the_forwarding_index() {
+        for (verb, status, expected) in
+            [(Verb::Decrypt, 200, true), (Verb::Decrypt, 500, false), (Verb::LookupSelf, 200, true)]
+        {
             let endpoints = endpoints(&[Role::Active]).await;
             let mut response = response(verb, status, r#"{"data":{}}"#);
             let index = highest_index_for_cluster("c".to_owned()).unwrap();
             response.headers.insert(X_VAULT_INDEX, index);
             record_forwarding_index(&attempt_of(call(verb), &endpoints).unwrap(), &response);
             assert_eq!(endpoints.forwarding.header().is_some(), expected, "{verb:?} {status}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_transit_response_without_an_index_disables_forwarding() {
+        for (verb, is_disabled) in [(Verb::Decrypt, true), (Verb::LookupSelf, false)] {
+            let endpoints = endpoints(&[Role::Active]).await;
+            let index = highest_index_for_cluster("c".to_owned()).unwrap();
+            endpoints.forwarding.observe(&http::HeaderMap::from_iter([(X_VAULT_INDEX, index)]));
+            send(&endpoints, call(verb), 200, r#"{"data":{}}"#).await.unwrap();
+            assert_eq!(endpoints.forwarding.header().is_none(), is_disabled, "{verb:?}");
         }
     }
 }

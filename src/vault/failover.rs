@@ -450,8 +450,8 @@ impl<'a> CallState<'a> {
     /// follows it, to the active node. `None` for other calls, or if the endpoint cannot forward.
     ///
     /// The index is derived from the health check, because before the first login there is no
-    /// Transit response to read an index from. If the endpoint rejects that index, the login is
-    /// sent without it.
+    /// response to read an index from. If the endpoint rejects that index, the login is sent
+    /// without it.
     fn index_for_login(&self, endpoint: &Arc<Endpoint>, health: &State) -> Option<HeaderValue> {
         let was_rejected = self.has_failed_with(endpoint, |fault| {
             matches!(fault, Fault::Declined { status: 400, .. })

@@ -49,8 +49,8 @@ impl Forwarding {
         self.0.load().as_deref().cloned()
     }
 
-    /// Updates the index from the headers of a successful Transit response. OpenBao always sends an
-    /// index, so a response without one disables forwarding.
+    /// Updates the index from the headers of a successful response. A response without an OpenBao
+    /// index disables forwarding.
     pub(super) fn observe(&self, headers: &HeaderMap) {
         let highest = headers.get(X_VAULT_INDEX).and_then(highest_index_from_header);
         self.0.store(highest.map(Arc::new));

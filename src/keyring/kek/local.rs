@@ -167,7 +167,8 @@ impl Kek {
         {
             let state = &mut *self.state.lock();
             state.update_last_copies();
-            state.local_keys.erase_expired();
+            let is_loss_undecided = !state.history.was_last_list_accepted();
+            state.local_keys.erase_expired(is_loss_undecided);
             // Without current metadata, the Transit key may have been replaced.
             if state.local_keys.protection.is_none() || state.metadata_error.is_some() {
                 return true;

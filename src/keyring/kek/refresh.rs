@@ -103,13 +103,24 @@ impl Kek {
     /// Returns whether the result is authoritative: Vault's active node either returned the
     /// metadata or reported the key missing.
     async fn update_metadata(&self) -> bool {
-        use VaultRefusal::{KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied};
+        use VaultRefusal::{
+            KeyDeleted, KeyNotFound, Misconfigured, PolicyDenied, TooNew, WrongKey,
+        };
 
         let requested_at = Instant::now();
         let (node, result) = self.fetch_metadata(Deadline::after(METADATA_TIMEOUT)).await;
 
-        let refusal = result.as_ref().err().and_then(TransitError::refusal);
-        let is_key_missing = matches!(refusal, Some(KeyNotFound | KeyDeleted | Misconfigured(_)));
+        let refusal = result.as_ref().err().and_then(|error| match node {
+            RequiredNode::Active => error.refusal(),
+            // `History` decides when to trust a standby, as it does for a list of versions.
+            RequiredNode::Any => error.refusal().or_else(|| error.unconfirmed_refusal()),
+        });
+        let is_key_missing = match refusal {
+            Some(KeyNotFound | KeyDeleted | Misconfigured(_)) => true,
+            // A standby has rejected the canary. See `is_same_key`.
+            Some(WrongKey | TooNew) => self.has_cluster_changed(&self.state.lock()),
+            _ => false,
+        };
         let is_mount_missing = matches!(refusal, Some(Misconfigured(_)));
         let is_conclusive = result.is_ok() || is_key_missing;
         let is_denied = refusal == Some(&PolicyDenied);
@@ -221,11 +232,12 @@ impl Kek {
 
     /// Determines which cause to report if the key turns out to be lost.
     fn classify_loss(&self, state: &State, is_mount_missing: bool) -> KeyLoss {
-        let cluster_ids = state.history.record.cluster_id.as_ref().zip(self.transit.cluster_id());
-        match cluster_ids {
-            Some((expected, actual)) if *expected != actual => KeyLoss::Cluster,
-            _ if is_mount_missing => KeyLoss::Mount,
-            _ => KeyLoss::Key,
+        if self.has_cluster_changed(state) {
+            KeyLoss::Cluster
+        } else if is_mount_missing {
+            KeyLoss::Mount
+        } else {
+            KeyLoss::Key
         }
     }
 

@@ -207,11 +207,24 @@ fn a_denied_key_is_not_saved() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_denied_key_is_erased_while_a_loss_is_undecided() {
+    for (refusal, is_erased) in
+        [(VaultRefusal::PolicyDenied, true), (VaultRefusal::WrongKey, false)]
+    {
+        let mut keys = one_key(StateKey::Absent);
+        record_test(&mut keys, &refused(refusal));
+        advance(MAX_AGE).await;
+        keys.erase_expired(true);
+        assert_eq!(keys.entries.is_empty(), is_erased);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_derived_key_leaves_a_placeholder() {
     let mut keys = two_keys(StateKey::Absent);
     assert_eq!(stored_versions(&keys), [Some(V1)]);
     advance(MAX_AGE).await;
-    keys.erase_expired();
+    keys.erase_expired(false);
     assert!(keys.entries.is_empty());
     assert_eq!(stored_versions(&keys), [Some(V1)]);
 }
@@ -354,7 +367,7 @@ async fn every_change_reaches_the_sealed_keys() {
         |keys| keys.clear_missing(V3),
         |keys| {
             keys.protection.as_mut().unwrap().settings.max_age = Duration::ZERO;
-            keys.erase_expired();
+            keys.erase_expired(false);
         },
     ];
     for (index, change) in changes.into_iter().enumerate() {

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use super::{
-    archive_versions_before, lose_latest_version, problem_text, rotate_and_wait, set_key_type,
-    start_protected,
+    HOUR, archive_versions_before, lose_latest_version, problem_text, rotate_and_wait,
+    set_key_type, start_protected,
 };
-use crate::keyring::fake::{Harness, call_deadline};
+use crate::keyring::fake::{Harness, call_deadline, dek_seed};
 use crate::keyring::{KeyLoss, KeyringError};
 use crate::transit::VaultRefusal;
 
@@ -79,6 +79,42 @@ async fn an_inconclusive_error_neither_accepts_nor_rejects_another_cluster() {
         harness.wait_seconds(30).await;
         assert_eq!(reported_loss(&harness), None);
         assert_eq!(harness.keyring.primary().to_stored().record.cluster_id.unwrap(), "original");
+    }
+}
+
+/// Behind some load balancers, the daemon never finds Vault's active node. If the loss were not
+/// reported, the last copy of the key would be erased after `outage.maxAge`.
+#[tokio::test(start_paused = true)]
+async fn reports_a_loss_that_the_active_node_never_confirms() {
+    let changes: [(KeyLoss, Change); 3] = [
+        (KeyLoss::Key, |harness| harness.fake_vault(0).key = None),
+        (KeyLoss::Mount, |harness| {
+            let refusal = Some(VaultRefusal::Misconfigured("no mount".into()));
+            harness.fake_vault(0).metadata_error = refusal.clone();
+            harness.fake_vault(0).decrypt_error = refusal;
+        }),
+        (KeyLoss::Cluster, |harness| {
+            harness.fake_vault(0).cluster_id = Some("other");
+            harness.fake_vault(0).key_material = 99;
+        }),
+    ];
+    for (loss, change) in changes {
+        let harness = start_protected().await;
+        harness.fake_vault(0).cluster_id = Some("original");
+        harness.wait_seconds(120).await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+
+        harness.fake_vault(0).is_leaderless = true;
+        change(&harness);
+        harness.wait_seconds(590).await;
+        assert_eq!(reported_loss(&harness), None, "a standby may only be lagging");
+        assert!(problem_text(&harness, "kek kube").is_some(), "{loss:?}");
+
+        harness.wait_seconds(90).await;
+        let reported = reported_loss(&harness);
+        harness.wait_seconds(13 * HOUR).await;
+        let decrypted = harness.decrypt(&encrypted.ciphertext).await.ok();
+        assert_eq!((reported, decrypted), (Some(loss), Some(dek_seed())));
     }
 }
 

@@ -90,6 +90,35 @@ async fn a_vault_restored_from_an_old_snapshot_loses_no_object() -> lab::Result 
     Ok(())
 }
 
+/// The daemon's only address is a standby. After the restart, no Transit request succeeds, so the
+/// daemon must find the way to the active node without one.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_key_deleted_while_the_daemon_was_down_is_reported_through_a_standby() -> lab::Result {
+    let cluster = Cluster::start().await?;
+    cluster.create_keys(&[KEY]).await?;
+    let admin = cluster.admin();
+    admin.write_policy("token", &policy_for(&[KEY])).await?;
+    let token = admin.create_token(json!({ "policies": ["token"], "ttl": "1h" })).await?;
+    let standby = cluster.standby().await?.address().to_owned();
+    let approle = cluster.config(&[KEY]).await?.addresses(&[standby]);
+    let directory = tempfile::tempdir()?;
+    let configs = [("token", approle.clone().token(&token)), ("approle", approle)]
+        .map(|(name, config)| config.with("stateDir", json!(directory.path().join(name))));
+    for config in &configs {
+        let daemon = Daemon::start(DAEMON, config).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
+        assert_eq!(daemon.stop().await?, 0);
+    }
+
+    admin.delete_key(KEY).await?;
+    for config in &configs {
+        let daemon = Daemon::start(DAEMON, config).await?;
+        daemon.wait_readyz("deleted or replaced", LIMIT).await?;
+    }
+    Ok(())
+}
+
 /// A gateway in front of Vault replaces the plaintexts of Encrypt requests.
 #[tokio::test]
 #[ignore = "slow"]
