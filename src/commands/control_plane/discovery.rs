@@ -10,12 +10,13 @@
 //! | One of several CRDs is not established, or not served | 200, without that resource | The resource is missing |
 //! | A CRD is being deleted, and waits for finalizers | 200, without the verb `patch` | Usable, because patches still work |
 //! | An aggregated API server has it, and is down or slow | 503, or whatever that server returns | Never requested |
-//! | kube-apiserver is starting | 503 | An error, so the next kube-apiserver is tried |
+//! | kube-apiserver is starting | 503, at least for [`UNKNOWN_GROUP`] | An error, so the next kube-apiserver is tried |
 
 use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
 use sha2::{Digest as _, Sha256};
 
 use super::kubernetes::objects::{ApiGroupList, ApiResourceList, ApiService};
@@ -26,6 +27,10 @@ use crate::vault::request::encode_segment;
 
 /// The list of APIServices. It shows which API groups belong to aggregated API servers.
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices?resourceVersion=0";
+
+/// A group version that does not exist. kube-apiserver responds with 503 instead of 404 until it has
+/// installed all API groups. Until then, `/apis` succeeds, but may list only some of them.
+const UNKNOWN_GROUP: &str = "/apis/vault-kms-proxy.invalid/v1";
 
 /// The label on APIServices that kube-apiserver created itself. It is `onstart` for built-in API
 /// groups, and `true` for those of custom resources.
@@ -80,6 +85,7 @@ impl Discovery {
     /// Reads the discovery documents of all API groups.
     async fn read_all_groups(client: &Client) -> Result<Self, ApiError> {
         let services: Vec<ApiService> = client.list(API_SERVICES).await?;
+        client.find::<IgnoredAny>(UNKNOWN_GROUP).await?; // fails while kube-apiserver is starting
         let mut discovery = Self::read_core_group(client).await?;
         for group in client.get::<ApiGroupList>("/apis").await?.groups {
             let group_services =
@@ -281,6 +287,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// A real kube-apiserver is in this state for less than a second.
+    #[tokio::test]
+    async fn the_incomplete_list_of_a_starting_kube_apiserver_is_an_error() -> lab::Result {
+        for (unknown_group_status, is_complete) in [(404, true), (503, false)] {
+            let fake = lab::FakeVault::start().await?;
+            for (path, status, body) in [
+                ("/apis", 200, json!({ "groups": [] })),
+                (UNKNOWN_GROUP, unknown_group_status, json!({})),
+                ("/apis/apiregistration.k8s.io/v1/apiservices", 200, json!({ "items": [] })),
+                ("/api/v1", 200, json!({ "resources": [] })),
+            ] {
+                fake.script(path, [lab::FakeResponse::json(status, body)]);
+            }
+            let result = Discovery::read_all_groups(&Client::for_fake(&fake)).await;
+            assert_eq!(result.is_ok(), is_complete, "{result:?}");
+        }
+        Ok(())
+    }
 
     #[test]
     fn only_exact_names_are_known() {

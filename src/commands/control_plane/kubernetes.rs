@@ -473,6 +473,13 @@ mod tests {
     use super::*;
     use crate::commands::control_plane::kubeconfig::tests::{KUBECONFIG, read};
 
+    impl Client {
+        /// `FakeVault` is a scriptable HTTP server, so it can also stand in for kube-apiserver.
+        pub(crate) fn for_fake(fake: &lab::FakeVault) -> Self {
+            Self::new(Transport::new(read(KUBECONFIG).unwrap()), &fake.address().parse().unwrap())
+        }
+    }
+
     #[test]
     fn an_unexpected_response_is_not_an_empty_list() {
         for body in ["{}", r#"{"items": [{}]}"#, "<html>"] {
@@ -495,12 +502,10 @@ mod tests {
 
     #[tokio::test]
     async fn retries_when_kube_apiserver_is_busy() -> lab::Result {
-        // `FakeVault` is a scriptable HTTP server, so it can also stand in for kube-apiserver.
         let fake = lab::FakeVault::start().await?;
         let busy = lab::FakeResponse::json(429, json!({ "message": "please try again later" }));
         fake.script("/api", [busy, lab::FakeResponse::json(200, json!({ "items": [1] }))]);
-        let client =
-            Client::new(Transport::new(read(KUBECONFIG).unwrap()), &fake.address().parse()?);
+        let client = Client::for_fake(&fake);
         assert_eq!(client.list::<Value>("/api").await.unwrap(), [json!(1)]);
         assert_eq!(fake.requests(), 2);
         Ok(())

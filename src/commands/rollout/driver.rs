@@ -60,8 +60,8 @@ pub(crate) async fn apply(mut observer: Observer<'_>) -> Result<Outcome, Error> 
     let activity = observer.progress.begin_command();
     // Taking the lock creates a file, so first give a refusal the chance to change nothing.
     if !observer.pod.as_ref().is_some_and(StaticPod::is_restarting) {
-        wait_for_api(&observer).await;
-        observer.check_cluster().await?;
+        let discovery = wait_for_api(&observer).await?;
+        observer.check_cluster(discovery).await?;
     }
     let path = observer.node.file.clone();
     write_etc_kubernetes::create_parent_directory(&path)
@@ -76,8 +76,8 @@ pub(crate) async fn apply(mut observer: Observer<'_>) -> Result<Outcome, Error> 
     }
     let mut executor = Executor::new(observer);
     executor.resume_interrupted_restart().await?;
-    wait_for_api(&executor.observer).await;
-    if let Some(warning) = executor.observer.check_cluster().await? {
+    let discovery = wait_for_api(&executor.observer).await?;
+    if let Some(warning) = executor.observer.check_cluster(discovery).await? {
         executor.observer.progress.report(format_args!("Warning: {warning}"));
     }
 
@@ -209,14 +209,17 @@ fn is_permanent(blocker: &Blocker, duration: Duration) -> bool {
     }
 }
 
-/// Waits for the Kubernetes API, in case kube-apiserver is restarting. A timeout is not an
-/// error here, because the next request reports the cause.
-async fn wait_for_api(observer: &Observer<'_>) {
+/// Waits for the Kubernetes API, in case kube-apiserver is restarting. Returns its resources, or
+/// the last error after a timeout.
+async fn wait_for_api(observer: &Observer<'_>) -> Result<Discovery, Error> {
     let _activity = observer.progress.begin("Waiting for the Kubernetes API");
     let start = Instant::now();
     let limit = OPERATOR_GRACE_PERIOD.min(observer.options.limits.wait);
-    while Discovery::read(&observer.clients.kubernetes).await.is_err() && start.elapsed() < limit {
-        sleep(POLL_INTERVAL).await;
+    loop {
+        match Discovery::read(&observer.clients.kubernetes).await {
+            Err(_) if start.elapsed() < limit => sleep(POLL_INTERVAL).await,
+            result => return Ok(result?),
+        }
     }
 }
 

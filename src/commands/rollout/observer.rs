@@ -56,7 +56,7 @@ pub(crate) struct Observer<'a> {
     /// exist yet, this is the content that it will be created with.
     pub(super) file: ConfigFile,
     pub(super) plan: RolloutPlan,
-    /// The groups of the built-in resources, which [`Self::check_cluster`] discovers.
+    /// The groups of the built-in resources, which [`Self::check_cluster`] sets.
     pub(super) groups: Groups,
     comparison: Option<Comparison>,
     /// Whether the last comparison needed Vault and could not reach it. It is not repeated until
@@ -494,10 +494,12 @@ impl<'a> Observer<'a> {
 
     /// Rejects a rollout that would be unable to finish. Returns a warning if a cluster installer,
     /// such as Kubespray, might undo the changes.
-    pub(super) async fn check_cluster(&mut self) -> Result<Option<Warning>, Error> {
+    pub(super) async fn check_cluster(
+        &mut self,
+        discovery: Discovery,
+    ) -> Result<Option<Warning>, Error> {
         let request = &self.options.request;
         let kubernetes = &self.clients.kubernetes;
-        let discovery = Discovery::read(kubernetes).await?;
         let is_already_enabled = self.plan.last_stage(request.removals) == self.plan.current_stage;
         // A file that does not exist yet lists whatever the operator has requested.
         let has_file = self.node.file.exists();

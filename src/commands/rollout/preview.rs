@@ -11,6 +11,7 @@ use super::observer::Observer;
 use super::plan::{Direction, SelectedEntry, WRITE_STAGE};
 use super::rules::{Blocker, NodeChange, Step};
 use super::{Error, describe};
+use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::Inventory;
@@ -74,7 +75,8 @@ impl Observer<'_> {
     /// Computes what [`apply`](super::driver::apply) would do, without changing anything.
     pub(crate) async fn preview(mut self) -> Result<Preview, Error> {
         let _activity = self.progress.begin_command();
-        let warning = self.check_cluster().await?;
+        let discovery = Discovery::read(&self.clients.kubernetes).await?;
+        let warning = self.check_cluster(discovery).await?;
         let decision = Box::pin(self.decide()).await?;
         let last = self.plan.last_stage(self.options.request.removals);
 
