@@ -107,6 +107,12 @@ impl KeyringError {
         }
     }
 
+    /// Returns why a Vault node rejected the request, if the active node could not confirm it.
+    pub(super) fn unconfirmed_refusal(&self) -> Option<&VaultRefusal> {
+        let Self::Transit { source, .. } = self else { return None };
+        source.unconfirmed_refusal()
+    }
+
     /// Whether the call failed because Vault is unavailable.
     pub(super) fn is_outage(&self) -> bool {
         matches!(self, Self::Transit { source, .. } if source.is_outage())

@@ -75,6 +75,10 @@ pub struct KeyRecord {
     pub last_success: Option<UnixSeconds>,
     /// Whether Vault has none of the recorded versions.
     pub is_replaced: bool,
+    /// Whether there has been a sign of a loss since a list was last accepted: a trusted Vault
+    /// node lacked recorded versions, or a different Vault cluster responded.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unconfirmed_loss: bool,
     /// The lost versions, in ascending order. Each stays here until Vault lists it again or the
     /// `retired` setting names it, whatever else happens to the key.
     pub lost: Vec<LostVersion>,
@@ -147,6 +151,7 @@ impl History {
         record.active = record.active.max(earlier.active);
         record.last_success = record.last_success.max(earlier.last_success);
         record.is_replaced |= earlier.is_replaced;
+        record.has_unconfirmed_loss |= earlier.has_unconfirmed_loss;
         record.vault_needed = record.vault_needed.max(earlier.vault_needed);
         record.cluster_id = earlier.cluster_id.or(record.cluster_id.take());
 
@@ -258,20 +263,22 @@ impl History {
     /// Updates the history with the result of a metadata request that was sent to `node` at
     /// `requested_at`. `listed` is `None` if the key was not found. `is_due` is whether the
     /// activation delay of a version has passed.
+    ///
+    /// Returns whether the result was trusted, and has replaced the metadata.
     pub(super) fn observe(
         &mut self,
         mut listed: Option<KeyMetadata>,
         node: RequiredNode,
         requested_at: Instant,
         is_due: impl Fn(KeyVersion) -> bool,
-    ) {
+    ) -> bool {
         if node == RequiredNode::Active {
             self.active_node_missing_since = None;
         } else {
             let missing_since = self.active_node_missing_since.get_or_insert_with(Instant::now);
             if missing_since.elapsed() < TRUST_STANDBYS_AFTER {
                 self.observe_untrusted(listed);
-                return;
+                return false;
             }
             if let Some(listed) = &mut listed {
                 self.remove_lost_versions(listed);
@@ -290,9 +297,11 @@ impl History {
             Comparison::Replaced => !self.is_replaced(),
         };
         if is_new_loss && !self.confirm_loss(comparison, requested_at) {
-            return;
+            self.record.has_unconfirmed_loss = true;
+            return false;
         }
         self.apply(comparison, listed, is_due);
+        true
     }
 
     /// Returns whether a metadata request that was sent at `requested_at` confirms an already
@@ -317,6 +326,7 @@ impl History {
         is_due: impl Fn(KeyVersion) -> bool,
     ) {
         self.suspected_loss = None;
+        self.record.has_unconfirmed_loss = false;
         self.record.is_replaced = comparison == Comparison::Replaced;
         self.metadata = None;
         let Some(listed) = listed.filter(|_| !self.is_replaced()) else { return };
@@ -423,10 +433,10 @@ impl History {
         }
     }
 
-    /// Whether the last call to [`Self::observe`] replaced the metadata.
-    pub(super) fn was_last_list_accepted(&self) -> bool {
-        let is_trusted = |since: Instant| since.elapsed() >= TRUST_STANDBYS_AFTER;
-        self.suspected_loss.is_none() && self.active_node_missing_since.is_none_or(is_trusted)
+    /// Whether a loss is suspected, or only standbys have responded and are not trusted yet.
+    pub(super) fn is_awaiting_confirmation(&self) -> bool {
+        let is_recent = |since: Instant| since.elapsed() < TRUST_STANDBYS_AFTER;
+        self.record.has_unconfirmed_loss || self.active_node_missing_since.is_some_and(is_recent)
     }
 
     /// Whether accepting `listed` could change the active version, now or after a delay.

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::envelope::Ciphertext;
 use super::history::{History, KeyRecord};
-use super::outage::{LastCopies, LocalKeys, OutageProtection, StoredKeys};
+use super::outage::{LastCopies, LocalKeys, LossCheck, OutageProtection, StoredKeys};
 use super::rotation::KeyVersion;
 use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError};
 use crate::clock::{APISERVER_TIMEOUT, Deadline, UnixSeconds, node_time};
@@ -108,6 +108,8 @@ struct State {
     /// The cause to report if the key is lost, based on the last metadata fetch that showed whether
     /// the key exists.
     loss_cause: KeyLoss,
+    /// Whether the last metadata fetch was able to confirm or rule out a loss.
+    loss_check: LossCheck,
     /// Whether an HSM-backed key has been shown to use authenticated encryption, by rejecting a
     /// tampered ciphertext.
     has_authenticated_cipher: bool,
@@ -233,6 +235,8 @@ impl Kek {
         state.history.restore(stored.record);
         state.local_keys.restore(&stored.sealed_keys, &mut state.history.record.active);
         state.update_last_copies();
+        // The last fetch was not compared with the restored versions.
+        state.loss_check = LossCheck::AwaitingConfirmation;
     }
 
     /// Checks which local keys would survive a restart, given the `saved` entry that was read back
@@ -498,7 +502,12 @@ impl Kek {
         let read = self.transit.read(node, deadline);
         let decrypt = self.decrypt(ciphertext, node, deadline);
         let (read_result, decrypt_result) = future::join(read, decrypt).await;
+        let is_refused = decrypt_result
+            .as_ref()
+            .is_err_and(|error| error.refusal().is_some() || error.unconfirmed_refusal().is_some());
         let (metadata, version) = match (read_result, check) {
+            // The rejection may be the only sign that the key is lost.
+            (Err(error), _) if error.is_outage() && is_refused => return decrypt_result,
             (Err(error), _) if error.is_outage() => return Err(self.transit_error(error)),
             (Err(error), VersionCheck::Required(_)) => {
                 // The next fetch makes Status report the problem too.

@@ -17,7 +17,8 @@
 //! sealed Vault node and a failed login are all inconclusive. While the Transit key or one of its
 //! versions is reported as lost, local keys keep decrypting indefinitely, unless a policy denies
 //! the test request. A version that was lost before its activation exempts only its own local key.
-//! While a loss awaits confirmation, an expired local key is kept, but not used.
+//! Until a suspected loss is confirmed or ruled out, an expired local key is kept, but not used
+//! (see `LossCheck`).
 //!
 //! All control plane nodes derive the same local key from a given version of the Transit key. Every
 //! ciphertext also embeds its local key, *wrapped* (encrypted) by Vault, so the daemon can decrypt
@@ -108,6 +109,19 @@ pub(super) enum LastCopies {
     Versions(Vec<KeyVersion>),
 }
 
+/// The state of the check for lost versions, which needs the Transit key's metadata. It determines
+/// which expired local keys are kept because they may be the last copy.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum LossCheck {
+    /// Vault's last response was compared with the recorded versions, so [`LastCopies`] is current.
+    Complete,
+    /// A loss is suspected, or only standbys have responded. Any local key may be affected.
+    #[default]
+    AwaitingConfirmation,
+    /// There was no usable response. The only sign of a loss is a local key's own test.
+    Failed,
+}
+
 /// The entries of a KEK's local keys in the state file. The daemon compares them with the file five
 /// times per second. Because they are shared, that takes constant time while they are unchanged.
 pub(super) type StoredKeys = Arc<Vec<StoredKey>>;
@@ -135,7 +149,8 @@ pub(super) struct LocalKeyEntry {
     pub(super) last_error: String,
     /// When the verdict last changed.
     verdict_since: Instant,
-    /// Whether the last test was inconclusive, or the key has not been tested since a restart.
+    /// Whether the last test was inconclusive, only a standby rejected the key, or the key has not
+    /// been tested since a restart.
     pub(super) is_unconfirmed: bool,
     /// When Vault last decrypted the key.
     last_success: Instant,
@@ -406,8 +421,7 @@ impl LocalKeys {
         if keeps_keys {
             return Vec::new();
         }
-        let usable = self.usable_for_decrypt().map(|(entry, _)| entry);
-        usable.filter(|entry| entry.verdict != Verdict::Denied).cloned().collect()
+        self.entries.values().filter(|entry| entry.verdict != Verdict::Denied).cloned().collect()
     }
 
     /// Returns the sealed records that are kept only because each may be the last copy of its key.
@@ -488,7 +502,8 @@ impl LocalKeys {
         self.encrypt_lifetime(version).is_some()
     }
 
-    fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
+    /// Whether `entry` has not expired, or is exempt from expiry because of a reported loss.
+    pub(super) fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
         let is_needed_for_recovery =
             self.last_copies.contains(entry) && entry.verdict != Verdict::Denied;
         !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
@@ -588,18 +603,19 @@ impl LocalKeys {
         self.missing.retain(|missing| missing.version != Some(version));
     }
 
-    /// Erases the local keys that are no longer allowed to decrypt.
-    ///
-    /// `is_loss_undecided` is whether Vault has responded, but has neither confirmed nor ruled out
-    /// a loss. An expired local key may then be the last copy, so only denied keys are erased.
-    pub(super) fn erase_expired(&mut self, is_loss_undecided: bool) {
+    /// Erases the local keys that are no longer allowed to decrypt, except those that may be the
+    /// last copy according to `loss_check`.
+    pub(super) fn erase_expired(&mut self, loss_check: LossCheck) {
         self.sealed = None;
         let entries = std::mem::take(&mut self.entries);
-        let is_kept = |entry: &LocalKeyEntry| {
-            self.can_decrypt(entry) || (is_loss_undecided && entry.verdict != Verdict::Denied)
+        let may_be_last_copy = |entry: &LocalKeyEntry| match loss_check {
+            LossCheck::Complete => false,
+            LossCheck::AwaitingConfirmation => entry.verdict != Verdict::Denied,
+            LossCheck::Failed => entry.verdict == Verdict::Lost,
         };
-        let (kept, expired): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            entries.into_iter().partition(|(_, entry)| is_kept(entry));
+        let (kept, expired): (BTreeMap<_, _>, BTreeMap<_, _>) = entries
+            .into_iter()
+            .partition(|(_, entry)| self.can_decrypt(entry) || may_be_last_copy(entry));
         self.entries = kept;
 
         for entry in expired.into_values() {
@@ -699,7 +715,8 @@ impl LocalKeyEntry {
     fn record_test(&mut self, result: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
         let now = Instant::now();
         let verdict = self.classify(result);
-        self.is_unconfirmed = verdict.is_none();
+        self.is_unconfirmed =
+            verdict.is_none() || result.as_ref().is_err_and(KeyringError::is_outage);
         let verdict = verdict?;
 
         if verdict == Verdict::Decrypted {
@@ -724,9 +741,10 @@ impl LocalKeyEntry {
                 Some(Verdict::Decrypted)
             }
             Ok(_) => Some(Verdict::Lost),
-            Err(KeyringError::Transit { source, .. }) if source.unconfirmed_refusal().is_some() => {
-                Some(Verdict::Lost)
-            }
+            Err(error) if error.is_outage() => match error.unconfirmed_refusal()? {
+                VaultRefusal::TooOld => Some(Verdict::Archived),
+                _ => Some(Verdict::Lost),
+            },
             Err(error) => match error.refusal() {
                 Some(VaultRefusal::PolicyDenied) => Some(Verdict::Denied),
                 Some(VaultRefusal::TooOld | VaultRefusal::Trimmed) => Some(Verdict::Archived),

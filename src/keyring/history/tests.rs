@@ -340,6 +340,7 @@ fn full_record() -> KeyRecord {
         last_success: Some(UnixSeconds(30 * DAY)),
         newest_used: Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }),
         is_replaced: true,
+        has_unconfirmed_loss: true,
         lost: vec![LostVersion {
             version: KeyVersion { number: 3, created: UnixSeconds(21 * DAY) },
             noticed: UnixSeconds(22 * DAY),
@@ -430,16 +431,31 @@ async fn the_list_of_a_standby_is_accepted_after_ten_minutes() {
     let mut history = history_with(&[&[(1, 10)]]);
     for (seconds, is_accepted) in [(0, false), (599, false), (1, true)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
-        assert_eq!(history.was_last_list_accepted(), is_accepted, "{seconds}");
+        let result =
+            history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
+        assert_eq!(result, is_accepted, "{seconds}");
+        assert_eq!(history.is_awaiting_confirmation(), !is_accepted, "{seconds}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_list_that_suggests_a_loss_is_not_accepted() {
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
+    assert!(
+        !history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, Instant::now(), |_| true)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unconfirmed_loss_is_remembered_until_a_list_is_accepted() {
+    let mut history = history_with(&[&[(1, 10), (2, 20)]]);
     observe_active(&mut history, &[(1, 10)]);
-    assert!(!history.was_last_list_accepted());
+
+    let mut restarted = History::default();
+    restarted.restore(history.to_record());
+    assert!(restarted.is_awaiting_confirmation());
+    observe_active(&mut restarted, &[(1, 10), (2, 20)]);
+    assert!(!restarted.is_awaiting_confirmation());
 }
 
 #[tokio::test(start_paused = true)]

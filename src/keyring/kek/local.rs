@@ -74,7 +74,9 @@ impl Kek {
         if let Some(reason) = state.local_keys.unavailable_reason(version) {
             // If the Vault token cannot fetch the Transit key's metadata, the local key cannot be
             // derived again, so KMS v1 falls back to encrypting through Vault.
-            if state.is_encrypt_only && *caller == EncryptCaller::V1 && entry.is_none() {
+            let is_missing_or_expired =
+                entry.is_none_or(|entry| !state.local_keys.can_decrypt(entry));
+            if state.is_encrypt_only && *caller == EncryptCaller::V1 && is_missing_or_expired {
                 return Ok(None);
             }
             return Err(self.not_ready_error(format!("no local key. {}", capitalize(reason))));
@@ -167,8 +169,7 @@ impl Kek {
         {
             let state = &mut *self.state.lock();
             state.update_last_copies();
-            let is_loss_undecided = !state.history.was_last_list_accepted();
-            state.local_keys.erase_expired(is_loss_undecided);
+            state.local_keys.erase_expired(state.loss_check);
             // Without current metadata, the Transit key may have been replaced.
             if state.local_keys.protection.is_none() || state.metadata_error.is_some() {
                 return true;

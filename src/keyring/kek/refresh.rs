@@ -16,6 +16,7 @@ use crate::clock::{Deadline, backoff, jitter, node_time};
 use crate::config::settings::KekSettings;
 use crate::keyring::KeyLoss;
 use crate::keyring::history::CONFIRMATION_DELAY;
+use crate::keyring::outage::LossCheck;
 use crate::keyring::rotation::KeyVersion;
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
@@ -143,6 +144,11 @@ impl Kek {
         let mut state = self.state.lock();
         let losses = |state: &State| (state.history.is_replaced(), state.history.record.lost.len());
         let previous_losses = losses(&state);
+        // A rebuilt Vault rejects the daemon's login, so its ID may be the only sign of the loss.
+        if self.has_cluster_changed(&state) {
+            state.history.record.has_unconfirmed_loss = true;
+        }
+        let mut is_metadata_current = false;
         if is_conclusive {
             state.loss_cause = self.classify_loss(&state, is_mount_missing);
             if error.is_none() && self.transit.has_cloned_cluster() {
@@ -152,17 +158,25 @@ impl Kek {
                 state.history.observe_untrusted(metadata);
                 self.hold_active_version(&mut state);
             } else {
-                state.history.observe(metadata, node, requested_at, is_due);
-                let is_metadata_current = state.history.was_last_list_accepted();
+                is_metadata_current = state.history.observe(metadata, node, requested_at, is_due);
                 self.release_unused_records(&mut state, is_metadata_current);
             }
         }
+        state.loss_check = if is_metadata_current {
+            LossCheck::Complete
+        } else if state.history.is_awaiting_confirmation() {
+            LossCheck::AwaitingConfirmation
+        } else {
+            LossCheck::Failed
+        };
+
         let has_loss_changed = losses(&state) != previous_losses;
         let minimum = state.reported_minimum;
         state.history.forbid_versions_below(minimum);
         // A version may have been lost and retired while the daemon was not running.
         let State { history, retired, .. } = &mut *state;
         history.record.lost.retain(|lost| !self.is_retired(lost.version, retired));
+        state.update_last_copies();
         // If the capabilities are unknown, keep the previous value until a fetch succeeds.
         state.is_encrypt_only = is_encrypt_only.unwrap_or(state.is_encrypt_only && error.is_some());
         state.metadata_error = error;

@@ -157,6 +157,7 @@ async fn the_result_of_a_test_determines_when_the_next_one_is_due() {
         (refused(VaultRefusal::TooOld), 90 * SECOND),
         (refused(VaultRefusal::PolicyDenied), RETEST_INTERVAL),
         (refused(VaultRefusal::WrongKey), RETEST_INTERVAL),
+        (unavailable(Fault::Stale(VaultRefusal::TooOld)), RETEST_INTERVAL),
         (unavailable(Fault::Deadline), RETEST_INTERVAL),
     ] {
         let mut keys = one_key(StateKey::Absent);
@@ -207,15 +208,23 @@ fn a_denied_key_is_not_saved() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_denied_key_is_erased_while_a_loss_is_undecided() {
-    for (refusal, is_erased) in
-        [(VaultRefusal::PolicyDenied, true), (VaultRefusal::WrongKey, false)]
-    {
+async fn an_expired_key_is_kept_only_if_it_may_be_the_last_copy() {
+    for (loss_check, result, is_kept) in [
+        (LossCheck::Complete, refused(VaultRefusal::WrongKey), false),
+        (LossCheck::AwaitingConfirmation, unavailable(Fault::Deadline), true),
+        (LossCheck::AwaitingConfirmation, refused(VaultRefusal::WrongKey), true),
+        (LossCheck::AwaitingConfirmation, refused(VaultRefusal::PolicyDenied), false),
+        (LossCheck::Failed, unavailable(Fault::Deadline), false),
+        (LossCheck::Failed, refused(VaultRefusal::WrongKey), true),
+        (LossCheck::Failed, refused(VaultRefusal::TooOld), false),
+        (LossCheck::Failed, refused(VaultRefusal::PolicyDenied), false),
+        (LossCheck::Failed, unavailable(Fault::Stale(VaultRefusal::TooOld)), false),
+    ] {
         let mut keys = one_key(StateKey::Absent);
-        record_test(&mut keys, &refused(refusal));
+        record_test(&mut keys, &result);
         advance(MAX_AGE).await;
-        keys.erase_expired(true);
-        assert_eq!(keys.entries.is_empty(), is_erased);
+        keys.erase_expired(loss_check);
+        assert_eq!(!keys.entries.is_empty(), is_kept, "{loss_check:?}, {result:?}");
     }
 }
 
@@ -224,7 +233,7 @@ async fn only_a_derived_key_leaves_a_placeholder() {
     let mut keys = two_keys(StateKey::Absent);
     assert_eq!(stored_versions(&keys), [Some(V1)]);
     advance(MAX_AGE).await;
-    keys.erase_expired(false);
+    keys.erase_expired(LossCheck::Complete);
     assert!(keys.entries.is_empty());
     assert_eq!(stored_versions(&keys), [Some(V1)]);
 }
@@ -367,7 +376,7 @@ async fn every_change_reaches_the_sealed_keys() {
         |keys| keys.clear_missing(V3),
         |keys| {
             keys.protection.as_mut().unwrap().settings.max_age = Duration::ZERO;
-            keys.erase_expired(false);
+            keys.erase_expired(LossCheck::Complete);
         },
     ];
     for (index, change) in changes.into_iter().enumerate() {

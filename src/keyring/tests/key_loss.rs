@@ -152,24 +152,6 @@ async fn detects_a_replaced_key_without_an_active_node() {
     assert_eq!(harness.healthz(), "ok");
 }
 
-/// Vault returns without the key shortly before the local key expires, and only standbys respond.
-#[tokio::test(start_paused = true)]
-async fn keeps_a_local_key_that_expires_before_the_loss_is_confirmed() {
-    let harness = start_protected().await;
-    let encrypted = harness.encrypt_v2().await.unwrap();
-    harness.fake_vault(0).is_down = true;
-    harness.wait_seconds(12 * HOUR - 300).await;
-
-    harness.fake_vault(0).key = None;
-    harness.fake_vault(0).is_leaderless = true;
-    harness.fake_vault(0).is_down = false;
-    harness.wait_seconds(400).await;
-    harness.decrypt(&encrypted.ciphertext).await.expect_err("the local key has expired");
-    harness.wait_seconds(300).await;
-    assert!(harness.keyring.primary().is_replaced());
-    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
-}
-
 #[tokio::test(start_paused = true)]
 async fn backs_off_while_a_suspected_loss_cannot_be_confirmed() {
     let harness = Harness::start_and_wait(&["kube"]).await;

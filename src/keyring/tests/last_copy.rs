@@ -1,4 +1,5 @@
-//! Tests that no change of the configuration discards the last copy of a local key.
+//! Tests that neither a change of the configuration nor expiry discards the last copy of a local
+//! key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::clock::Deadline;
 use crate::config::settings::KeyringSettings;
-use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
+use crate::keyring::fake::{FakeVault, Harness, call_deadline, dek_seed, key_with_version_count};
 use crate::keyring::kek::StoredKek;
 use crate::keyring::outage::OutageProtection;
 use crate::transit::VaultRefusal;
@@ -76,6 +77,126 @@ async fn an_expired_last_copy_is_protected_immediately_after_a_reload() {
     harness.wait_seconds(13 * HOUR).await;
     let reloaded = harness.reload(harness.settings.clone());
     assert!(!accepts_reload(&reloaded, TURN_OFF, &[]).await);
+}
+
+/// Lets the local key expire while only standbys respond, and report that its Transit key is
+/// missing.
+async fn expire_before_loss_is_confirmed(harness: &Harness) {
+    harness.fake_vault(0).is_down = true;
+    harness.wait_seconds(12 * HOUR - 300).await;
+    harness.fake_vault(0).key = None;
+    harness.fake_vault(0).is_leaderless = true;
+    harness.fake_vault(0).is_down = false;
+    harness.wait_seconds(400).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_decrypts_again_when_its_loss_is_confirmed() {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    expire_before_loss_is_confirmed(&harness).await;
+    harness.decrypt(&encrypted.ciphertext).await.expect_err("the local key has expired");
+
+    harness.wait_seconds(300).await;
+    assert!(harness.keyring.primary().is_replaced());
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_blocks_the_reload_before_its_loss_is_confirmed() {
+    let harness = start_protected().await;
+    let key_id = harness.keyring.status().unwrap().key_id.as_str().to_owned();
+    expire_before_loss_is_confirmed(&harness).await;
+    assert!(!accepts_reload(&harness, TURN_OFF, &[]).await);
+    assert!(accepts_reload(&harness, TURN_OFF, &[key_id]).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_if_vault_goes_down_before_it_confirms_the_loss() {
+    for is_restarted in [false, true] {
+        let (mut harness, _state_key) = start_with_state_key().await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        expire_before_loss_is_confirmed(&harness).await;
+
+        harness.fake_vault(0).is_down = true;
+        if is_restarted {
+            harness = restart(harness, NO_CHANGE).await;
+        }
+        harness.wait_seconds(HOUR).await;
+        harness.decrypt(&encrypted.ciphertext).await.expect_err("the local key has expired");
+
+        harness.fake_vault(0).is_down = false;
+        harness.fake_vault(0).is_leaderless = false;
+        harness.wait_seconds(60).await;
+        assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+    }
+}
+
+/// Recreates the Transit key while a fault keeps the daemon from confirming the loss, until after
+/// the local key has expired. `set_fault` turns that fault on or off.
+async fn assert_last_copy_outlasts(set_fault: fn(&mut FakeVault, bool)) {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    set_fault(&mut harness.fake_vault(0), true);
+    recreate_key(&harness);
+    harness.wait_seconds(13 * HOUR).await;
+    harness.decrypt(&encrypted.ciphertext).await.expect_err("the local key has expired");
+
+    set_fault(&mut harness.fake_vault(0), false);
+    harness.wait_seconds(120).await;
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_while_a_denied_read_hides_its_loss() {
+    assert_last_copy_outlasts(|vault, is_on| {
+        vault.metadata_error = is_on.then_some(VaultRefusal::PolicyDenied);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_while_a_blocked_read_hides_its_loss() {
+    assert_last_copy_outlasts(|vault, is_on| vault.unavailable_operation = is_on.then_some("read"))
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_while_reads_are_blocked_and_only_standbys_reject_it() {
+    assert_last_copy_outlasts(|vault, is_on| {
+        vault.unavailable_operation = is_on.then_some("read");
+        vault.is_leaderless = is_on;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_while_a_clone_hides_its_loss() {
+    assert_last_copy_outlasts(|vault, is_on| vault.is_clone_suspected = is_on).await;
+    assert_last_copy_outlasts(|vault, is_on| vault.has_cloned_cluster = is_on).await;
+}
+
+/// A rebuilt Vault rejects the daemon's login, so its cluster ID is the only sign of the loss.
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_kept_after_another_cluster_has_responded() {
+    let (harness, _state_key) = start_with_state_key().await;
+    harness.fake_vault(0).cluster_id = Some("original");
+    harness.wait_seconds(120).await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+
+    harness.fake_vault(0).key = None;
+    harness.fake_vault(0).is_down = true;
+    for cluster_id in [Some("rebuilt"), None] {
+        harness.fake_vault(0).cluster_id = cluster_id;
+        harness.wait_seconds(13 * HOUR).await;
+        harness.decrypt(&encrypted.ciphertext).await.expect_err("the local key has expired");
+    }
+    let harness = restart(harness, NO_CHANGE).await;
+
+    harness.fake_vault(0).cluster_id = Some("rebuilt");
+    harness.fake_vault(0).is_down = false;
+    harness.wait_seconds(60).await;
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -449,6 +449,49 @@ async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn last_copy_outlasts_a_policy_that_hides_the_loss() -> lab::Result {
+    let protected = Protected::start("20s").await?;
+    let admin = protected.bao.admin();
+    let policy = lab::policy_for(&[KEY]);
+    let denial = format!(r#"path "transit/keys/{KEY}" {{ capabilities = ["deny"] }}"#);
+    admin.write_policy(ROLE, &format!("{policy}{denial}")).await?;
+    admin.delete_key(KEY).await?;
+    protected.wait_expired().await?;
+
+    admin.write_policy(ROLE, &policy).await?;
+    protected.reported("was deleted or replaced").await?;
+    assert_eq!(protected.decrypt().await?, SEED);
+    Ok(())
+}
+
+/// An empty Vault takes over the address. The daemon cannot log in until it gets a new AppRole.
+#[tokio::test]
+#[ignore = "slow"]
+async fn last_copy_outlasts_a_rebuilt_vault() -> lab::Result {
+    let rebuilt = DevNode::start().await?;
+    let directory = tempfile::tempdir()?;
+    let mut protected =
+        Protected::start_with("20s", |config| sealed(&config, directory.path())).await?;
+    let authorities = directory.path().join("both.pem");
+    let [old, new] = [&protected.bao, &rebuilt].map(|node| std::fs::read_to_string(node.ca_file()));
+    std::fs::write(&authorities, old? + &new?)?;
+    let config = protected.config.clone().with("vaultCACert", authorities.display().to_string());
+    protected.daemon.reload(&config, RELOAD_SUCCEEDED).await?;
+
+    protected.proxy.refuse().await?;
+    protected.proxy = FaultProxy::start_at(protected.proxy.address(), rebuilt.authority()).await?;
+    protected.wait_expired().await?;
+
+    let (config, _) = protect(rebuilt.admin(), config, "20s").await?;
+    protected.daemon.kill();
+    protected.daemon = Daemon::start(DAEMON, sealed(&config, directory.path())).await?;
+    protected.reported("a different Vault cluster is responding").await?;
+    assert_eq!(protected.decrypt().await?, SEED);
+    Ok(())
+}
+
 // === impl Protected ===
 
 impl Protected {
@@ -471,6 +514,23 @@ impl Protected {
 
     async fn decrypt(&self) -> lab::Result<Vec<u8>> {
         Ok(self.daemon.kms().v2().decrypt(&self.encrypted, "uid").await?)
+    }
+
+    /// Waits until the local key no longer decrypts, and the daemon has decided whether to erase it.
+    async fn wait_expired(&self) -> lab::Result {
+        lab::eventually("the local key expires", WAIT_TIMEOUT, || async {
+            let kms = self.daemon.kms().with_apiserver_deadline();
+            Ok(kms.v2().decrypt(&self.encrypted, "uid").await.is_err().then_some(()))
+        })
+        .await?;
+
+        // The daemon erases expired keys between two reads of the metadata.
+        let reads = || self.daemon.metric("vault_kms_proxy_kek_metadata_reads_total", "");
+        let reads_before = reads().await?;
+        lab::eventually("the daemon reads the key twice", WAIT_TIMEOUT, || async {
+            Ok((reads().await? >= reads_before + 2.0).then_some(()))
+        })
+        .await
     }
 
     /// Waits until `/readyz` contains `phrase`, and returns it.
