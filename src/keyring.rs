@@ -35,10 +35,11 @@ use tokio::time::Instant;
 
 use crate::clock::Deadline;
 use crate::config::settings::{KekName, KeyringSettings};
+use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::{Finding, Level};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::metrics::{self, Metric};
 use crate::text::{self, capitalize};
 use crate::transit::{RequiredNode, VaultCiphertext};
@@ -449,8 +450,8 @@ impl Keyring {
             Err(error) if primary.level == Level::Pending => (Level::Pending, error.to_string()),
             Err(error) => (Level::Error, error.to_string()),
         };
-        let finding =
-            Finding::new("status", level, text).with_diagnosis(self.primary().status_diagnosis());
+        let finding = Finding::new(Subject::Status, level, text)
+            .with_diagnosis(self.primary().status_diagnosis());
 
         let failed_primary = (primary.level == Level::Error).then_some(primary.subject);
         match primary.cause.or(failed_primary) {
@@ -473,9 +474,9 @@ impl Keyring {
         let diagnosis = match last_error {
             KeyringError::UnknownKek { kek, .. } => ProblemKind::Undecryptable.of_key(kek),
             KeyringError::Transit { kek, .. } => ProblemKind::Undecryptable.of_key(kek),
-            _ => ProblemKind::Undecryptable.of("decrypt"),
+            _ => ProblemKind::Undecryptable.of(Component::Decrypt),
         };
-        Some(Finding::new("decrypt", Level::Warning, text).with_diagnosis(diagnosis))
+        Some(Finding::new(Component::Decrypt, Level::Warning, text).with_diagnosis(diagnosis))
     }
 
     /// Looks up a KEK by its configured name.

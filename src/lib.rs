@@ -42,7 +42,7 @@
 //! **The operator commands** are in [`commands`]. They are short-lived, and also talk to
 //! kube-apiserver and etcd.
 //!
-//! Both halves use [`config`], [`telemetry`], [`tls`], and a few small utility modules.
+//! Both halves use [`config`], [`health`], [`telemetry`], [`tls`], and a few small utility modules.
 //!
 //! # The path of a request
 //!
@@ -87,6 +87,7 @@ pub(crate) mod file;
 pub mod fuzz_targets;
 #[cfg(test)]
 mod generated_page;
+pub mod health;
 pub mod keyring;
 pub mod secret;
 pub mod server;

@@ -6,11 +6,8 @@
 //!
 //! Code that does not call [`install`], such as a unit test, produces no logs or traces.
 
-pub mod diagnosis;
-pub mod findings;
 pub mod logs;
 pub mod metrics;
-pub(crate) mod scan_report;
 pub mod traces;
 
 use std::io;

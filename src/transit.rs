@@ -16,8 +16,8 @@ use serde::Deserialize;
 
 use crate::clock::{Deadline, UnixSeconds};
 use crate::config::settings::{KekSettings, KeyringSettings};
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::secret::Plaintext;
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::{Call, CallError, CallErrorKind, Fault, Verb};
 
@@ -245,7 +245,7 @@ impl TransitError {
             TransitCause::Refused { refusal, .. } => refusal.kind().of_key(&kek.name),
             TransitCause::Unavailable(error) => error.diagnosis(),
             TransitCause::QueueFull(_) | TransitCause::InvalidResponse { .. } => {
-                ProblemKind::VaultUnavailable.of(kek.cluster.label())
+                ProblemKind::VaultUnavailable.of_vault(&kek.cluster)
             }
         }
     }

@@ -62,9 +62,10 @@ use tower::util::BoxCloneSyncService;
 
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
+use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::Finding;
 use crate::task::OwnedTask;
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::Finding;
 use crate::tls::LoadedTls;
 use endpoints::Endpoints;
 use token::{TokenManager, TokenState};
@@ -218,11 +219,11 @@ impl Cluster {
     /// cluster's overall state. The others describe any problems with its endpoints, its auth role
     /// and its certificates.
     pub fn findings(&self) -> Vec<Finding> {
-        let subject = self.name().label();
+        let subject = Subject::from(Component::Vault(self.name().to_string()));
         let token = self.token_state();
 
-        let mut findings = self.endpoints.findings(&subject);
-        findings.extend(token.restart_finding(&subject));
+        let mut findings = self.endpoints.findings();
+        findings.extend(token.restart_finding(self.name()));
         // If every endpoint is down, the first finding already reports the outage as the overall
         // state. Otherwise, the token's state is the overall state.
         let reports_outage = findings.first().is_some_and(|first| first.subject == subject);
@@ -263,7 +264,7 @@ impl Drop for Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::findings::Level;
+    use crate::health::findings::Level;
     use crate::vault::role::Role;
     use crate::vault::testing::{
         cluster_with_app_role, default_deadline, record_node, settings, silent_endpoints,

@@ -19,7 +19,7 @@ use crate::commands::reencrypt::engine::Outcome;
 use crate::commands::reencrypt::pass::Failure;
 use crate::commands::reencrypt::{self, LOST_KEY_ADVICE};
 use crate::config::settings::Settings;
-use crate::telemetry::scan_report::ETCD_FULL_MESSAGE;
+use crate::health::scan_report::ETCD_FULL_MESSAGE;
 
 /// The maximum number of failed objects to list, in addition to those whose key is lost.
 const MAX_LISTED_FAILURES: usize = 20;

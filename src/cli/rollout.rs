@@ -28,13 +28,13 @@ use crate::commands::rollout::rules::Blocker;
 use crate::commands::rollout::{self, Options, Outcome, Request, driver, systemd};
 use crate::config::load::{self, Sources};
 use crate::file::User;
-use crate::telemetry::scan_report;
+use crate::health::component::Component;
 
 /// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The components whose problems `enable` itself repairs, so [`check_daemon_access`] ignores them.
-const COMPONENTS_REPAIRED_BY_ENABLE: [&str; 2] = [scan_report::SUBJECT, "socket"];
+const COMPONENTS_REPAIRED_BY_ENABLE: [Component; 2] = [Component::Encryption, Component::Socket];
 
 const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and run again.\n\
      Requires Kubernetes 1.34 or later.\n\

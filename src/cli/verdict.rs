@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use crate::commands::check::Report;
-use crate::config::settings::vault_label;
 use crate::daemon::statusz::{DaemonStatus, KekStatus};
+use crate::health::component::Component;
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::keyring::kek::Persistence;
 use crate::keyring::outage::DENIAL_GRACE_PERIOD;
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::telemetry::logs::human_duration;
 
 pub(super) mod explanation;
@@ -188,7 +188,7 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
 
 /// Returns the most urgent problem that prevents the use of `kek` through Vault.
 fn blocker(kek: &KekStatus, status: &DaemonStatus) -> Option<ProblemKind> {
-    let components = [Diagnosis::key_component(&kek.name), vault_label(&kek.cluster)];
+    let components = [Component::Key(kek.name.clone()), Component::Vault(kek.cluster.clone())];
     let diagnoses = status.problems.iter().map(|problem| &problem.diagnosis);
     diagnoses
         .filter(|diagnosis| components.contains(&diagnosis.component))

@@ -27,8 +27,8 @@ use crate::commands::control_plane::{
 use crate::commands::encryption_config::{hash, header};
 use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
+use crate::health::scan_report::{Baseline, ETCD_FULL_MESSAGE, ScanReport};
 use crate::telemetry::logs::human_duration;
-use crate::telemetry::scan_report::{Baseline, ETCD_FULL_MESSAGE, ScanReport};
 
 pub(crate) mod engine;
 pub(crate) mod pass;

@@ -10,11 +10,11 @@ use super::scan_reader::CachedScan;
 use super::shared::{Diagnostics, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
-use crate::keyring::recent_calls;
+use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::{Finding, Level, ProblemLog};
+use crate::health::scan_report::{self, ScanReport};
 use crate::server::middleware::activity;
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::{Finding, Level, ProblemLog};
-use crate::telemetry::scan_report::{self, ScanReport};
 
 /// How often the findings are checked for changes. This is cheap, because collecting them sends no
 /// requests to Vault.
@@ -24,9 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// checks normally call the daemon more often than that. Those checks use the Status method (KMS
 /// v2) or the Encrypt method (KMS v1).
 const UNUSED_AFTER_SECONDS: u64 = 600;
-
-/// The [`Finding::subject`] (the component name) of the finding about the configuration.
-const CONFIGURATION_SUBJECT: &str = "configuration";
 
 /// The health of the daemon and of each of its components.
 #[derive(Debug)]
@@ -50,8 +47,9 @@ pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedS
 
         let mut findings = shared.health().findings;
         // Reload results and failed calls are logged where they occur, so do not log them again.
-        let is_logged_elsewhere =
-            |subject: &str| matches!(subject, CONFIGURATION_SUBJECT | recent_calls::SUBJECT);
+        let is_logged_elsewhere = |subject: &Subject| {
+            matches!(subject, Subject::Component(Component::Configuration | Component::Calls))
+        };
         findings.retain(|finding| !is_logged_elsewhere(&finding.subject));
         log.update(&findings);
     }
@@ -103,7 +101,7 @@ impl DaemonHealth {
     ) -> Self {
         let Some(generation) = generation else {
             let status =
-                Finding::new(CONFIGURATION_SUBJECT, Level::Error, &diagnostics.start_error)
+                Finding::new(Component::Configuration, Level::Error, &diagnostics.start_error)
                     .with_kind(ProblemKind::UnusableFile);
             return Self::new(status, Vec::new());
         };
@@ -132,7 +130,7 @@ fn state_dir_finding(diagnostics: &Diagnostics, scan: &CachedScan) -> Option<Fin
     if scan.is_stale && state_file.is_none_or(|finding| finding.level == Level::Ok) {
         let text = "reading scan.json timed out, so the reported results of the last scan of etcd \
                     may be out of date. Check the disk that holds this directory";
-        return Some(Finding::new("stateDir", Level::Warning, text));
+        return Some(Finding::new(Component::StateDir, Level::Warning, text));
     }
     state_file.cloned()
 }
@@ -156,17 +154,19 @@ fn configuration_finding(generation: u64, diagnostics: &Diagnostics) -> Finding 
             "generation {generation}. A reload is in progress; to see the result, run \
              `vault-kms-proxy status --wait`"
         );
-        return Finding::new(CONFIGURATION_SUBJECT, Level::Pending, text)
+        return Finding::new(Component::Configuration, Level::Pending, text)
             .with_kind(ProblemKind::Reloading);
     }
     match diagnostics.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
-        None => Finding::new(CONFIGURATION_SUBJECT, Level::Ok, format!("generation {generation}")),
+        None => {
+            Finding::new(Component::Configuration, Level::Ok, format!("generation {generation}"))
+        }
         Some(reason) => {
             let text = format!(
                 "generation {generation}. The last reload was rejected, and a restart would load \
                  the rejected file. {reason}"
             );
-            Finding::new(CONFIGURATION_SUBJECT, Level::Warning, text)
+            Finding::new(Component::Configuration, Level::Warning, text)
                 .with_kind(ProblemKind::ReloadRejected)
         }
     }
@@ -181,7 +181,7 @@ fn missing_keks_finding(names: &[String]) -> Option<Finding> {
          it",
         names.join(", ")
     );
-    Some(Finding::new("missing keys", Level::Error, text).with_diagnosis(diagnosis))
+    Some(Finding::new(Subject::MissingKeys, Level::Error, text).with_diagnosis(diagnosis))
 }
 
 /// Warns if kube-apiserver does not appear to be using the daemon.
@@ -194,7 +194,7 @@ fn unused_socket_finding(idle_seconds: u64) -> Option<Finding> {
          Secrets unencrypted. Check kube-apiserver's --encryption-provider-config flag, and that \
          its user has permission to use the socket"
     );
-    Some(Finding::new("socket", Level::Warning, text).with_kind(ProblemKind::SocketUnused))
+    Some(Finding::new(Component::Socket, Level::Warning, text).with_kind(ProblemKind::SocketUnused))
 }
 
 #[cfg(test)]
@@ -225,7 +225,8 @@ mod tests {
             (Some(Level::Ok), true, Some(Level::Warning)),
             (Some(Level::Error), true, Some(Level::Error)),
         ] {
-            diagnostics.state_dir = state_file.map(|level| Finding::new("stateDir", level, "text"));
+            diagnostics.state_dir =
+                state_file.map(|level| Finding::new(Component::StateDir, level, "text"));
             let finding = state_dir_finding(&diagnostics, &CachedScan { report: None, is_stale });
             assert_eq!(finding.map(|finding| finding.level), expected);
         }

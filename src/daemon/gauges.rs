@@ -7,17 +7,17 @@ use strum::IntoEnumIterator as _;
 use super::scan_reader::CachedScan;
 use super::snapshot::{ClusterSnapshot, Snapshot};
 use crate::clock::{UnixSeconds, node_time};
+use crate::health::diagnosis::DriftKind;
+use crate::health::findings::Level;
 use crate::keyring::kek::KekSnapshot;
-use crate::telemetry::findings::Level;
 use crate::telemetry::metrics::{Gauges, Metric};
-use crate::telemetry::scan_report::DriftKind;
 
 /// Returns all gauges for one scrape.
 pub(super) fn compute(snapshot: &Snapshot) -> Gauges {
     let mut gauges = Gauges::default();
     gauges.set(Metric::Ready, &[], snapshot.health.is_ready);
     for finding in &snapshot.health.findings {
-        gauges.set(Metric::CheckOk, &[&finding.subject], finding.level == Level::Ok);
+        gauges.set(Metric::CheckOk, &[&finding.subject.to_string()], finding.level == Level::Ok);
     }
     if let Some(key_id) = &snapshot.key_id {
         gauges.set(Metric::KeyInfo, &[key_id.as_str()], 1);

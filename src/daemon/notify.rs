@@ -6,7 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use super::shared::SharedState;
-use crate::telemetry::findings::problems;
+use crate::health::findings::problems;
 use crate::text::{one_line, shorten};
 
 /// How often the status line in `systemctl status` is updated, unless the watchdog timeout requires

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::telemetry::scan_report::ScanReport;
+use crate::health::scan_report::ScanReport;
 
 /// How long to wait for the file. This is well below Prometheus's default scrape timeout of 10
 /// seconds, so that a disk that hangs does not hide the other metrics.

@@ -17,9 +17,9 @@ use super::generation::Generation;
 use super::scan_reader::ScanReader;
 use crate::config::load::{Flags, Sources};
 use crate::config::redacted::RedactedConfig;
+use crate::health::findings::Finding;
 use crate::keyring::Keyring;
 use crate::server::{CurrentKeyring, NotServing};
-use crate::telemetry::findings::Finding;
 
 /// The state shared by the daemon's tasks, including the running generation. Each Encrypt or
 /// Decrypt call uses the generation that was running when the call started, so a reload does not

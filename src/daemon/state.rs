@@ -24,9 +24,10 @@ use tokio::time::Instant;
 
 use crate::config::settings::{KekSettings, Settings};
 use crate::file::{self, Access};
+use crate::health::component::Component;
+use crate::health::findings::{Finding, Level};
 use crate::keyring::kek::StoredKek;
 use crate::server::CurrentKeyring;
-use crate::telemetry::findings::{Finding, Level};
 
 const STATE_FILE: &str = "state.json";
 const LOCK_FILE: &str = "state.lock";
@@ -274,14 +275,18 @@ impl StateFile {
         let reason = format!("{} ({error})", self.directory.display());
         // A container may deliberately have no writable directory, so do not warn in that case.
         if !self.is_expected_to_work.load(Ordering::Relaxed) {
-            return Some(Finding::new("stateDir", Level::Ok, format!("not used: {reason}")));
+            return Some(Finding::new(
+                Component::StateDir,
+                Level::Ok,
+                format!("not used: {reason}"),
+            ));
         }
         let text = format!(
             "cannot use {reason}. The daemon works without it and keeps retrying, but would \
              not detect a replaced key after a restart. Free up disk space, or make this directory \
              writable by the daemon's user only"
         );
-        Some(Finding::new("stateDir", Level::Warning, text))
+        Some(Finding::new(Component::StateDir, Level::Warning, text))
     }
 
     /// Writes the current state to the file, unless it equals `written`, the state saved by the

@@ -12,9 +12,10 @@ use super::snapshot::{ClusterSnapshot, Snapshot};
 use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
+use crate::health::component::Subject;
+use crate::health::diagnosis::Diagnosis;
+use crate::health::findings::{Finding, Level, problems};
 use crate::keyring::kek::{KekSnapshot, Protection};
-use crate::telemetry::diagnosis::Diagnosis;
-use crate::telemetry::findings::{Finding, Level, problems};
 use crate::vault::role::Role;
 use crate::vault::token::Lease;
 use crate::vault::{EndpointName, health};
@@ -269,15 +270,15 @@ fn group_problems(findings: &[Finding]) -> Vec<Problem> {
 }
 
 fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
-    let finding_for = |component: &str| {
-        let subject = format!("{component} {}", kek.settings.name);
-        findings.iter().find(|finding| finding.subject == subject)
-    };
-    let problem = finding_for("kek").filter(|finding| finding.level != Level::Ok);
-    let protection = finding_for("outage protection").filter(|finding| finding.level == Level::Ok);
+    let name = kek.settings.name.to_string();
+    let finding_for = |subject| findings.iter().find(|finding| finding.subject == subject);
+    let problem =
+        finding_for(Subject::Kek(name.clone())).filter(|finding| finding.level != Level::Ok);
+    let protection = finding_for(Subject::OutageProtection(name.clone()))
+        .filter(|finding| finding.level == Level::Ok);
     let (version, key_id) = kek.active.unzip();
     KekStatus {
-        name: kek.settings.name.to_string(),
+        name,
         cluster: kek.settings.cluster.to_string(),
         version,
         version_age_seconds: kek.version_age.map(|age| age.as_secs()),

@@ -12,12 +12,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::KeyringError;
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::{Finding, Level};
+use crate::health::component::Component;
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::{Finding, Level};
 use crate::text::capitalize;
-
-/// The subject of the finding.
-pub(crate) const SUBJECT: &str = "calls";
 
 /// The maximum number of calls to track.
 const MAX_CALLS: usize = 20;
@@ -81,7 +79,7 @@ impl RecentCalls {
             "{failed} of the last {total} Encrypt and Decrypt calls failed. {}",
             capitalize(errors.last()?)
         );
-        Some(Finding::new(SUBJECT, Level::Warning, text).with_kind(ProblemKind::CallsFail))
+        Some(Finding::new(Component::Calls, Level::Warning, text).with_kind(ProblemKind::CallsFail))
     }
 }
 

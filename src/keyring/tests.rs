@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::clock::UnixSeconds;
 use crate::config::settings::OutageSettings;
+use crate::health::findings::{Finding, Level};
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::{Harness, key_with_version_count};
-use crate::telemetry::findings::{Finding, Level};
 
 mod archived_versions;
 mod background_tasks;
@@ -36,7 +36,8 @@ const HOUR: u64 = 3_600;
 fn problem_text(harness: &Harness, subject: &str) -> Option<String> {
     let mut findings = harness.keyring.findings();
     findings.push(harness.keyring.status_finding());
-    let is_problem = |finding: &&Finding| finding.subject == subject && finding.level != Level::Ok;
+    let is_problem =
+        |finding: &&Finding| finding.subject.to_string() == subject && finding.level != Level::Ok;
     findings.iter().find(is_problem).map(|finding| finding.text.clone())
 }
 
@@ -107,6 +108,7 @@ async fn start_with_state_key() -> (Harness, tempfile::TempPath) {
 /// Returns the text of the outage protection finding.
 fn outage_finding_text(harness: &Harness) -> String {
     let findings = harness.keyring.findings();
-    let finding = findings.iter().find(|finding| finding.subject == "outage protection kube");
+    let finding =
+        findings.iter().find(|finding| finding.subject.to_string() == "outage protection kube");
     finding.expect("outage protection is enabled").text.clone()
 }

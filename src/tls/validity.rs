@@ -9,7 +9,8 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::LoadedTls;
 use crate::clock::{UnixSeconds, node_time};
-use crate::telemetry::findings::{Finding, Level};
+use crate::health::component::Component;
+use crate::health::findings::{Finding, Level};
 use crate::validity::Validity;
 
 /// Whether the currently valid `chain` expires within `period`. There may be several paths to a
@@ -53,9 +54,8 @@ impl Validity {
         })
     }
 
-    /// Returns a warning if the certificate has expired or expires soon. `subject` is the name
-    /// under which the health report ([`Finding`]) lists the certificate.
-    pub(crate) fn warning(self, subject: String, remedy: &str) -> Option<Finding> {
+    /// Returns a warning if the certificate `subject` has expired or expires soon.
+    pub(crate) fn warning(self, subject: Component, remedy: &str) -> Option<Finding> {
         let text = format!("{}; {remedy}", self.describe_expiry());
         self.needs_warning().then(|| Finding::new(subject, Level::Warning, text))
     }
@@ -127,7 +127,8 @@ mod tests {
         ] {
             let not_after = UnixSeconds(node_time().0 + remaining);
             let not_before = UnixSeconds(not_after.0 - lifetime);
-            let warning = Validity { not_before, not_after }.warning("It".to_owned(), "renew it");
+            let warning = Validity { not_before, not_after }
+                .warning(Component::ClientCertificate("main".into()), "renew it");
             let is_expected = match (&warning, expected) {
                 (Some(warning), Some(expected)) => warning.text.starts_with(expected),
                 (warning, expected) => warning.is_none() && expected.is_none(),

@@ -2,7 +2,7 @@
 
 use super::endpoint_name::EndpointName;
 use crate::clock::UnixSeconds;
-use crate::telemetry::findings::Finding;
+use crate::health::findings::Finding;
 
 /// The state of a cluster's certificate files, and of the certificates in use.
 #[derive(Clone, Debug, Default)]

@@ -22,9 +22,10 @@ use super::error::Fault;
 use super::health_check;
 use super::transport::HttpTransport;
 use crate::clock::jitter;
-use crate::config::settings::ClusterSettings;
+use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::file;
-use crate::telemetry::findings::{Finding, Level};
+use crate::health::component::{Component, Subject};
+use crate::health::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
 use crate::text::capitalize;
@@ -83,7 +84,7 @@ pub(super) async fn watch(
                 "the changed files are not in use yet, but a restart would load them. {}",
                 capitalize(error)
             );
-            Finding::new(format!("certificates of {}", cluster.label()), Level::Warning, text)
+            Finding::new(Component::CertificateFiles(cluster.to_string()), Level::Warning, text)
         });
         endpoints.certificates.store(Arc::new(report.clone()));
 
@@ -158,7 +159,7 @@ async fn inspect_certificates(
     report: &mut CertificateReport,
 ) {
     endpoints.wait_for_dns().await;
-    report.client = inspect_client_certificate(tls, &endpoints.cluster.label());
+    report.client = inspect_client_certificate(tls, &endpoints.cluster);
     let current = endpoints.current();
     let inspections = current.iter().map(|endpoint| {
         let previous = report.server(&endpoint.name).cloned().unwrap_or_default();
@@ -168,14 +169,14 @@ async fn inspect_certificates(
 }
 
 /// Returns when the client certificate expires, with a warning if that is soon.
-fn inspect_client_certificate(tls: &LoadedTls, vault: &str) -> Inspection {
+fn inspect_client_certificate(tls: &LoadedTls, cluster: &ClusterName) -> Inspection {
     let snapshot = tls.snapshot();
     let validity = snapshot
         .client
         .as_ref()
         .and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
 
-    let subject = format!("TLS client certificate for {vault}");
+    let subject = Component::ClientCertificate(cluster.to_string());
     Inspection {
         expires_at: validity.map(|validity| validity.not_after),
         warning: validity
@@ -206,7 +207,8 @@ async fn inspect_endpoint(
         // only if they still work.
         (Err(Fault::Tls(error)), _) if health.is_checked && health.last_error.is_none() => {
             let text = format!("fails for new connections; {error}");
-            let warning = Finding::new(format!("TLS to {name}"), Level::Warning, text);
+            let warning =
+                Finding::new(Subject::NewConnections(name.to_owned()), Level::Warning, text);
             Inspection { warning: Some(warning), ..previous }
         }
         _ => previous,
@@ -221,7 +223,7 @@ fn server_chain_warning(
     chain: &[CertificateDer<'_>],
     tls: &LoadedTls,
 ) -> Option<Finding> {
-    let subject = format!("TLS certificate of {}", endpoint.name.as_str());
+    let subject = Component::ServerCertificate(endpoint.name.to_string());
     let Some(validity) = validity else {
         let text = "cannot be parsed, so the daemon cannot warn before it expires; replace it and \
                     reload Vault";

@@ -25,7 +25,7 @@ use std::time::Duration;
 use super::endpoint_name::EndpointName;
 use super::role::Role;
 use crate::config::settings::ClusterName;
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::capitalize;
 
 /// The delay before retrying a node whose cluster has no active node.
@@ -263,7 +263,7 @@ impl CallError {
             CallErrorKind::NoToken(_) | CallErrorKind::TokenRejected => ProblemKind::LoginFails,
             _ => ProblemKind::of_outage(self.attempts.iter().map(|attempt| attempt.fault.kind())),
         };
-        kind.of(self.cluster.label())
+        kind.of_vault(&self.cluster)
     }
 
     /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.

@@ -1,6 +1,6 @@
 //! The role of a Vault node in its cluster, and the other results of a health check.
 
-use crate::telemetry::diagnosis::ProblemKind;
+use crate::health::diagnosis::ProblemKind;
 
 /// The role of a Vault node in its cluster. It is unrelated to the roles of auth methods. The
 /// display names appear in `/statusz`.

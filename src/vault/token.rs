@@ -38,9 +38,10 @@ use super::error::{CallError, CallErrorKind};
 use super::request::Call;
 use super::secret_id;
 use crate::clock::{Deadline, UnixSeconds};
-use crate::config::settings::{AuthSettings, ClusterSettings};
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::{Finding, Level};
+use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
+use crate::health::component::Subject;
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::{Finding, Level};
 use crate::text::capitalize;
 
 /// How long a new token may take to replicate to the standbys.
@@ -247,7 +248,7 @@ impl TokenState {
 
     /// Returns the [`Finding`] (health report) that states whether a token is available, and
     /// whether the next login will work.
-    pub(super) fn finding(&self, subject: String, auth: &AuthSettings) -> Finding {
+    pub(super) fn finding(&self, subject: Subject, auth: &AuthSettings) -> Finding {
         if let Some(forbidden) = self.forbidden_lookup.as_ref().filter(|_| self.has_token()) {
             let mut text = forbidden.explanation.clone();
             if let Some(error) = &forbidden.login_error {
@@ -292,12 +293,12 @@ impl TokenState {
     }
 
     /// Returns a notice if changes to the role take effect only after the daemon is restarted.
-    pub(super) fn restart_finding(&self, cluster: &str) -> Option<Finding> {
+    pub(super) fn restart_finding(&self, cluster: &ClusterName) -> Option<Finding> {
         let text = "a policy or a proxy denies a request. A corrected policy takes effect \
             immediately. If you change which policies the role has, restart the daemon: it does \
             not log in again automatically, because that could use up the secret ID. The restart \
             needs a secret ID that still works";
-        let subject = format!("role in {cluster}");
+        let subject = Subject::Role(cluster.to_string());
         self.needs_restart.then(|| Finding::new(subject, Level::Notice, text))
     }
 

@@ -10,7 +10,7 @@ use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::etcd::value::Api;
 use crate::commands::scan::{self, Bypass, Report};
 use crate::daemon::statusz::host_name;
-use crate::telemetry::scan_report::ReportedDrift;
+use crate::health::scan_report::ReportedDrift;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

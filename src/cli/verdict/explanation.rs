@@ -1,7 +1,6 @@
 //! The sentences for each kind of problem.
 
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
-use crate::telemetry::scan_report::DriftKind;
+use crate::health::diagnosis::{Diagnosis, DriftKind, ProblemKind};
 
 const FOLLOW_LOST_KEY: &str = "Follow docs/incidents/lost-key.md now.";
 

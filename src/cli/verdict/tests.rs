@@ -31,7 +31,7 @@ fn status(keks: Vec<KekStatus>, diagnosis: Diagnosis) -> DaemonStatus {
 }
 
 fn sealed(keks: Vec<KekStatus>) -> String {
-    of_status(&status(keks, ProblemKind::VaultSealed.of("Vault")))
+    of_status(&status(keks, ProblemKind::VaultSealed.of_vault("default")))
 }
 
 #[test]
@@ -56,7 +56,9 @@ fn a_denial_shortens_the_time_before_the_local_key_is_tested() {
 
 #[test]
 fn an_unknown_problem_does_not_hide_a_failing_status() {
-    let unknown = serde_json::from_str(r#"{ "kind": "from_the_future", "component": "x" }"#);
+    let unknown = serde_json::from_str(
+        r#"{ "kind": "from_the_future", "component": { "type": "new", "name": "x" } }"#,
+    );
     let mut status = status(vec![kek("prod-1", HOUR)], unknown.unwrap());
     assert!(of_status(&status).contains(STILL_WORKS));
     status.status = "broken".to_owned();
@@ -68,6 +70,6 @@ fn a_missing_key_does_not_hide_that_the_node_cannot_encrypt() {
     let unprotected = KekStatus { protection: None, ..kek("prod-1", 0) };
     let mut both = status(vec![unprotected], ProblemKind::KeyNotConfigured.of_key("old"));
     assert!(!of_status(&both).contains(CANNOT_START));
-    both.problems.extend(status(Vec::new(), ProblemKind::VaultSealed.of("Vault")).problems);
+    both.problems.extend(status(Vec::new(), ProblemKind::VaultSealed.of_vault("default")).problems);
     assert!(of_status(&both).contains(CANNOT_START));
 }

@@ -10,7 +10,8 @@ use tower::ServiceExt as _;
 
 use super::report::Report;
 use crate::clock::Deadline;
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::health::component::Component;
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::tls::LoadedTls;
 use crate::vault::certificates::new_client;
 use crate::vault::endpoints::{Endpoint, Endpoints, OTHER_CLUSTER};
@@ -46,7 +47,7 @@ impl HealthCheck {
 }
 
 fn endpoint_down(name: &EndpointName) -> Diagnosis {
-    ProblemKind::EndpointDown.of(format!("endpoint {name}"))
+    ProblemKind::EndpointDown.of(Component::Endpoint(name.to_string()))
 }
 
 /// Reports the health of each endpoint, and returns the endpoints that are expected to accept the
@@ -67,7 +68,7 @@ pub(super) async fn check_health(
     let all_problems: Option<Vec<_>> =
         checks.iter().map(HealthCheck::problem).chain(unresolved_problems).collect();
     let outage =
-        all_problems.map(|kinds| ProblemKind::of_outage(kinds).of(endpoints.cluster.label()));
+        all_problems.map(|kinds| ProblemKind::of_outage(kinds).of_vault(&endpoints.cluster));
     let diagnosis = |name: &EndpointName| outage.clone().unwrap_or_else(|| endpoint_down(name));
     for error in &unresolved {
         report.fail_once(diagnosis(&error.endpoint), error);
@@ -149,7 +150,7 @@ pub(super) async fn check_authenticated_requests(
         results.iter().flatten().all(|result| matches!(result, Err(Fault::Forbidden(_))));
     let all_problems: Option<Vec<_>> =
         results.iter().flatten().map(|result| result.as_ref().err().map(Fault::kind)).collect();
-    let outage = all_problems.map(|kinds| ProblemKind::of_outage(kinds).of(cluster.name().label()));
+    let outage = all_problems.map(|kinds| ProblemKind::of_outage(kinds).of_vault(cluster.name()));
     for (endpoint, results) in endpoints.iter().zip(results) {
         let faults: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
         let Some(fault) = faults.last() else { continue };

@@ -7,15 +7,16 @@ use serde_json::{Value, json};
 
 use super::endpoints::{check_authenticated_requests, check_health};
 use super::policy::{self, Operation, Rule};
-use super::report::{CONFIGURATION, Report};
+use super::report::Report;
 use crate::clock::Deadline;
 use crate::config::settings::{
     AuthSettings, ClusterSettings, KekSettings, KeyringSettings, Settings,
 };
+use crate::health::component::Component;
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{is_legacy_rsa_key, unusable_reason};
 use crate::secret::Plaintext;
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::capitalize;
 use crate::tls::LoadedTls;
 use crate::transit::{HttpTransitKey, KeyMetadata, TransitError, TransitKey, VaultRefusal};
@@ -55,11 +56,13 @@ pub(super) async fn check_cluster(
     cluster_settings: &Arc<ClusterSettings>,
     timeout: Duration,
 ) {
-    let vault = cluster_settings.name.label();
+    let vault = Component::Vault(cluster_settings.name.to_string());
     report.heading(format_args!("{vault}"));
     let tls = match LoadedTls::read(&cluster_settings.tls) {
         Ok(tls) => tls,
-        Err(error) => return report.fail(ProblemKind::UnusableFile.of(CONFIGURATION), error),
+        Err(error) => {
+            return report.fail(ProblemKind::UnusableFile.of(Component::Configuration), error);
+        }
     };
     let cluster = Cluster::connect(Arc::clone(cluster_settings), &tls);
 
@@ -70,7 +73,8 @@ pub(super) async fn check_cluster(
     let mut checker = ClusterChecker { report, cluster, timeout, role: None };
     clone_detection::wait_for_detection(&endpoints).await;
     if let Some(clone) = &*endpoints.cloned_cluster.load() {
-        checker.report.fail(ProblemKind::VaultCopy.of(format!("copy of {vault}")), clone);
+        let copy = Component::VaultCopy(cluster_settings.name.to_string());
+        checker.report.fail(ProblemKind::VaultCopy.of(copy), clone);
     }
 
     if let Err(error) = checker.cluster.ready(checker.deadline()).await {
@@ -113,7 +117,7 @@ impl ClusterChecker<'_> {
     }
 
     fn vault_problem(&self, kind: ProblemKind) -> Diagnosis {
-        kind.of(self.cluster.name().label())
+        kind.of_vault(self.cluster.name())
     }
 
     /// Reports whether the AppRole secret ID can be used for another login. Waits for the lookup of

@@ -6,11 +6,9 @@ use serde::Serialize;
 
 use crate::config::diagnostics::Problem;
 use crate::daemon::statusz::{self, DaemonStatus};
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
+use crate::health::component::Component;
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::one_line;
-
-/// The component of a problem with the configuration, as the daemon calls it.
-pub(super) const CONFIGURATION: &str = "configuration";
 
 const NOTE_LABEL: &str = "  note ";
 
@@ -128,15 +126,20 @@ impl Report {
     /// Reports an error or a warning about the configuration.
     pub(crate) fn problem(&mut self, problem: &Problem) {
         if problem.is_error {
-            self.add(Level::Failure, "", problem, Some(ProblemKind::Other.of(CONFIGURATION)));
+            self.add(
+                Level::Failure,
+                "",
+                problem,
+                Some(ProblemKind::Other.of(Component::Configuration)),
+            );
         } else {
             self.add(Level::Warning, "", problem, None);
         }
     }
 
     /// Whether a failure of `component` has been reported.
-    pub(crate) fn has_failed(&self, component: &str) -> bool {
-        self.diagnoses().any(|known| known.component == component)
+    pub(crate) fn has_failed(&self, component: &Component) -> bool {
+        self.diagnoses().any(|known| known.component == *component)
     }
 
     /// Whether the login of a check used up an AppRole secret ID.

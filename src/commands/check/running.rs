@@ -3,20 +3,19 @@
 
 use std::time::Duration;
 
-use super::report::{CONFIGURATION, Report};
+use super::report::Report;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::change::{differences, rejected_changes};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
-use crate::telemetry::diagnosis::ProblemKind;
+use crate::health::component::Component;
+use crate::health::diagnosis::ProblemKind;
 use crate::text::one_line;
 
 /// How long to wait for the daemon to respond. It fetches the metadata of every Transit key from
 /// Vault before it responds to `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-const RUNNING_DAEMON: &str = "running daemon";
 
 /// Reports what a reload would change. Each of the following is reported as a failure:
 ///
@@ -36,7 +35,7 @@ pub(crate) async fn compare(
         return match daemon_client::fetch(url, "/configz", TIMEOUT).await {
             Ok(running) => compare_with(report, &running, sources),
             Err(error) => report.fail(
-                ProblemKind::Other.of(RUNNING_DAEMON),
+                ProblemKind::Other.of(Component::Daemon),
                 format_args!("cannot read the running configuration from {url}: {error}"),
             ),
         };
@@ -55,7 +54,7 @@ pub(crate) async fn check_status(
     report: &mut Report,
     sources: &Sources,
     settings: &Settings,
-    ignored_components: &[&str],
+    ignored_components: &[Component],
 ) {
     let Some(url) = daemon_client::admin_url(settings) else { return };
     let mut status: DaemonStatus = match daemon_client::fetch(&url, "/statusz", TIMEOUT).await {
@@ -64,7 +63,7 @@ pub(crate) async fn check_status(
         Err(error) => {
             report.heading(format_args!("running daemon"));
             return report.fail(
-                ProblemKind::Other.of(RUNNING_DAEMON),
+                ProblemKind::Other.of(Component::Daemon),
                 format_args!(
                     "not tested, because {url}/statusz cannot be read: {error}. Check the \
                      daemon's log, and that no other program uses this address"
@@ -76,7 +75,7 @@ pub(crate) async fn check_status(
         report.heading(format_args!("running daemon (pid {})", status.pid));
         status
             .problems
-            .retain(|problem| !ignored_components.contains(&&*problem.diagnosis.component));
+            .retain(|problem| !ignored_components.contains(&problem.diagnosis.component));
         match &status.problems[..] {
             [] => report.ok("no problems reported"),
             problems => problems.iter().for_each(|problem| report.daemon_problem(problem)),
@@ -110,7 +109,7 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
         // and report a failure if it differs.
         if loaded.redacted.copy_setting(setting, current) {
             report.fail(
-                ProblemKind::Other.of(setting),
+                ProblemKind::Other.of(Component::Setting(setting.to_owned())),
                 format_args!(
                     "{setting}: the running daemon's value differs from {variable} in this shell"
                 ),
@@ -140,7 +139,10 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     if !problems.is_empty() {
         report.info("The daemon would reject the reload:");
         for problem in &problems {
-            report.fail_once(ProblemKind::ReloadRejected.of(CONFIGURATION), problem.one_line());
+            report.fail_once(
+                ProblemKind::ReloadRejected.of(Component::Configuration),
+                problem.one_line(),
+            );
         }
     } else if let Some(reason) = last_rejection {
         report.info(format_args!("The last reload was rejected. {}", one_line(reason)));

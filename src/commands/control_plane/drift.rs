@@ -30,7 +30,8 @@ use crate::commands::encryption_config::{
     EncryptionConfig, Entry, Provider, SECRETS, hash, header, temporary_identity,
 };
 use crate::commands::kubernetes_yaml;
-use crate::telemetry::scan_report::{DriftKind, ReportedDrift, ScanReport};
+use crate::health::diagnosis::DriftKind;
+use crate::health::scan_report::{ReportedDrift, ScanReport};
 
 const ENABLE_COMMAND: &str = "`vault-kms-proxy enable --apply`";
 
@@ -345,7 +346,7 @@ impl Drift {
         }
     }
 
-    /// Converts this drift to an entry of the [scan report](crate::telemetry::scan_report), which
+    /// Converts this drift to an entry of the [scan report](crate::health::scan_report), which
     /// the daemon reads and publishes.
     pub(crate) fn to_report(&self) -> ReportedDrift {
         let kind = match self {

@@ -26,7 +26,7 @@ use crate::commands::control_plane::resource::is_events;
 use crate::commands::control_plane::{Clients, scan};
 use crate::commands::encryption_config::hash;
 use crate::config::settings::Settings;
-use crate::telemetry::scan_report::CompletedScan;
+use crate::health::scan_report::CompletedScan;
 
 /// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
 /// kine's table also stores the value that the row replaced. Compaction keeps the current row, so

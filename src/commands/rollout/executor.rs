@@ -21,7 +21,7 @@ use crate::commands::control_plane::kubernetes::KUBEADM_CONFIG;
 use crate::commands::control_plane::{self, daemon_client};
 use crate::commands::reencrypt::engine::{self, Engine, Job, Scope};
 use crate::commands::reencrypt::permissions::Permissions;
-use crate::telemetry::scan_report::ScanReport;
+use crate::health::scan_report::ScanReport;
 
 /// How long to wait for a newly started daemon to report a key ID.
 const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,8 +7,9 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
+use crate::health::component::Subject;
+use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
-use crate::telemetry::findings::{Finding, Level};
 
 /// An admin server on an ephemeral loopback port.
 struct Admin {
@@ -68,9 +69,10 @@ async fn livez_succeeds_even_when_readyz_fails() {
 
 #[tokio::test]
 async fn readyz_lists_every_check_but_only_status_decides_readiness() {
-    let status = |level| Finding::new("status", level, "as expected");
+    let status = |level| Finding::new(Subject::Status, level, "as expected");
     // The line break in this message must not start a new line in the response.
-    let failing_check = Finding::new("kek kube", Level::Error, "no endpoint responded:\nforged");
+    let failing_check =
+        Finding::new(Subject::Kek("kube".into()), Level::Error, "no endpoint responded:\nforged");
     let response =
         readiness_response(&DaemonHealth::new(status(Level::Ok), vec![failing_check.clone()]));
     assert_eq!(response.status(), StatusCode::OK);

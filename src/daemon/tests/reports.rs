@@ -4,8 +4,8 @@ use super::*;
 use crate::clock::node_time;
 use crate::daemon::scan_reader::CachedScan;
 use crate::daemon::snapshot::Snapshot;
+use crate::health::scan_report::{CompletedScan, ScanReport};
 use crate::telemetry::metrics::{Component, render};
-use crate::telemetry::scan_report::{CompletedScan, ScanReport};
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_key_is_reported_for_its_own_kek() {

@@ -17,12 +17,13 @@ use super::{
     has_time_to_retry, record_associated_data,
 };
 use crate::clock::{Deadline, UnixSeconds};
+use crate::health::component::Subject;
+use crate::health::findings::{Finding, Level};
 use crate::keyring::history::History;
 use crate::keyring::local_key::LocalKey;
 use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, StoredKeys, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyringError};
-use crate::telemetry::findings::{Finding, Level};
 use crate::transit::{RequiredNode, TransitError, VaultRefusal};
 
 /// A reload would discard local keys that Vault did not supply when the daemon asked for them.
@@ -230,7 +231,7 @@ impl Kek {
              needs them, add {} to `retired`",
             Vec::from_iter(key_ids).join(", ")
         );
-        Some(Finding::new(format!("outage protection {}", self.name()), Level::Warning, text))
+        Some(Finding::new(Subject::OutageProtection(self.name().to_string()), Level::Warning, text))
     }
 }
 

@@ -15,13 +15,14 @@ use std::time::Duration;
 use super::{Kek, SUSPECTED_LOSS, State, unconfirmed_reason};
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
+use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
+use crate::health::findings::{Finding, Level};
 use crate::keyring::error::{DO_NOT_RESTART, KeyLoss};
 use crate::keyring::outage::Verdict;
 use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
 use crate::keyring::state_key::StateKey;
 use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
-use crate::telemetry::diagnosis::{Diagnosis, ProblemKind};
-use crate::telemetry::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::text::capitalize;
 use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
@@ -130,7 +131,7 @@ impl Kek {
     pub(in crate::keyring) fn finding(&self) -> Finding {
         let active = self.active_version();
         let state = self.state.lock();
-        let subject = format!("kek {}", self.name());
+        let subject = Subject::Kek(self.name().to_string());
         let key_id = active.map(|version| self.current_key_id(&state, version).as_str().to_owned());
 
         // Possible data loss is urgent, so it takes precedence over every other problem. A replaced
@@ -160,7 +161,7 @@ impl Kek {
         let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
             || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
         if is_outage && !state.history.is_replaced() {
-            finding.caused_by(self.settings.cluster.label())
+            finding.caused_by(Component::Vault(self.settings.cluster.to_string()))
         } else {
             finding
         }
@@ -191,7 +192,7 @@ impl Kek {
                 return source.diagnosis(&self.settings);
             }
             _ if state.history.metadata.is_none() => {
-                return ProblemKind::Starting.of(self.settings.cluster.label());
+                return ProblemKind::Starting.of_vault(&self.settings.cluster);
             }
             (Some(error), _) => {
                 error.refusal().map_or(ProblemKind::KeyUnusable, VaultRefusal::kind)
@@ -362,11 +363,11 @@ impl Kek {
         active: Option<KeyVersion>,
         lifetime: Option<Duration>,
     ) -> Finding {
-        let subject = format!("outage protection {}", self.name());
+        let subject = Subject::OutageProtection(self.name().to_string());
         let warning = |text: &str, diagnosis| {
-            Finding::new(&subject, Level::Warning, text).with_diagnosis(diagnosis)
+            Finding::new(subject.clone(), Level::Warning, text).with_diagnosis(diagnosis)
         };
-        let vault_outage = ProblemKind::VaultUnavailable.of(self.settings.cluster.label());
+        let vault_outage = ProblemKind::VaultUnavailable.of_vault(&self.settings.cluster);
         let metadata = state.history.metadata.as_ref();
         let local_keys = &state.local_keys;
         let persistence = describe_persistence(state, state_key);
@@ -430,7 +431,7 @@ impl Kek {
         let level = if is_persistence_ok { Level::Ok } else { Level::Warning };
         let text = format!("ready, with the local keys of {versions}; {persistence}");
         Finding::new(subject, level, text)
-            .with_diagnosis(ProblemKind::ProtectionNotSaved.of("stateDir"))
+            .with_diagnosis(ProblemKind::ProtectionNotSaved.of(Component::StateDir))
     }
 
     /// Whether the state key can be replaced without losing a local key. The state key encrypts the

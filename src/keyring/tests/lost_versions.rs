@@ -7,9 +7,9 @@ use super::{
     HOUR, lose_latest_version, outage_finding_text, rotate_and_wait, start_protected,
     start_with_state_key,
 };
+use crate::health::findings::{Finding, Level};
 use crate::keyring::EncryptCaller;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed};
-use crate::telemetry::findings::{Finding, Level};
 use crate::transit::VaultRefusal;
 
 /// Longer than `outage.maxAge`.

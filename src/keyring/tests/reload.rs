@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use super::{V2, start_protected};
 use crate::clock::Deadline;
 use crate::config::settings::{KekSettings, KeyringSettings};
+use crate::health::findings::Level;
 use crate::keyring::fake::{Harness, call_deadline, dek_seed, key_with_version_count};
 use crate::keyring::{EncryptCaller, Keyring, KeyringError};
-use crate::telemetry::findings::Level;
 use crate::transit::{KeyMetadata, VaultRefusal};
 
 #[tokio::test(start_paused = true)]

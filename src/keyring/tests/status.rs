@@ -2,8 +2,8 @@
 
 use super::{problem_text, set_key_type, start_protected};
 use crate::clock::UnixSeconds;
+use crate::health::findings::Level;
 use crate::keyring::fake::{Harness, key_with_version_count, key_with_versions};
-use crate::telemetry::findings::Level;
 use crate::transit::VaultRefusal;
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +110,11 @@ async fn the_status_finding_names_its_cause() {
         harness.fake_vault(0).unavailable_operation = operation;
         harness.fake_vault(0).key = has_key.then(|| key_with_version_count(1));
         harness.wait_seconds(1).await;
-        assert_eq!(harness.keyring.status_finding().cause.as_deref(), Some(cause), "{operation:?}");
+        assert_eq!(
+            harness.keyring.status_finding().cause.unwrap().to_string(),
+            cause,
+            "{operation:?}"
+        );
     }
 }
 

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use super::{Address, Endpoint, Endpoints};
-use crate::telemetry::diagnosis::ProblemKind;
-use crate::telemetry::findings::{Finding, Level};
+use crate::health::component::Component;
+use crate::health::diagnosis::ProblemKind;
+use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
 
 /// Describes an endpoint whose Vault cluster ID differs from the first working endpoint's. Either
@@ -19,8 +20,9 @@ const UNREACHABLE_ADVICE: &str = "Check that Vault is running, and that this nod
 
 impl Endpoints {
     /// Returns a finding for each endpoint and host name that has a problem. If no endpoint works,
-    /// the first finding is an error about `cluster_subject` that summarizes the others.
-    pub(in crate::vault) fn findings(&self, cluster_subject: &str) -> Vec<Finding> {
+    /// the first finding is an error about the cluster that summarizes the others.
+    pub(in crate::vault) fn findings(&self) -> Vec<Finding> {
+        let cluster = Component::Vault(self.cluster.to_string());
         let current = self.current();
         let mut problems: Vec<_> =
             current.iter().filter_map(|endpoint| self.endpoint_finding(endpoint)).collect();
@@ -33,13 +35,13 @@ impl Endpoints {
 
         let mut findings = Vec::new();
         if is_outage {
-            findings.push(self.outage_finding(cluster_subject));
+            findings.push(self.outage_finding(cluster.clone()));
         }
         for problem in problems {
-            findings.push(problem.with_kind(ProblemKind::EndpointDown).part_of(cluster_subject));
+            findings.push(problem.with_kind(ProblemKind::EndpointDown).part_of(cluster.clone()));
         }
         if let Some(cloned) = self.cloned_cluster.load_full() {
-            let subject = format!("copy of {cluster_subject}");
+            let subject = Component::VaultCopy(self.cluster.to_string());
             let finding = Finding::new(subject, Level::Error, cloned.to_string());
             findings.push(finding.with_kind(ProblemKind::VaultCopy));
         }
@@ -88,7 +90,7 @@ impl Endpoints {
             let text = format!("serves only some requests, so calls need retries. It {redirect}");
             (Level::Notice, text)
         };
-        Some(Finding::new(format!("endpoint {}", endpoint.name), level, text))
+        Some(Finding::new(Component::Endpoint(endpoint.name.to_string()), level, text))
     }
 
     /// Returns the level and text of the finding for an endpoint that has been failing for
@@ -120,7 +122,7 @@ impl Endpoints {
     }
 
     /// Explains why no endpoint works.
-    fn outage_finding(&self, subject: &str) -> Finding {
+    fn outage_finding(&self, subject: Component) -> Finding {
         let mut sentences = vec!["no endpoint can serve requests".to_owned()];
         let mut kinds = Vec::new();
         for endpoint in self.current().iter() {
@@ -154,5 +156,5 @@ fn dns_finding(address: &Address) -> Option<Finding> {
         "cannot be resolved ({error}). Correct DNS or `addr`. Any IP addresses that were resolved \
          earlier stay in use"
     );
-    Some(Finding::new(format!("host {}", address.host()), Level::Warning, text))
+    Some(Finding::new(Component::Host(address.host().to_owned()), Level::Warning, text))
 }

@@ -5,7 +5,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 
 use super::dns::store_ips;
 use super::*;
-use crate::telemetry::findings::Level;
+use crate::health::findings::Level;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::testing::{
     endpoints, record_clone, record_node, settings, silent_endpoints, static_token,
@@ -20,7 +20,7 @@ fn take_down(endpoint: &Endpoint) {
 }
 
 fn finding_levels(endpoints: &Endpoints) -> Vec<Level> {
-    endpoints.findings("cluster").iter().map(|finding| finding.level).collect()
+    endpoints.findings().iter().map(|finding| finding.level).collect()
 }
 
 #[test]

@@ -17,6 +17,7 @@ use tempfile::NamedTempFile;
 
 use super::*;
 use crate::config::settings::{AuthSettings, SecretSource};
+use crate::health::component::Component;
 use crate::vault::testing::{
     self, BARE_403, FakeVault, POLICY_403, ReceivedRequest, Reply, ScriptedVault, app_role,
     cluster_with_app_role, decrypt, default_deadline, ok, static_token, wait_seconds,
@@ -82,7 +83,7 @@ fn state_with_use_limit() -> TokenState {
 }
 
 fn finding(state: &TokenState) -> Finding {
-    state.finding(String::new(), &app_role())
+    state.finding(Component::Vault("main".into()).into(), &app_role())
 }
 
 fn token_in_use(cluster: &Cluster) -> String {

@@ -77,7 +77,7 @@ async fn a_denial_causes_logins_only_if_the_secret_id_has_unlimited_uses() {
         failing_calls(&cluster, 10).await;
         assert_eq!(scripted.count(Verb::Login) > logins, logs_in);
         assert_eq!(logins > 1, logs_in);
-        assert_eq!(cluster.token_state().restart_finding("cluster bao").is_none(), logs_in);
+        assert_eq!(cluster.token_state().restart_finding(cluster.name()).is_none(), logs_in);
     }
 }
 

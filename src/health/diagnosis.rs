@@ -5,14 +5,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::scan_report::DriftKind;
+use super::component::Component;
 
 /// Identifies a problem without describing it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
     pub kind: ProblemKind,
-    /// What needs to be repaired, as a sentence would name it, such as `Vault` or `key prod-1`.
-    pub component: String,
+    pub component: Component,
 }
 
 /// The problems that need different actions from the operator, most urgent first.
@@ -82,22 +81,59 @@ pub enum ProblemKind {
     Other,
 }
 
-impl Diagnosis {
-    /// Returns the [`Self::component`] for the key with this name in `keyNames`.
-    pub fn key_component(name: impl fmt::Display) -> String {
-        format!("key {name}")
-    }
+/// The kinds of drift, most urgent first. These are also the values of the drift metric's `kind`
+/// label.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::EnumIter,
+    strum::IntoStaticStr,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum DriftKind {
+    /// A kube-apiserver or its static Pod manifest lacks `--encryption-provider-config`.
+    ManifestLostFlags,
+    /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
+    UnreadableObjects,
+    /// kubeadm's ClusterConfiguration lacks `--encryption-provider-config`.
+    KubeadmLostFlags,
+    /// The kube-apiservers have loaded different EncryptionConfigurations.
+    FilesDiffer,
+    /// The EncryptionConfiguration lists the daemon's KMS provider but uses it only for decryption,
+    /// or a repair was left unfinished.
+    HalfEnabled,
+    /// `disable` was left unfinished.
+    HalfDisabled,
+    /// The EncryptionConfiguration lists a resource that does not exist.
+    UnknownResource,
+    /// No scan has ever completed on this node, and the first one has failed or is overdue.
+    NeverScanned,
 }
+
+// === impl ProblemKind ===
 
 impl ProblemKind {
     /// Attributes this problem to `component`.
-    pub fn of(self, component: impl Into<String>) -> Diagnosis {
-        Diagnosis { kind: self, component: component.into() }
+    pub fn of(self, component: Component) -> Diagnosis {
+        Diagnosis { kind: self, component }
     }
 
     /// Attributes this problem to the key with this name in `keyNames`.
     pub fn of_key(self, name: impl fmt::Display) -> Diagnosis {
-        self.of(Diagnosis::key_component(name))
+        self.of(Component::Key(name.to_string()))
+    }
+
+    /// Attributes this problem to the Vault cluster with this name.
+    pub fn of_vault(self, name: impl fmt::Display) -> Diagnosis {
+        self.of(Component::Vault(name.to_string()))
     }
 
     /// Whether the component's keys cannot be used through Vault, so that only local keys work.
@@ -128,5 +164,19 @@ impl ProblemKind {
     pub fn of_outage(endpoint_problems: impl IntoIterator<Item = Self>) -> Self {
         let shared = |kind, other| if kind == other { kind } else { Self::VaultUnavailable };
         endpoint_problems.into_iter().reduce(shared).unwrap_or(Self::VaultUnavailable)
+    }
+}
+
+// === impl DriftKind ===
+
+impl DriftKind {
+    /// The command that repairs this kind of drift, or explains what the operator must change.
+    pub(crate) fn repair_command(self) -> &'static str {
+        match self {
+            Self::NeverScanned | Self::HalfDisabled | Self::UnknownResource => {
+                "vault-kms-proxy reencrypt"
+            }
+            _ => "vault-kms-proxy enable --apply",
+        }
     }
 }

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::component::Subject;
 use super::diagnosis::{Diagnosis, ProblemKind};
-use super::logs::human_duration;
+use crate::telemetry::logs::human_duration;
 use crate::text::one_line;
 
 /// How long a problem must persist before it is logged.
@@ -24,15 +25,14 @@ const SYMPTOM_LOG_DELAY: Duration = Duration::from_secs(30);
 /// The health of one component of the daemon. A finding never contains secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The name of the component, such as `kek prod-1`.
-    pub subject: String,
+    pub subject: Subject,
     pub level: Level,
     /// The component's state or, for a problem, what is wrong and how to fix it.
     pub text: String,
     /// What the problem is, as data. It has no meaning for a healthy component.
     pub diagnosis: Diagnosis,
     /// The subject of another finding that is the likely cause of this problem.
-    pub cause: Option<String>,
+    pub cause: Option<Subject>,
     /// How long the problem must persist before it is logged.
     log_delay: Duration,
 }
@@ -55,7 +55,7 @@ pub enum Level {
 /// Logs each problem when it starts, when its level changes, and when it is resolved.
 #[derive(Debug, Default)]
 pub struct ProblemLog {
-    by_subject: BTreeMap<String, OngoingProblem>,
+    by_subject: BTreeMap<Subject, OngoingProblem>,
 }
 
 /// A problem that has not been resolved yet.
@@ -77,10 +77,10 @@ pub fn problems(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 
 impl Finding {
     /// Creates a finding with no known cause.
-    pub fn new(subject: impl Into<String>, level: Level, text: impl Into<String>) -> Self {
+    pub fn new(subject: impl Into<Subject>, level: Level, text: impl Into<String>) -> Self {
         let subject = subject.into();
         Self {
-            diagnosis: ProblemKind::Other.of(&subject),
+            diagnosis: ProblemKind::Other.of(subject.component()),
             subject,
             level,
             text: text.into(),
@@ -89,7 +89,7 @@ impl Finding {
         }
     }
 
-    /// Sets the kind of a problem whose component is the subject itself.
+    /// Sets the kind of a problem of the subject's own component.
     #[must_use]
     pub fn with_kind(mut self, kind: ProblemKind) -> Self {
         self.diagnosis.kind = kind;
@@ -105,14 +105,14 @@ impl Finding {
     /// Marks this problem as a likely symptom of a problem in the component named `cause`. While
     /// that component has an error, this finding is neither listed in [`problems`] nor logged.
     #[must_use]
-    pub fn caused_by(self, cause: impl Into<String>) -> Self {
+    pub fn caused_by(self, cause: impl Into<Subject>) -> Self {
         Self { cause: Some(cause.into()), log_delay: SYMPTOM_LOG_DELAY, ..self }
     }
 
     /// Marks this component as part of the component named `parent`. While the parent has an error,
     /// this finding is not listed in [`problems`], but it is still logged.
     #[must_use]
-    pub fn part_of(self, parent: impl Into<String>) -> Self {
+    pub fn part_of(self, parent: impl Into<Subject>) -> Self {
         Self { cause: Some(parent.into()), ..self }
     }
 
@@ -202,22 +202,27 @@ impl ProblemLog {
 mod tests {
     use tokio::time::sleep;
 
-    use super::super::logs::testing::CapturedLogs;
     use super::*;
+    use crate::health::component::Component;
+    use crate::telemetry::logs::testing::CapturedLogs;
+
+    fn vault() -> Component {
+        Component::Vault("main".into())
+    }
 
     fn cluster_finding(level: Level) -> Finding {
-        Finding::new("Vault main", level, "no response.")
+        Finding::new(vault(), level, "no response.")
     }
 
     /// An error that may be a symptom of the problem in [`cluster_finding`].
     fn kek_finding() -> Finding {
-        Finding::new("kek kube", Level::Error, "not usable").caused_by("Vault main")
+        Finding::new(Subject::Kek("kube".into()), Level::Error, "not usable").caused_by(vault())
     }
 
     #[test]
     fn a_problem_is_omitted_while_its_cause_is_an_error() {
         let subjects = |findings: &[Finding]| {
-            problems(findings).map(|problem| problem.subject.clone()).collect::<Vec<_>>()
+            problems(findings).map(|problem| problem.subject.to_string()).collect::<Vec<_>>()
         };
         assert_eq!(subjects(&[cluster_finding(Level::Error), kek_finding()]), ["Vault main"]);
         assert_eq!(
@@ -233,7 +238,7 @@ mod tests {
         let mut problem_log = ProblemLog::default();
         for second in 0..80 {
             let text = format!("rejected {second} times.");
-            problem_log.update(&[Finding::new("Vault main", Level::Error, text)]);
+            problem_log.update(&[Finding::new(vault(), Level::Error, text)]);
             sleep(Duration::from_secs(1)).await;
         }
         problem_log.update(&[cluster_finding(Level::Ok)]);

@@ -18,18 +18,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::diagnosis::ProblemKind;
+use super::component::Component;
+use super::diagnosis::{DriftKind, ProblemKind};
 use super::findings::{Finding, Level};
-use super::logs::human_duration;
 use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
+use crate::telemetry::logs::human_duration;
 
 const FILE_NAME: &str = "scan.json";
 const MAX_BYTES: u64 = 1 << 20;
-
-/// The subject (component name) of the health [`Finding`] that summarizes the report in `/readyz`
-/// and in the output of the `status` command.
-pub(crate) const SUBJECT: &str = "encryption";
 
 /// How long the node may go without a completed scan before the scan counts as overdue. The limit
 /// leaves room for one failed hourly run, or for a run that is still in progress.
@@ -101,48 +98,11 @@ pub(crate) struct ReportedDrift {
     pub(crate) message: String,
 }
 
-/// The kinds of drift, most urgent first. These are also the values of the drift metric's `kind`
-/// label.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::EnumIter,
-    strum::IntoStaticStr,
-)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum DriftKind {
-    /// A kube-apiserver or its static Pod manifest lacks `--encryption-provider-config`.
-    ManifestLostFlags,
-    /// The EncryptionConfiguration lacks a provider that is needed to read some objects.
-    UnreadableObjects,
-    /// kubeadm's ClusterConfiguration lacks `--encryption-provider-config`.
-    KubeadmLostFlags,
-    /// The kube-apiservers have loaded different EncryptionConfigurations.
-    FilesDiffer,
-    /// The EncryptionConfiguration lists the daemon's KMS provider but uses it only for decryption,
-    /// or a repair was left unfinished.
-    HalfEnabled,
-    /// `disable` was left unfinished.
-    HalfDisabled,
-    /// The EncryptionConfiguration lists a resource that does not exist.
-    UnknownResource,
-    /// No scan has ever completed on this node, and the first one has failed or is overdue.
-    NeverScanned,
-}
-
 /// Returns the finding for a node that should have a timer, but has no report. The timer writes
 /// one even if encryption is not enabled. `uptime` is how long the daemon has been running.
 pub(crate) fn missing_report_finding(uptime: Duration) -> Option<Finding> {
     let text = format!("The hourly scan of etcd has left no result on this node. {OVERDUE_ADVICE}");
-    (uptime >= SCAN_OVERDUE_AFTER).then(|| Finding::new(SUBJECT, Level::Notice, text))
+    (uptime >= SCAN_OVERDUE_AFTER).then(|| Finding::new(Component::Encryption, Level::Notice, text))
 }
 
 // === impl ScanReport ===
@@ -254,21 +214,7 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
-        Some(Finding::new(SUBJECT, level, sentences.join(" ")).with_kind(kind))
-    }
-}
-
-// === impl DriftKind ===
-
-impl DriftKind {
-    /// The command that repairs this kind of drift, or explains what the operator must change.
-    pub(crate) fn repair_command(self) -> &'static str {
-        match self {
-            Self::NeverScanned | Self::HalfDisabled | Self::UnknownResource => {
-                "vault-kms-proxy reencrypt"
-            }
-            _ => "vault-kms-proxy enable --apply",
-        }
+        Some(Finding::new(Component::Encryption, level, sentences.join(" ")).with_kind(kind))
     }
 }
 
