@@ -539,7 +539,7 @@ verify_role() {
     no_default_policy=$(read_field "$role" token_no_default_policy)
     if [ "$no_default_policy" != true ] || has_line default "$policies"; then
         warn "$role grants the policy default, with which an attacker can stall a revocation." \
-            'Set token_no_default_policy=true on the role, and do not list default in token_policies.'
+            'Set token_no_default_policy=true on the role. Do not list default in token_policies.'
     fi
     [ -z "$1" ] || expect_field "$role" secret_id_bound_cidrs "[${1//,/ }]"
 }

@@ -8,6 +8,7 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,6 +120,7 @@ pub async fn run(
     // The reloader needs its own thread, because reading files can block.
     tasks.push(OwnedTask::spawn_on_thread(reloader.run()));
     tasks.push(spawn_version_activation(Arc::clone(&shared)));
+    tasks.push(spawn_socket_watch(socket_path.clone(), Arc::clone(&shared)));
     tasks.push(spawn_problem_log(Arc::clone(&state_file), Arc::clone(&shared)));
 
     // Wait for the first generation. The socket is already listening, so clients wait too, rather
@@ -205,6 +207,13 @@ fn spawn_version_activation(shared: Arc<SharedState>) -> OwnedTask {
                 }
             }
         }
+    })
+}
+
+/// Spawns the task that notices when the socket file is deleted.
+fn spawn_socket_watch(path: PathBuf, shared: Arc<SharedState>) -> OwnedTask {
+    OwnedTask::spawn_restartable("socket watch", move || {
+        findings::watch_socket(path.clone(), Arc::clone(&shared))
     })
 }
 

@@ -424,9 +424,15 @@ impl Keyring {
         future::join_all(checks).await
     }
 
-    /// Fetches the metadata of every KEK immediately, to pick up a recent rotation.
-    pub async fn refresh(&self, deadline: Deadline) {
-        future::join_all(self.keks.iter().map(|kek| kek.refresh_metadata(deadline))).await;
+    /// Fetches the metadata of every KEK immediately, to pick up a recent rotation or the end of an
+    /// outage. Returns the KEKs whose tests have not finished by `deadline`. For those, the
+    /// absence of a problem in the findings does not show that they work.
+    pub async fn refresh(&self, deadline: Deadline) -> Vec<KekName> {
+        let tests = self.keks.iter().map(|kek| async move {
+            let has_finished = kek.retest(deadline).await;
+            (!has_finished).then(|| kek.name().clone())
+        });
+        future::join_all(tests).await.into_iter().flatten().collect()
     }
 
     /// Returns the findings for each KEK and its outage protection, and for undecryptable
@@ -434,7 +440,10 @@ impl Keyring {
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for kek in &self.keks {
-            findings.push(kek.finding());
+            let finding = kek.finding();
+            // Only the primary KEK repeats its self-test.
+            let needs_self_test = finding.level == Level::Ok && Arc::ptr_eq(kek, self.primary());
+            findings.push(kek.self_test_finding().filter(|_| needs_self_test).unwrap_or(finding));
             findings.extend(kek.outage_finding());
         }
         findings.extend(self.undecryptable_finding());

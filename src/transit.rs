@@ -64,6 +64,9 @@ pub trait TransitKey: Send + Sync + 'static {
         None
     }
 
+    /// Whether a Vault node reports that it is not initialized, and none reports that it is.
+    fn is_vault_uninitialized(&self) -> bool;
+
     /// Whether requests may also reach a clone of the Vault cluster, such as a second cluster that
     /// was restored from the first one's snapshot.
     fn has_cloned_cluster(&self) -> bool {
@@ -254,6 +257,11 @@ impl TransitError {
     /// the daemon had no token, or the queue was full.
     pub const fn is_outage(&self) -> bool {
         matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::QueueFull(_))
+    }
+
+    /// See [`CallError::is_active_node_down`].
+    pub(crate) fn is_active_node_down(&self) -> bool {
+        matches!(&self.cause, TransitCause::Unavailable(error) if error.is_active_node_down())
     }
 
     /// Returns why a Vault node last rejected the request, if the active node could not confirm the

@@ -63,7 +63,6 @@ use tower::util::BoxCloneSyncService;
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
 use crate::health::component::{Component, Subject};
-use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::Finding;
 use crate::task::OwnedTask;
 use crate::tls::LoadedTls;
@@ -198,6 +197,14 @@ impl Cluster {
         self.tokens.reload(requests, deadline).await;
     }
 
+    /// Stops logging in because of a denied request, unless its path is among the `needed` ones.
+    pub fn forget_unneeded_denial(&self, needed: &[Call]) {
+        let is_needed = |denied: &Arc<Call>| {
+            needed.iter().any(|call| call.path == denied.path && call.namespace == denied.namespace)
+        };
+        self.tokens.denied_request.rcu(|denied| denied.clone().filter(is_needed));
+    }
+
     /// Whether the token's policies allow `request`, which must have no payload. `None` if there is
     /// no token, or if Vault gave no clear response.
     pub async fn is_allowed(&self, request: &Call) -> Option<bool> {
@@ -230,17 +237,20 @@ impl Cluster {
         if !reports_outage {
             findings.insert(0, token.finding(subject, &self.settings.auth));
         }
-        for finding in self.endpoints.certificates.load().findings() {
-            findings.push(finding.clone().with_kind(ProblemKind::CertificateAtRisk));
-        }
+        findings.extend(self.endpoints.certificates.load().findings());
         findings
+    }
+
+    /// Builds the error for a call that cannot be sent because there is no token.
+    pub fn no_token_error(&self) -> CallError {
+        self.tokens.no_token_error()
     }
 
     /// Builds the error for a call whose deadline expired while it was still queued for a Transit
     /// batch.
     pub fn queue_timeout_error(&self) -> CallError {
         if !self.token_state().has_token() {
-            return self.tokens.no_token_error();
+            return self.no_token_error();
         }
         // Report a timeout for each endpoint that has no error, because earlier requests are still
         // waiting for that endpoint.
@@ -287,7 +297,7 @@ mod tests {
     async fn a_timeout_in_the_queue_reports_a_missing_token() {
         let (cluster, ..) = cluster_with_app_role(60, true);
         let reports_no_token =
-            || matches!(cluster.queue_timeout_error().kind, CallErrorKind::NoToken(_));
+            || matches!(cluster.queue_timeout_error().kind, CallErrorKind::NoToken { .. });
         assert!(reports_no_token());
         cluster.ready(default_deadline()).await.unwrap();
         assert!(!reports_no_token());

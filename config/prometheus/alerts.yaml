@@ -7,6 +7,9 @@
 #
 # "The daemon" is the vault-kms-proxy service on a control plane node. The `cluster` label names a
 # Vault cluster, and the `kek` label names a Transit key (the key encryption key).
+#
+# vault_kms_proxy_problem has one series for each problem that the daemon currently has. Select it by
+# `kind`. Do not match on `component`, which is display text and can change in any release.
 groups:
   - name: vault-kms-proxy
     rules:
@@ -52,23 +55,41 @@ groups:
             {{ $labels.instance }}.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxycallsfail
 
-      # Fires if all Vault endpoints are down, or if some have been down for 15 minutes.
-      - alert: VaultKmsProxyEndpointDown
+      # Outage protection hides these problems from kube-apiserver, so this alert may be the only
+      # warning before a reboot stops the node. The result has no `kind` label, so that a changing
+      # cause does not restart the timer. Prometheus's default scrape and evaluation intervals add
+      # up to two minutes to the delay.
+      - alert: VaultKmsProxyCannotUseVault
         expr: |
-          avg by (job, instance, cluster) (vault_kms_proxy_endpoint_circuit_open) == 1
-          or
-          avg by (job, instance, cluster) (
-            min_over_time(vault_kms_proxy_endpoint_circuit_open[15m])
-            and vault_kms_proxy_endpoint_circuit_open
-          ) > 0
-        for: 3m
+          max by (job, instance) (
+            vault_kms_proxy_problem{kind=~"vault_sealed|vault_unreachable|vault_unavailable|tls_fails"}
+            or vault_kms_proxy_problem{kind=~"no_active_node|only_standbys|rate_limited"}
+            or vault_kms_proxy_problem{kind=~"starting|unusable_file|login_fails|policy_denied|read_denied"}
+            or vault_kms_proxy_problem{kind=~"key_not_found|key_unusable|key_lost|loss_suspected"}
+            or vault_kms_proxy_problem{kind=~"mount_moved|other_vault|vault_replaced"}
+          )
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: Vault endpoints are down.
+          summary: A control plane node cannot use Vault. A reboot may stop the node.
           description: >-
-            {{ $labels.instance }} cannot use {{ $value | humanizePercentage }} of the endpoints in Vault
-            cluster {{ $labels.cluster }}.
+            The daemon on {{ $labels.instance }} cannot use Vault for at least one of its keys. Even if Secrets
+            still work, kube-apiserver may be unable to start after a reboot. Do not reboot the node. To see
+            the cause, run `vault-kms-proxy status` on that node.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxycannotusevault
+
+      # While all endpoints are down, VaultKmsProxyCannotUseVault fires instead.
+      - alert: VaultKmsProxyEndpointDown
+        expr: vault_kms_proxy_problem{kind="endpoint_down"}
+        for: 18m
+        labels:
+          severity: warning
+        annotations:
+          summary: A Vault endpoint is down.
+          description: >-
+            {{ $labels.instance }} cannot use {{ $labels.component }}. To see why, run
+            `vault-kms-proxy status` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyendpointdown
 
       # The daemon renews or replaces a token after two thirds of its TTL. If less than a fifth of
@@ -113,7 +134,7 @@ groups:
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyoutageprotectionends
 
       - alert: VaultKmsProxyOutageProtectionNotReady
-        expr: vault_kms_proxy_outage_protected_until_timestamp_seconds == 0
+        expr: vault_kms_proxy_problem{kind="not_protected"}
         for: 15m
         labels:
           severity: warning
@@ -121,35 +142,52 @@ groups:
           summary: Outage protection is not working.
           description: >-
             Outage protection is enabled on {{ $labels.instance }}, but the daemon has no usable
-            local key for {{ $labels.kek }}, so it cannot encrypt while Vault is down. To see
+            local key for {{ $labels.component }}, so it cannot encrypt while Vault is down. To see
             why, run `vault-kms-proxy status` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyoutageprotectionnotready
 
       # The state key encrypts the keys that outage protection stores on disk.
       - alert: VaultKmsProxyStateKeyLost
-        expr: max by (job, instance) (vault_kms_proxy_outage_state_key_lost) == 1
+        expr: max by (job, instance) (vault_kms_proxy_problem{kind="protection_not_saved"})
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: Outage protection will not survive a reboot.
           description: >-
-            {{ $labels.instance }} cannot use its state key. If the node reboots while Vault is down, kube-apiserver
-            cannot start there. Run `vault-kms-proxy status` on the node to see the cause.
+            {{ $labels.instance }} cannot use its state key, or cannot save its local keys. If the node reboots
+            while Vault is down, kube-apiserver cannot start there. Run `vault-kms-proxy status` on the node to
+            see the cause.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxystatekeylost
 
       - alert: VaultKmsProxyKeyLost
-        expr: vault_kms_proxy_kek_lost == 1
+        expr: |
+          max without (kind) (vault_kms_proxy_problem{kind=~"key_lost|mount_moved|other_vault|version_lost"})
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
           description: >-
-            Vault no longer has versions of key {{ $labels.kek }} that {{ $labels.instance }} has seen. Objects
+            Vault no longer has versions of {{ $labels.component }} that {{ $labels.instance }} has seen. Objects
             that were encrypted with those versions cannot be decrypted, so kube-apiserver's cache may hold the
-            only readable copy.
+            only readable copy. Do not restart the daemon. Do not reboot a control plane node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxykeylost
+
+      - alert: VaultKmsProxyKeyAtRisk
+        expr: |
+          vault_kms_proxy_problem{kind=~"vault_replaced|loss_suspected|local_key_kept"}
+          or vault_kms_proxy_problem{kind=~"version_archived|key_not_configured|vault_copy"}
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: A key that Secrets need may be missing. Do not restart kube-apiserver.
+          description: >-
+            {{ $labels.instance }} reports {{ $labels.kind }} for {{ $labels.component }}. kube-apiserver's cache
+            and the daemon's local keys may be the only way to read some Secrets. Do not restart the daemon.
+            Do not reboot a control plane node. For the next step, run `vault-kms-proxy status` on that node.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxykeyatrisk
 
       - alert: VaultKmsProxyUndecryptable
         expr: sum by (job, instance, reason) (increase(vault_kms_proxy_undecryptable_total[15m])) > 0
@@ -194,24 +232,25 @@ groups:
       # such as a kube-apiserver that has lost --encryption-provider-config. A systemd timer on each
       # node checks for it hourly.
       - alert: VaultKmsProxyDrift
-        expr: vault_kms_proxy_drift{kind!="never_scanned"} == 1
+        expr: |
+          vault_kms_proxy_problem{kind=~"manifest_lost_flags|kubeadm_lost_flags|files_differ"}
+          or vault_kms_proxy_problem{kind=~"half_enabled|half_disabled|unreadable_objects|unknown_resource"}
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: The control plane no longer matches its encryption configuration.
           description: >-
-            The hourly check on {{ $labels.instance }} found drift: {{ $labels.kind }}. For details, run
-            `vault-kms-proxy status` on that node. Then run `{{ $labels.command }}`, which repairs the drift or
-            explains what to change.
+            The hourly check on {{ $labels.instance }} found drift: {{ $labels.kind }}. For the details and the
+            repair, run `vault-kms-proxy status` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxydrift
 
       # The hourly timer also scans etcd for objects that need re-encryption. A single failed scan
       # does not trigger this alert. If encryption is not enabled or a node is not set up for
-      # scanning, these series are absent or 0, so the alert does not fire.
+      # scanning, these series are absent, so the alert does not fire.
       - alert: VaultKmsProxyScanMissing
         expr: |
-          max by (job, instance) (vault_kms_proxy_drift{kind="never_scanned"}) == 1
+          max by (job, instance) (vault_kms_proxy_problem{kind="never_scanned"})
           or time() - max by (job, instance) (vault_kms_proxy_scan_timestamp_seconds) > 86400
         for: 2h
         labels:
@@ -243,7 +282,7 @@ groups:
           runbook_url: docs/incidents/runbook.md#vaultkmsproxystaleobjects
 
       - alert: VaultKmsProxyEtcdFull
-        expr: vault_kms_proxy_scan_etcd_full == 1
+        expr: vault_kms_proxy_problem{kind="etcd_full"}
         for: 5m
         labels:
           severity: warning
@@ -258,24 +297,30 @@ groups:
       # waits 15 minutes, so that the operator has time to retry a reload that was rejected for that
       # reason.
       - alert: VaultKmsProxyReloadRejected
-        expr: vault_kms_proxy_config_last_reload_successful == 0
+        expr: |
+          max without (kind, component) (
+            vault_kms_proxy_problem{kind=~"reload_rejected|restart_required|reload_too_early"}
+          )
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: A configuration change was rejected.
           description: >-
-            {{ $labels.instance }} is still using its previous configuration. Fix the configuration
-            file before you restart the daemon, because it would read the rejected file and might
-            fail to start.
+            {{ $labels.instance }} is still using its previous configuration. A restart would load the
+            rejected file. To see whether to correct the file, wait or restart, run `vault-kms-proxy status`
+            on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyreloadrejected
 
-      # The daemon checks what it will need after a restart: the AppRole secret ID, the certificates
-      # and `stateDir`. The check of a secret ID or a certificate starts to fail when 7 days or 10% of
+      # The daemon checks what it will need after a restart: the credential, the certificates,
+      # `stateDir` and the socket file. A secret ID or a certificate is at risk when 7 days or 10% of
       # its lifetime remains, whichever is shorter.
       - alert: VaultKmsProxyNextStartFails
         expr: |
-          vault_kms_proxy_check_ok{check=~"Vault.*|TLS .+|stateDir"} == 0
+          max without (kind) (
+            vault_kms_proxy_problem{kind=~"credential_at_risk|renewal_fails|certificate_at_risk"}
+            or vault_kms_proxy_problem{kind=~"state_dir_unusable|socket_missing"}
+          )
           and on (job, instance) vault_kms_proxy_ready == 1
         for: 15m
         labels:
@@ -283,13 +328,13 @@ groups:
         annotations:
           summary: vault-kms-proxy is working, but may fail after a restart.
           description: >-
-            The check "{{ $labels.check }}" is failing on {{ $labels.instance }}. Fix it before you restart
-            anything on that node. To see the cause, run `vault-kms-proxy status` on that node.
+            {{ $labels.instance }} reports a problem with {{ $labels.component }}. Before you restart
+            anything on that node, run `vault-kms-proxy status` there, and follow its advice.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails
 
       - alert: VaultKmsProxyCertificateRejected
         expr: |
-          vault_kms_proxy_tls_files_ok == 0
+          vault_kms_proxy_problem{kind="certificate_rejected"}
           or
           sum by (job, instance, cluster) (
             rate(vault_kms_proxy_vault_request_duration_seconds_count{outcome="tls"}[10m])
@@ -300,8 +345,9 @@ groups:
         annotations:
           summary: A certificate was rejected.
           description: >-
-            On {{ $labels.instance }}, TLS connections to Vault cluster {{ $labels.cluster }} are failing, or
-            the certificate files have changed and cannot be used.
+            On {{ $labels.instance }},
+            {{ if $labels.kind }}the {{ $labels.component }} have changed, and the new files cannot be used.
+            {{- else }}TLS connections to Vault cluster {{ $labels.cluster }} are failing.{{ end }}
           runbook_url: docs/incidents/runbook.md#vaultkmsproxycertificaterejected
 
       - alert: VaultKmsProxyPanic

@@ -19,12 +19,12 @@ tests:
         values: 0+1x480
       - series: 'vault_kms_proxy_call_duration_seconds_count{job="vault-kms-proxy", instance="a", method="Decrypt", code="Unavailable"}'
         values: _x120 5 10 10x358
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="https://vault-1:8200"}'
-        values: 0x120 1x7 0x110 1x7 0x231
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="https://vault-2:8200"}'
-        values: 0x246 1x7 0x225
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://vault-1:8200"}'
+        values: _x121 1x7 stale _x110 1x7 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://vault-2:8200"}'
+        values: _x247 1x7 stale
       # One reload adds this endpoint by mistake, and the next reload removes it.
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="https://typo:8200"}'
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://typo:8200"}'
         values: _x300 1x8 stale
       # A token with a TTL of one hour, which is renewed every 40 minutes.
       - series: 'vault_kms_proxy_token_expiry_timestamp_seconds{job="vault-kms-proxy", instance="a", cluster="default"}'
@@ -44,16 +44,13 @@ tests:
         values: 1x241 stale
       - series: 'vault_kms_proxy_key_info{job="vault-kms-proxy", instance="b", key_id="kube:v2:11"}'
         values: _x241 1x239
-      - { series: 'vault_kms_proxy_kek_lost{job="vault-kms-proxy", instance="a", kek="kube"}', values: 0x480 }
       - series: 'vault_kms_proxy_undecryptable_total{job="vault-kms-proxy", instance="a", reason="wrong_key"}'
         values: 0x480
-      - series: 'vault_kms_proxy_config_last_reload_successful{job="vault-kms-proxy", instance="a"}'
-        values: 1x480
-      - series: 'vault_kms_proxy_tls_files_ok{job="vault-kms-proxy", instance="a", cluster="default"}'
-        values: 1x480
-      # During the election, the token cannot be renewed.
-      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="Vault"}'
-        values: 1x120 0x7 1x351
+      # During the election, Vault has no active node, and the token cannot be renewed.
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="no_active_node", component="Vault"}'
+        values: _x121 1x2 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="renewal_fails", component="Vault"}'
+        values: _x121 1x7 stale
       - { series: 'vault_kms_proxy_panics_total{job="vault-kms-proxy", instance="a"}', values: 0x480 }
       # The daemon checks Vault every minute. Vault is unreachable for ten minutes.
       - series: 'vault_kms_proxy_outage_protected_until_timestamp_seconds{job="vault-kms-proxy", instance="a", kek="kube"}'
@@ -61,6 +58,30 @@ tests:
     promql_expr_test:
       - expr: count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[2h]))
         eval_time: 2h
+        exp_samples: []
+
+  # Each Vault node is down for five minutes. Each restart causes an election, which the daemon
+  # reports for 90 seconds.
+  - name: a rolling restart of Vault triggers no alert
+    interval: 15s
+    input_series:
+      - { series: 'up{job="vault-kms-proxy", instance="a"}', values: 1x120 }
+      - { series: 'vault_kms_proxy_ready{job="vault-kms-proxy", instance="a"}', values: 1x120 }
+      - series: 'vault_kms_proxy_call_duration_seconds_count{job="vault-kms-proxy", instance="a", method="Status", code="Ok"}'
+        values: 0+1x120
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://vault-1:8200"}'
+        values: _x4 1x19 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://vault-2:8200"}'
+        values: _x24 1x19 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint https://vault-3:8200"}'
+        values: _x44 1x19 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="no_active_node", component="Vault"}'
+        values: _x4 1x5 stale _x33 1x5 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="only_standbys", component="Vault"}'
+        values: _x24 1x5 stale
+    promql_expr_test:
+      - expr: count by (alertname) (last_over_time(ALERTS{alertstate="firing"}[30m]))
+        eval_time: 30m
         exp_samples: []
 
   - name: the daemon is unreachable
@@ -133,37 +154,67 @@ tests:
   - name: all endpoints are down for a few minutes
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="1"}'
-        values: 0x80 1x20
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="2"}'
-        values: 0x80 1x20
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="vault_unreachable", component="Vault"}'
+        values: _x80 1x20
     alert_rule_test:
-      - alertname: VaultKmsProxyEndpointDown
-        eval_time: 24m
+      - alertname: VaultKmsProxyCannotUseVault
+        eval_time: 21m45s
+        exp_alerts: []
+      - alertname: VaultKmsProxyCannotUseVault
+        eval_time: 22m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: warning }
+          - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
             exp_annotations:
-              summary: Vault endpoints are down.
+              summary: A control plane node cannot use Vault. A reboot may stop the node.
               description: >-
-                a cannot use 100% of the endpoints in Vault cluster default.
-              runbook_url: docs/incidents/runbook.md#vaultkmsproxyendpointdown
+                The daemon on a cannot use Vault for at least one of its keys. Even if Secrets still work,
+                kube-apiserver may be unable to start after a reboot. Do not reboot the node. To see the cause,
+                run `vault-kms-proxy status` on that node.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxycannotusevault
+
+  - name: a changing cause does not restart the timer
+    interval: 15s
+    input_series:
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="vault_unreachable", component="Vault"}'
+        values: 1x2 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="vault_sealed", component="Vault"}'
+        values: _x3 1x2 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="policy_denied", component="key kube"}'
+        values: _x6 1x2 stale
+    alert_rule_test:
+      - alertname: VaultKmsProxyCannotUseVault
+        eval_time: 1m45s
+        exp_alerts: []
+      - alertname: VaultKmsProxyCannotUseVault
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: vault-kms-proxy, instance: a, severity: warning }
+            exp_annotations:
+              summary: A control plane node cannot use Vault. A reboot may stop the node.
+              description: >-
+                The daemon on a cannot use Vault for at least one of its keys. Even if Secrets still work,
+                kube-apiserver may be unable to start after a reboot. Do not reboot the node. To see the cause,
+                run `vault-kms-proxy status` on that node.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxycannotusevault
 
   - name: one endpoint is down for a long time
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="1"}'
-        values: 0x4 1x200
-      - series: 'vault_kms_proxy_endpoint_circuit_open{job="vault-kms-proxy", instance="a", cluster="default", endpoint="2"}'
-        values: 0x200
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="endpoint_down", component="endpoint 1"}'
+        values: _x4 1x200
     alert_rule_test:
       - alertname: VaultKmsProxyEndpointDown
-        eval_time: 20m
+        eval_time: 18m45s
+        exp_alerts: []
+      - alertname: VaultKmsProxyEndpointDown
+        eval_time: 19m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: warning }
+          - exp_labels:
+              { job: vault-kms-proxy, instance: a, kind: endpoint_down, component: endpoint 1, severity: warning }
             exp_annotations:
-              summary: Vault endpoints are down.
+              summary: A Vault endpoint is down.
               description: >-
-                a cannot use 50% of the endpoints in Vault cluster default.
+                a cannot use endpoint 1. To see why, run `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxyendpointdown
 
   - name: the token is not renewed
@@ -240,28 +291,31 @@ tests:
   - name: the Vault policy does not allow outage protection
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_outage_protected_until_timestamp_seconds{job="vault-kms-proxy", instance="a", kek="kube"}'
-        values: 0x100
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="not_protected", component="key kube"}'
+        values: 1x100
     alert_rule_test:
+      - alertname: VaultKmsProxyOutageProtectionNotReady
+        eval_time: 14m
+        exp_alerts: []
       - alertname: VaultKmsProxyOutageProtectionNotReady
         eval_time: 16m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, kek: kube, severity: warning }
+          - exp_labels:
+              { job: vault-kms-proxy, instance: a, kind: not_protected, component: key kube, severity: warning }
             exp_annotations:
               summary: Outage protection is not working.
               description: >-
-                Outage protection is enabled on a, but the daemon has no usable local key for
-                kube, so it cannot encrypt while Vault is down. To see why, run
-                `vault-kms-proxy status` on that node.
+                Outage protection is enabled on a, but the daemon has no usable local key for key kube, so it
+                cannot encrypt while Vault is down. To see why, run `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxyoutageprotectionnotready
 
   - name: one node's TPM can no longer decrypt the state key
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_outage_state_key_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="protection_not_saved", component="stateDir"}'
         values: 1x40
-      - series: 'vault_kms_proxy_outage_state_key_lost{job="vault-kms-proxy", instance="b", kek="kube"}'
-        values: 1x4 0x36
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="b", kind="protection_not_saved", component="stateDir"}'
+        values: 1x4 stale
     alert_rule_test:
       - alertname: VaultKmsProxyStateKeyLost
         eval_time: 6m
@@ -270,26 +324,55 @@ tests:
             exp_annotations:
               summary: Outage protection will not survive a reboot.
               description: >-
-                a cannot use its state key. If the node reboots while Vault is down, kube-apiserver cannot start
-                there. Run `vault-kms-proxy status` on the node to see the cause.
+                a cannot use its state key, or cannot save its local keys. If the node reboots while Vault is
+                down, kube-apiserver cannot start there. Run `vault-kms-proxy status` on the node to see the
+                cause.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxystatekeylost
 
-  - name: Vault lost a key version
+  - name: Vault lost a key version, and then the key
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_kek_lost{job="vault-kms-proxy", instance="a", kek="kube"}'
-        values: 0 1x20
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="version_lost", component="key kube"}'
+        values: 1x2 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="key_lost", component="key kube"}'
+        values: _x3 1x20
     alert_rule_test:
       - alertname: VaultKmsProxyKeyLost
-        eval_time: 3m
+        eval_time: 45s
+        exp_alerts: []
+      - alertname: VaultKmsProxyKeyLost
+        eval_time: 1m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, kek: kube, severity: critical }
+          - exp_labels: { job: vault-kms-proxy, instance: a, component: key kube, severity: critical }
             exp_annotations:
               summary: A Transit key was lost or replaced. Do not restart kube-apiserver.
               description: >-
                 Vault no longer has versions of key kube that a has seen. Objects that were encrypted with those
-                versions cannot be decrypted, so kube-apiserver's cache may hold the only readable copy.
+                versions cannot be decrypted, so kube-apiserver's cache may hold the only readable copy. Do not
+                restart the daemon. Do not reboot a control plane node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxykeylost
+
+  - name: the daemon keeps an expired local key
+    interval: 15s
+    input_series:
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="local_key_kept", component="key kube"}'
+        values: 1x20
+    alert_rule_test:
+      - alertname: VaultKmsProxyKeyAtRisk
+        eval_time: 1m45s
+        exp_alerts: []
+      - alertname: VaultKmsProxyKeyAtRisk
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels:
+              { job: vault-kms-proxy, instance: a, kind: local_key_kept, component: key kube, severity: critical }
+            exp_annotations:
+              summary: A key that Secrets need may be missing. Do not restart kube-apiserver.
+              description: >-
+                a reports local_key_kept for key kube. kube-apiserver's cache and the daemon's local keys may be
+                the only way to read some Secrets. Do not restart the daemon. Do not reboot a control plane
+                node. For the next step, run `vault-kms-proxy status` on that node.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxykeyatrisk
 
   - name: one object needs a key that is not configured
     interval: 15s
@@ -336,8 +419,8 @@ tests:
       - { series: 'vault_kms_proxy_scan_stale_objects{job="off", instance="a"}', values: 0x3700 }
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="b"}', values: 1x3700 }
-      - { series: 'vault_kms_proxy_scan_etcd_full{job="off", instance="a"}', values: 0x3700 }
-      - { series: 'vault_kms_proxy_scan_etcd_full{job="plain", instance="b"}', values: 1x3700 }
+      - series: 'vault_kms_proxy_problem{job="plain", instance="b", kind="etcd_full", component="encryption"}'
+        values: 1x3700
       # Node c has an older scan, which is ignored.
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="c"}', values: -60+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="c"}', values: 7x3700 }
@@ -367,7 +450,7 @@ tests:
       - alertname: VaultKmsProxyEtcdFull
         eval_time: 2h
         exp_alerts:
-          - exp_labels: { job: plain, instance: b, severity: warning }
+          - exp_labels: { job: plain, instance: b, kind: etcd_full, component: encryption, severity: warning }
             exp_annotations:
               summary: etcd has no room for re-encryption.
               description: >-
@@ -376,29 +459,27 @@ tests:
               runbook_url: docs/incidents/runbook.md#vaultkmsproxyetcdfull
 
   # Node a has never completed a scan. The kube-apiserver on node b has lost
-  # --encryption-provider-config. The first scan on node c failed, and the next one succeeded. Node
-  # d is not set up for scanning.
-  - name: drift is reported with the command that repairs it
+  # --encryption-provider-config. The first scan on node c failed, and the next one succeeded.
+  - name: drift is reported with its kind
     interval: 1m
     input_series:
-      - { series: 'vault_kms_proxy_drift{job="j", instance="a", kind="never_scanned"}', values: 1x200 }
-      - series: 'vault_kms_proxy_drift{job="j", instance="b", kind="manifest_lost_flags", command="vault-kms-proxy enable --apply"}'
+      - series: 'vault_kms_proxy_problem{job="j", instance="a", kind="never_scanned", component="encryption"}'
         values: 1x200
-      - { series: 'vault_kms_proxy_drift{job="j", instance="c", kind="never_scanned"}', values: 1x70 0x130 }
-      - { series: 'vault_kms_proxy_drift{job="j", instance="d", kind="never_scanned"}', values: 0x200 }
-      - { series: 'vault_kms_proxy_drift{job="j", instance="d", kind="files_differ"}', values: 0x200 }
+      - series: 'vault_kms_proxy_problem{job="j", instance="b", kind="manifest_lost_flags", component="encryption"}'
+        values: 1x200
+      - series: 'vault_kms_proxy_problem{job="j", instance="c", kind="never_scanned", component="encryption"}'
+        values: 1x70 stale
     alert_rule_test:
       - alertname: VaultKmsProxyDrift
         eval_time: 10m
         exp_alerts:
           - exp_labels:
-              { job: j, instance: b, kind: manifest_lost_flags, command: vault-kms-proxy enable --apply, severity: critical }
+              { job: j, instance: b, kind: manifest_lost_flags, component: encryption, severity: critical }
             exp_annotations:
               summary: The control plane no longer matches its encryption configuration.
               description: >-
-                The hourly check on b found drift: manifest_lost_flags. For details, run `vault-kms-proxy status` on
-                that node. Then run `vault-kms-proxy enable --apply`, which repairs the drift or explains what
-                to change.
+                The hourly check on b found drift: manifest_lost_flags. For the details and the repair, run
+                `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxydrift
       - alertname: VaultKmsProxyScanMissing
         eval_time: 3h
@@ -409,8 +490,10 @@ tests:
   - name: the last reload was rejected
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_config_last_reload_successful{job="vault-kms-proxy", instance="a"}'
-        values: 0x80
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="reload_rejected", component="configuration"}'
+        values: 1x39 stale
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="restart_required", component="configuration"}'
+        values: _x40 1x40
     alert_rule_test:
       # A reload cannot remove a key that was used in the last ten minutes, so the alert waits.
       - alertname: VaultKmsProxyReloadRejected
@@ -423,46 +506,50 @@ tests:
             exp_annotations:
               summary: A configuration change was rejected.
               description: >-
-                a is still using its previous configuration. Fix the configuration file before you
-                restart the daemon, because it would read the rejected file and might fail to start.
+                a is still using its previous configuration. A restart would load the rejected file. To see
+                whether to correct the file, wait or restart, run `vault-kms-proxy status` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxyreloadrejected
 
   - name: the secret ID was destroyed, but calls still work
     interval: 15s
     input_series:
       - { series: 'vault_kms_proxy_ready{job="vault-kms-proxy", instance="a"}', values: 1x80 }
-      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="Vault"}'
-        values: 1x4 0x75
-      - series: 'vault_kms_proxy_check_ok{job="vault-kms-proxy", instance="a", check="kek old"}'
-        values: 0x80
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="credential_at_risk", component="Vault"}'
+        values: _x5 1x75
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="renewal_fails", component="Vault"}'
+        values: _x5 1x75
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="key_not_found", component="key old"}'
+        values: 1x80
     alert_rule_test:
       - alertname: VaultKmsProxyNextStartFails
         eval_time: 18m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, check: Vault, severity: warning }
+          - exp_labels: { job: vault-kms-proxy, instance: a, component: Vault, severity: warning }
             exp_annotations:
               summary: vault-kms-proxy is working, but may fail after a restart.
               description: >-
-                The check "Vault" is failing on a. Fix it before you restart anything on that node. To
-                see the cause, run
-                `vault-kms-proxy status` on that node.
+                a reports a problem with Vault. Before you restart anything on that node, run
+                `vault-kms-proxy status` there, and follow its advice.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails
 
   - name: the changed certificate files cannot be used
     interval: 15s
     input_series:
-      - series: 'vault_kms_proxy_tls_files_ok{job="vault-kms-proxy", instance="a", cluster="default"}'
-        values: 0x40
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="certificate_rejected", component="certificates of Vault"}'
+        values: 1x40
     alert_rule_test:
+      - alertname: VaultKmsProxyCertificateRejected
+        eval_time: 4m
+        exp_alerts: []
       - alertname: VaultKmsProxyCertificateRejected
         eval_time: 6m
         exp_alerts:
-          - exp_labels: { job: vault-kms-proxy, instance: a, cluster: default, severity: warning }
+          - exp_labels:
+              { job: vault-kms-proxy, instance: a, kind: certificate_rejected, component: certificates of Vault, severity: warning }
             exp_annotations:
               summary: A certificate was rejected.
               description: >-
-                On a, TLS connections to Vault cluster default are failing, or the certificate files have
-                changed and cannot be used.
+                On a, the certificates of Vault have changed, and the new files cannot be used.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxycertificaterejected
 
   - name: Vault's certificate has expired
@@ -478,8 +565,7 @@ tests:
             exp_annotations:
               summary: A certificate was rejected.
               description: >-
-                On a, TLS connections to Vault cluster default are failing, or the certificate files have
-                changed and cannot be used.
+                On a, TLS connections to Vault cluster default are failing.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxycertificaterejected
 
   - name: one key is not rotated, one is rotated an hour late, and one has no schedule

@@ -28,7 +28,8 @@ use crate::file::User;
 /// setting, the check fails.
 ///
 /// If a running daemon uses the same file, this command also shows what a reload would change, and
-/// whether the daemon would reject it.
+/// whether the daemon would reject it. A problem that only the daemon's previous configuration has
+/// is a warning.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = super::MORE_HELP)]
 #[command(after_long_help = "Examples:\n  \
@@ -175,10 +176,11 @@ impl Check {
             return Ok(());
         }
 
-        running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
+        let reload =
+            running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
         if self.online {
             check::check_vault(report, &loaded.settings, self.timeout).await;
-            running::check_status(report, &sources, &loaded.settings, &[]).await;
+            running::check_status(report, &sources, &loaded.settings, &[], reload).await;
         }
         Ok(())
     }

@@ -196,6 +196,7 @@ async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
         sources,
         &loaded.settings,
         &COMPONENTS_REPAIRED_BY_ENABLE,
+        check::running::Reload::Unknown,
     )
     .await;
     print(format_args!("\n{}\n\n", verdict::of_check(&report)));

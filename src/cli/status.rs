@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::output::{Conclusion, Format, print_json};
@@ -16,8 +17,12 @@ use crate::clock::node_time;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::load;
 use crate::config::settings::vault_label;
-use crate::daemon::statusz::{ClusterStatus, DaemonStatus, EndpointStatus, KekStatus, NextVersion};
-use crate::file::is_same_file;
+use crate::daemon::statusz::{
+    ClusterStatus, DaemonStatus, EndpointStatus, KekStatus, NextVersion, Problem, host_name,
+};
+use crate::file::{self, is_same_file};
+use crate::health::component::Component;
+use crate::health::diagnosis::ProblemKind;
 use crate::telemetry::logs::human_duration;
 use crate::text::capitalize;
 
@@ -41,12 +46,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum line width, in characters.
 const MAX_WIDTH: usize = 100;
 
-/// The advice to print if the daemon is unreachable.
-const UNREACHABLE_ADVICE: &str = "If the daemon is not running, kube-apiserver on this node cannot \
-    start, reads only the Secrets that it has cached, and stops writing Secrets within three \
-    minutes. See `systemctl status vault-kms-proxy` and `journalctl -u vault-kms-proxy`. \
-    If the daemon uses a different admin address, pass --running URL.";
-
 /// Show whether this node can encrypt and decrypt Secrets.
 ///
 /// Begins with the most urgent problem, its effect on Secrets, and the next step. The details
@@ -58,7 +57,7 @@ const UNREACHABLE_ADVICE: &str = "If the daemon is not running, kube-apiserver o
     systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
     vault-kms-proxy status --output json\n  \
     watch vault-kms-proxy status\n\n\
-    Exit codes: 0 all keys work (possibly with warnings); 1 the daemon is unreachable;\n\
+    Exit codes: 0 no problem was found (possibly with warnings); 1 the daemon is unreachable;\n\
     2 something needs attention, or a reload is in progress; 64 invalid command line.")]
 pub struct Status {
     /// Path to the daemon's configuration file, used to find its admin address [default:
@@ -80,21 +79,23 @@ pub struct Status {
 /// Queries the daemon and prints its status.
 pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
     let (url, file) = args.locate_daemon()?;
-    let status = block_on(fetch_status(&url, args.wait))?.map_err(|error| {
-        fail(&format_args!(
-            "cannot reach the daemon at {url}. {}.\n{UNREACHABLE_ADVICE}",
-            capitalize(error)
-        ))
-    })?;
+    let status = match block_on(fetch_status(&url, args.wait))? {
+        Ok(status) => status,
+        Err(error) => {
+            let message = format!("cannot reach the daemon at {url}. {}", capitalize(error));
+            return report_unreachable(message, args.output);
+        }
+    };
 
     if let (Some(actual_file), Some(file)) = (&status.file, &file)
         && !is_same_file(Path::new(actual_file), file)
     {
-        return Err(fail(&format_args!(
+        let message = format!(
             "the daemon at {url} uses {actual_file}, not {}. Each daemon on a machine needs its \
              own `admin.listen`. To query this daemon anyway, pass --running {url}",
             file.display()
-        )));
+        );
+        return report_unreachable(message, args.output);
     }
 
     let conclusion =
@@ -106,8 +107,21 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
     Ok(conclusion.exit_code())
 }
 
+/// Reports that the daemon's status is unknown, for the reason in `message`.
+fn report_unreachable(message: String, format: Format) -> Result<ExitCode, ExitCode> {
+    let diagnosis = ProblemKind::DaemonUnreachable.of(Component::Daemon);
+    let verdict = verdict::of_unreachable_daemon(&diagnosis);
+    if format == Format::Text {
+        return Err(fail(&format_args!("{message}.\n{verdict}")));
+    }
+    let problem = Problem { diagnosis, message, details: Vec::new() };
+    let fields = json!({ "problems": [problem], "host": host_name() });
+    print_json("status", Conclusion::NotTested, &verdict, fields)?;
+    Ok(Conclusion::NotTested.exit_code())
+}
+
 /// Fetches the daemon's status. If `wait` is set, polls until any reload has finished, and then for
-/// up to [`SETTLE_TIME`] while problems remain.
+/// up to [`SETTLE_TIME`] while problems remain or the keys are untested.
 async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError> {
     let started = Instant::now();
     let mut last_seen_reloading = started;
@@ -118,7 +132,7 @@ async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError>
         }
         // If a reload ends while the daemon builds its response, there are no problems, but the
         // other fields may still describe the previous configuration.
-        let is_healthy = status.problems.is_empty() && !status.is_reloading;
+        let is_healthy = status.problems.is_empty() && status.is_tested() && !status.is_reloading;
         let is_final = is_healthy || last_seen_reloading.elapsed() > SETTLE_TIME;
         if is_final || !wait || started.elapsed() > MAX_WAIT {
             return Ok(status);
@@ -148,7 +162,14 @@ impl Status {
             // command cannot see.
             Err(_) if sources.file.is_none() => return Ok((DEFAULT_URL.to_owned(), None)),
             Err(problems) if is_missing => return Err(usage_error(problems)),
-            Err(problems) => format!("the configuration is invalid:\n{problems}"),
+            Err(problems) => {
+                match sources.file.as_deref().map(|path| (path, file::read(path, 0))) {
+                    Some((path, Err(error))) => {
+                        format!("{} cannot be read: {error}", path.display())
+                    }
+                    _ => format!("the configuration is invalid:\n{problems}"),
+                }
+            }
         };
         print_error(format_args!("warning: falling back to {DEFAULT_URL}, because {reason}"));
         Ok((DEFAULT_URL.to_owned(), sources.file))

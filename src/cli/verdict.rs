@@ -20,37 +20,58 @@ const STILL_WORKS: &str = "This node can still encrypt and decrypt Secrets.";
 const CANNOT_START: &str = "kube-apiserver cannot start on this node";
 
 const ONLY_CACHED: &str = "If it is still running, it can read only the Secrets that it has \
-    cached, so do not restart it.";
+    cached. Do not restart kube-apiserver.";
+
+const NOT_TESTED: &str = "Vault has not responded to the latest test yet, so it is unknown \
+    whether the keys work.";
+
+const RELOAD: &str = "Reload the daemon, and then run `vault-kms-proxy status --wait`.";
+
+const RESTART_LATER: &str = "Do not restart the daemon yet. It needs a restart, but only when \
+    Vault works, no key is at risk, and the file has no other problem.";
+
+/// Whether a verdict may advise a restart, which loads the file without the checks of a reload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Restart {
+    Safe,
+    /// No problem rules it out, but the current file was not tested against Vault.
+    NeedsOnlineCheck,
+    Unsafe,
+}
 
 /// Returns the verdict of `status`, which covers only the daemon's own node.
 pub(super) fn of_status(status: &DaemonStatus) -> String {
-    let Some(problem) = status.problems.first() else {
-        return format!(
+    match status.problems.first() {
+        Some(problem) => {
+            let effect = effect(status).unwrap_or_else(|| STILL_WORKS.to_owned());
+            let restart = if problem_kinds(status).all(allows_restart) {
+                Restart::NeedsOnlineCheck
+            } else {
+                Restart::Unsafe
+            };
+            compose(&problem.diagnosis, &effect, status.problems.len(), restart)
+        }
+        None if status.is_tested() => format!(
             "All keys work. This node can encrypt and decrypt Secrets. {}",
             next_step_when_healthy(status)
-        );
-    };
-    let effect = effect(status);
-    compose(&problem.diagnosis, effect.as_deref().unwrap_or(STILL_WORKS), status.problems.len())
+        ),
+        None => format!(
+            "No problem is known. {NOT_TESTED} To wait longer, run `vault-kms-proxy check \
+             --online`."
+        ),
+    }
+}
+
+/// Returns the verdict of `status` if it could not query the daemon.
+pub(super) fn of_unreachable_daemon(diagnosis: &Diagnosis) -> String {
+    let effect = "If it is not running, kube-apiserver on this node cannot start, reads only the \
+                  Secrets that it has cached, and stops writing Secrets within three minutes.";
+    compose(diagnosis, effect, 1, Restart::Unsafe)
 }
 
 /// Returns the verdict of `check`.
 pub(super) fn of_check(report: &Report) -> String {
-    let Some(diagnosis) = report.most_urgent_problem() else {
-        let works = match report.running_daemon {
-            Some(_) => "The daemon can encrypt and decrypt Secrets with this configuration.",
-            None => {
-                "The keys work with this configuration, but no running daemon was found that uses it."
-            }
-        };
-        return match (report.online, report.warnings) {
-            (false, _) => {
-                "The configuration is valid. To test it against Vault, use --online.".into()
-            }
-            (true, 0) => format!("All checks passed. {works}"),
-            (true, _) => format!("No check failed. {works} Review the warnings."),
-        };
-    };
+    let Some(diagnosis) = report.most_urgent_problem() else { return of_passed_check(report) };
 
     let observed_effect = report.running_daemon.as_ref().map(effect);
     let effect = match (&observed_effect, diagnosis.kind.blocks_vault()) {
@@ -64,7 +85,35 @@ pub(super) fn of_check(report: &Report) -> String {
         }
         (None, false) => "The effect on a running daemon was not tested.",
     };
-    compose(diagnosis, effect, report.failures)
+    compose(diagnosis, effect, report.failures, restart_after_check(report))
+}
+
+fn of_passed_check(report: &Report) -> String {
+    let mut sentences = Vec::new();
+    if report.online {
+        sentences.push(if report.warnings == 0 {
+            "All checks passed."
+        } else {
+            "No check failed."
+        });
+        // Another Vault with the same key names would pass too.
+        sentences.push(
+            "With this configuration, Vault encrypts and decrypts a test value. Existing Secrets \
+             were not tested.",
+        );
+        if report.running_daemon.is_none() {
+            sentences.push("No running daemon was found that uses this configuration.");
+        }
+        if report.warnings > 0 {
+            sentences.push("Review the warnings.");
+        }
+    } else {
+        sentences.push("The configuration is valid. To test it against Vault, use --online.");
+    }
+    if report.needs_reload {
+        sentences.push(RELOAD);
+    }
+    sentences.join(" ")
 }
 
 /// Formats a time in whole minutes, rounded down, unless it is very short.
@@ -73,14 +122,56 @@ pub(super) fn format_time_left(seconds: u64) -> String {
     human_duration(Duration::from_secs(rounded)).to_string()
 }
 
-fn compose(diagnosis: &Diagnosis, effect: &str, problem_count: usize) -> String {
-    let (cause, next_step) = explanation::cause_and_next_step(diagnosis);
+fn compose(diagnosis: &Diagnosis, effect: &str, problem_count: usize, restart: Restart) -> String {
+    let (cause, advice) = explanation::cause_and_next_step(diagnosis);
+    let needs_restart =
+        matches!(diagnosis.kind, ProblemKind::RestartRequired | ProblemKind::SocketMissing);
+    let next_step = match restart {
+        Restart::Unsafe if needs_restart => RESTART_LATER.to_owned(),
+        Restart::NeedsOnlineCheck if needs_restart => format!(
+            "Continue only if `vault-kms-proxy check --online` also advises a restart. {advice}"
+        ),
+        _ => advice.to_owned(),
+    };
     let verdict = format!("{cause} {effect} {next_step}");
     if problem_count > 1 {
         format!("{verdict} This is the most urgent of {problem_count} problems.")
     } else {
         verdict
     }
+}
+
+fn restart_after_check(report: &Report) -> Restart {
+    let Some(daemon) = &report.running_daemon else { return Restart::Unsafe };
+    // `check` has judged the current file, so the result of the last reload does not matter.
+    let of_daemon = problem_kinds(daemon).filter(|kind| !kind.is_rejected_reload());
+    let mut kinds = report.diagnoses().map(|diagnosis| diagnosis.kind).chain(of_daemon);
+    match (kinds.all(allows_restart), report.online) {
+        (false, _) => Restart::Unsafe,
+        (true, false) => Restart::NeedsOnlineCheck,
+        (true, true) => Restart::Safe,
+    }
+}
+
+/// Whether a daemon with this problem could log in and get every key from Vault again.
+const fn allows_restart(kind: ProblemKind) -> bool {
+    matches!(
+        kind,
+        ProblemKind::SocketMissing
+            | ProblemKind::Drift(_)
+            | ProblemKind::SocketUnused
+            | ProblemKind::EndpointDown
+            | ProblemKind::RestartRequired
+            | ProblemKind::NotProtected
+            | ProblemKind::ProtectionNotSaved
+            | ProblemKind::StateDirUnusable
+            | ProblemKind::ReencryptionIncomplete
+            | ProblemKind::EtcdFull
+    )
+}
+
+fn problem_kinds(status: &DaemonStatus) -> impl Iterator<Item = ProblemKind> {
+    status.problems.iter().map(|problem| problem.diagnosis.kind)
 }
 
 fn next_step_when_healthy(status: &DaemonStatus) -> &'static str {
@@ -96,20 +187,26 @@ fn next_step_when_healthy(status: &DaemonStatus) -> &'static str {
     }
 }
 
-/// Describes the effect of the daemon's problems on Secrets. Returns `None` if they have none.
+/// Describes the effect of the daemon's problems on Secrets. Returns `None` if tests have shown
+/// that they have none.
 fn effect(status: &DaemonStatus) -> Option<String> {
-    let most_urgent = status.problems.first()?.diagnosis.kind;
     let Some(primary) = status.keks.first() else {
         return Some(format!("{CANNOT_START}. {ONLY_CACHED}"));
     };
     let primary_blocker = blocker(primary, status);
     let can_encrypt =
         status.status == "ok" && (primary_blocker.is_none() || seconds_left(primary).is_some());
+    let is_unknown = |kek: &KekStatus| !kek.is_tested && blocker(kek, status).is_none();
+    let is_socket_missing = problem_kinds(status).any(|kind| kind == ProblemKind::SocketMissing);
 
-    match explanation::inherent_effect(most_urgent) {
+    match problem_kinds(status).next().and_then(explanation::inherent_effect) {
         Some(effect) if can_encrypt => Some(effect.to_owned()),
         Some(effect) if status.key_id.is_some() => Some(format!("{effect} {CANNOT_START}.")),
         Some(effect) => Some(format!("{effect} Writes of Secrets stop within three minutes.")),
+        None if is_socket_missing => Some(format!(
+            "{CANNOT_START}, because it cannot connect. Do not restart kube-apiserver."
+        )),
+        None if can_encrypt && status.keks.iter().any(is_unknown) => Some(NOT_TESTED.to_owned()),
         None if can_encrypt => effect_of_blocked_keys(status),
         None => Some(effect_without_primary(primary, primary_blocker)),
     }
@@ -123,13 +220,13 @@ fn effect_of_blocked_keys(status: &DaemonStatus) -> Option<String> {
     let names: Vec<_> = unprotected.map(|kek| kek.name.as_str()).collect();
     if !names.is_empty() {
         sentences.push(format!(
-            "This node can encrypt Secrets, but may be unable to decrypt any that still use {}, so \
-             do not restart kube-apiserver.",
+            "This node can encrypt Secrets, but may be unable to decrypt any that still use {}. Do \
+             not restart kube-apiserver.",
             names.join(" or ")
         ));
     } else if blocked.iter().copied().any(has_needed_vault) {
         sentences.push(
-            "However, it has needed Vault to decrypt an older object, so do not restart \
+            "However, it has needed Vault to decrypt an older object. Do not restart \
              kube-apiserver, which may have that object cached."
                 .to_owned(),
         );
@@ -142,10 +239,11 @@ fn effect_without_primary(primary: &KekStatus, blocker: Option<ProblemKind>) -> 
     let reason = match (blocker, &primary.protection) {
         (Some(ProblemKind::ReadDenied), _) => {
             return format!(
-                "With KMS v2, {CANNOT_START}, so do not restart it. Secrets remain usable as long \
-                 as the policy denies only reading the key."
+                "With KMS v2, {CANNOT_START}. Do not restart kube-apiserver. Secrets remain usable \
+                 as long as the policy denies only reading the key."
             );
         }
+        (Some(ProblemKind::Starting), _) => return NOT_TESTED.to_owned(),
         (None | Some(ProblemKind::KeyNotFound | ProblemKind::KeyUnusable), _) => "",
         (_, None) => ", because the node has no outage protection",
         (_, Some(_)) => ", because outage protection has no local key, for example after a reboot",

@@ -9,7 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::diagnostics::Problem;
+use serde::{Deserialize, Serialize};
+
+use super::diagnostics::{Problem, Problems};
 use super::file::schema::REQUIRES_RESTART;
 use super::load::LoadedConfig;
 use super::redacted::RedactedConfig;
@@ -25,24 +27,68 @@ struct Change<'a> {
     to: &'a str,
 }
 
-/// Returns an error for each change that a reload must reject: changes that require a restart, and
-/// changes to the KEKs that could make objects unreadable.
+/// Why a reload cannot apply a configuration.
+#[derive(Debug)]
+pub struct Rejection {
+    pub problems: Problems,
+    pub reason: RejectionReason,
+}
+
+/// The reasons for a [`Rejection`] that need different actions from the operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RejectionReason {
+    /// Every change requires a restart. A restart bypasses the checks of a reload, so it is no
+    /// remedy for a file that also changes other settings.
+    RequiresRestart,
+    /// The only problem is that a removed KEK was needed recently.
+    KeyInUse,
+    /// With this configuration, Vault lacks a key or a version that the daemon has used.
+    WrongKey(RedactedConfig),
+    Other,
+}
+
+impl From<Problems> for Rejection {
+    fn from(problems: Problems) -> Self {
+        Self { problems, reason: RejectionReason::Other }
+    }
+}
+
+/// Checks for the changes that a reload must reject.
 ///
 /// `started` is the configuration that the daemon started with, and `running` is the current one.
 /// `in_use` maps the name of each KEK that was recently used for decryption to the earliest time at
 /// which a reload may remove that KEK.
-pub fn rejected_changes(
+///
+/// # Errors
+/// Fails if a change requires a restart, or if a change to the KEKs could make objects unreadable.
+pub fn check_changes(
     new: &LoadedConfig,
     started: &RedactedConfig,
     running: Option<&RedactedConfig>,
     in_use: &BTreeMap<String, String>,
-) -> Vec<Problem> {
-    let mut problems = changes_requiring_restart(new, started);
+) -> Result<(), Rejection> {
+    let has_reloadable_change = running.is_some_and(|running| {
+        running.key_names != new.redacted.key_names
+            || changes(&running.values, &new.redacted.values)
+                .any(|change| !requires_restart(change.key))
+    });
+    let mut problems = changes_requiring_restart(new, started, has_reloadable_change);
+    let mut early_removals = Vec::new();
     if let Some(running) = running {
-        problems.extend(unsafe_kek_removals(new, running, in_use));
+        problems.extend(unsafe_kek_removals(new, running));
         problems.extend(check_new_primary_kek(new, running));
+        early_removals = early_kek_removals(new, running, in_use);
     }
-    problems
+
+    let reason = match (problems.is_empty(), early_removals.is_empty()) {
+        (true, true) => return Ok(()),
+        (true, false) => RejectionReason::KeyInUse,
+        (false, _) if has_reloadable_change => RejectionReason::Other,
+        (false, _) => RejectionReason::RequiresRestart,
+    };
+    problems.extend(early_removals);
+    Err(Rejection { problems: Problems::new(problems), reason })
 }
 
 /// Describes the differences between two configurations, one per line.
@@ -66,12 +112,23 @@ pub fn differences(running: &RedactedConfig, new: &RedactedConfig) -> Vec<String
     lines
 }
 
-fn changes_requiring_restart(new: &LoadedConfig, started: &RedactedConfig) -> Vec<Problem> {
+fn changes_requiring_restart(
+    new: &LoadedConfig,
+    started: &RedactedConfig,
+    has_reloadable_change: bool,
+) -> Vec<Problem> {
+    let advice = if has_reloadable_change {
+        "undo this change, and reload so that the daemon tests the other changes; then make it \
+         separately, because it requires a restart"
+    } else {
+        "undo the change, or restart the daemon at a time when Vault works and no key loss is \
+         suspected"
+    };
     changes(&started.values, &new.redacted.values)
         .filter(|change| requires_restart(change.key))
         .map(|Change { key, from, to }| {
             let message = format!("cannot change from {from} to {to} while the daemon is running");
-            error_at(new, key, message, "restart the daemon, or undo the change")
+            error_at(new, key, message, advice)
         })
         .collect()
 }
@@ -86,11 +143,7 @@ fn requires_restart(key: &str) -> bool {
 }
 
 /// Reports each KEK that `new` removes even though objects may still need it.
-fn unsafe_kek_removals(
-    new: &LoadedConfig,
-    running: &RedactedConfig,
-    in_use: &BTreeMap<String, String>,
-) -> Vec<Problem> {
+fn unsafe_kek_removals(new: &LoadedConfig, running: &RedactedConfig) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, name) in running.key_names.iter().enumerate() {
         if new.redacted.key_names.contains(name) {
@@ -119,19 +172,33 @@ fn unsafe_kek_removals(
                      set `retired: [{name}]`"
                 ),
             ));
-        } else if let Some(removable_at) = in_use.get(name) {
-            problems.push(error_at(
-                new,
-                "retired",
-                format!("an object may have needed the key `{name}` in the last ten minutes"),
-                format!(
-                    "find the objects that need it: `vault-kms-proxy scan --require-none-on \
-                     {name}`. If there are none, reload again after {removable_at}"
-                ),
-            ));
         }
     }
     problems
+}
+
+/// Reports each retired, decrypt-only KEK that `new` removes although it is still `in_use`.
+fn early_kek_removals(
+    new: &LoadedConfig,
+    running: &RedactedConfig,
+    in_use: &BTreeMap<String, String>,
+) -> Vec<Problem> {
+    let is_retired_and_removed = |name: &&String| {
+        new.settings.reload.retired.contains(name) && !new.redacted.key_names.contains(name)
+    };
+    let to_problem = |name: &String| {
+        let removable_at = in_use.get(name)?;
+        Some(error_at(
+            new,
+            "retired",
+            format!("an object may have needed the key `{name}` in the last ten minutes"),
+            format!(
+                "find the objects that need it: `vault-kms-proxy scan --require-none-on {name}`. \
+                 If there are none, reload again after {removable_at}"
+            ),
+        ))
+    };
+    running.key_names.iter().skip(1).filter(is_retired_and_removed).filter_map(to_problem).collect()
 }
 
 /// Reports an error if `new` would encrypt with a KEK that the running configuration does not have.

@@ -207,10 +207,11 @@ async fn configz(State(shared): State<Arc<SharedState>>) -> Response {
 
 async fn statusz(State(shared): State<Arc<SharedState>>) -> Response {
     // Fetch the key metadata now. The cached copy can be as old as the `rotation.refresh` interval.
-    if let Some(generation) = shared.generation() {
-        generation.keyring.refresh(Deadline::after(REFRESH_TIMEOUT)).await;
-    }
-    json_response(&shared.status())
+    let untested = match shared.generation() {
+        Some(generation) => generation.keyring.refresh(Deadline::after(REFRESH_TIMEOUT)).await,
+        None => Vec::new(),
+    };
+    json_response(&shared.status(&untested))
 }
 
 /// Responds with 200 if the daemon is ready and 503 otherwise. The body has one line per

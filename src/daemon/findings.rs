@@ -1,6 +1,7 @@
 //! Collects the findings of all modules into one list, and logs changes to that list. A [`Finding`]
 //! describes the health of one component, such as a key encryption key (KEK) or a Vault cluster.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use super::scan_reader::CachedScan;
 use super::shared::{Diagnostics, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
+use crate::file;
 use crate::health::component::{Component, Subject};
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level, ProblemLog};
@@ -52,6 +54,21 @@ pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedS
         };
         findings.retain(|finding| !is_logged_elsewhere(&finding.subject));
         log.update(&findings);
+    }
+}
+
+/// Records whether the socket file at `path` has been deleted. Runs until the task is dropped.
+pub(super) async fn watch_socket(path: PathBuf, shared: Arc<SharedState>) {
+    // A socket from systemd may lie outside of the daemon's mount namespace.
+    let mut was_visible = false;
+    loop {
+        let socket = path.clone();
+        if let Ok(Ok(exists)) = file::run_blocking(move || socket.try_exists()).await {
+            was_visible |= exists;
+            shared.diagnostics.lock().deleted_socket =
+                (was_visible && !exists).then(|| path.clone());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -118,7 +135,8 @@ impl DaemonHealth {
         findings.extend(generation.keyring.recent_calls.finding(has_error));
 
         let idle_seconds = activity::seconds_since_last_call().min(uptime.as_secs());
-        findings.extend(unused_socket_finding(idle_seconds));
+        let deleted_socket = diagnostics.deleted_socket.as_deref().map(deleted_socket_finding);
+        findings.extend(deleted_socket.or_else(|| unused_socket_finding(idle_seconds)));
         Self::new(status, findings)
     }
 }
@@ -130,7 +148,10 @@ fn state_dir_finding(diagnostics: &Diagnostics, scan: &CachedScan) -> Option<Fin
     if scan.is_stale && state_file.is_none_or(|finding| finding.level == Level::Ok) {
         let text = "reading scan.json timed out, so the reported results of the last scan of etcd \
                     may be out of date. Check the disk that holds this directory";
-        return Some(Finding::new(Component::StateDir, Level::Warning, text));
+        return Some(
+            Finding::new(Component::StateDir, Level::Warning, text)
+                .with_kind(ProblemKind::StateDirUnusable),
+        );
     }
     state_file.cloned()
 }
@@ -157,17 +178,17 @@ fn configuration_finding(generation: u64, diagnostics: &Diagnostics) -> Finding 
         return Finding::new(Component::Configuration, Level::Pending, text)
             .with_kind(ProblemKind::Reloading);
     }
-    match diagnostics.last_reload.as_ref().and_then(|last| last.rejection.as_ref()) {
+    let last_reload = diagnostics.last_reload.as_ref();
+    match last_reload.and_then(|last| last.rejection.as_ref().zip(last.rejection_reason.as_ref())) {
         None => {
             Finding::new(Component::Configuration, Level::Ok, format!("generation {generation}"))
         }
-        Some(reason) => {
+        Some((errors, reason)) => {
             let text = format!(
                 "generation {generation}. The last reload was rejected, and a restart would load \
-                 the rejected file. {reason}"
+                 the rejected file. {errors}"
             );
-            Finding::new(Component::Configuration, Level::Warning, text)
-                .with_kind(ProblemKind::ReloadRejected)
+            Finding::new(Component::Configuration, Level::Warning, text).with_kind(reason.into())
         }
     }
 }
@@ -182,6 +203,15 @@ fn missing_keks_finding(names: &[String]) -> Option<Finding> {
         names.join(", ")
     );
     Some(Finding::new(Subject::MissingKeys, Level::Error, text).with_diagnosis(diagnosis))
+}
+
+fn deleted_socket_finding(path: &Path) -> Finding {
+    let text = format!(
+        "{} was deleted, so no client can connect. Restart the daemon at a time when Vault works \
+         and no key loss is suspected. With systemd, restart vault-kms-proxy.socket",
+        path.display()
+    );
+    Finding::new(Component::Socket, Level::Error, text).with_kind(ProblemKind::SocketMissing)
 }
 
 /// Warns if kube-apiserver does not appear to be using the daemon.

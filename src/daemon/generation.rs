@@ -22,7 +22,7 @@ use crate::keyring::{Keyring, KeyringError};
 use crate::text::capitalize;
 use crate::tls::{LoadedTls, TlsError};
 use crate::transit::{HttpTransitKey, access_tests};
-use crate::vault::{CallError, Cluster};
+use crate::vault::{Call, CallError, Cluster};
 
 /// A reload may remove a KEK only if at least this much time has passed since the KEK was last used
 /// for decryption. More recent use suggests that objects still need the KEK.
@@ -161,18 +161,24 @@ impl Generation {
     /// to do, because they stay in use if the reload is rejected.
     pub(super) async fn reload_credentials(&self, current: &Settings, next: &Settings) {
         let deadline = Deadline::after(next.reload.timeout);
-        let keyring = &current.keyring;
         let reused = self.clusters.values().filter(|(cluster, tls)| {
             next.clusters.contains(&cluster.settings)
                 && LoadedTls::read(&cluster.settings.tls).is_ok_and(|files| files == *tls)
         });
         let reloads = reused.map(|(cluster, _)| async move {
-            let keks = keyring.keks.iter().filter(|kek| kek.cluster == *cluster.name());
-            let requests: Vec<_> =
-                keks.flat_map(|kek| access_tests(kek, keyring, deadline)).collect();
+            let requests = needed_requests(cluster, current, deadline);
             cluster.reload_credentials(&requests, deadline).await;
         });
         future::join_all(reloads).await;
+    }
+
+    /// Ends the logins for denied requests that only an earlier or a rejected configuration has
+    /// sent. This generation was built from `settings`.
+    pub(super) fn forget_unneeded_denials(&self, settings: &Settings) {
+        let deadline = Deadline::after(settings.reload.timeout);
+        for cluster in self.clusters() {
+            cluster.forget_unneeded_denial(&needed_requests(cluster, settings, deadline));
+        }
     }
 
     /// Checks that each Vault client that replaces one of `running` can still use its KEKs. This
@@ -263,11 +269,7 @@ impl Generation {
             {
                 continue; // the cluster's error already covers this KEK
             }
-            let is_key_lost = matches!(
-                error,
-                KeyringError::Replaced { .. } | KeyringError::VersionMissing { .. }
-            );
-            if Arc::ptr_eq(kek, primary) || is_key_lost {
+            if Arc::ptr_eq(kek, primary) || error.is_key_lost() {
                 errors.push(ReadinessError::Kek { kek: kek.name().clone(), error });
             } else {
                 tracing::warn!("A new decrypt-only KEK is not usable yet: {error}.");
@@ -322,6 +324,13 @@ impl Generation {
         });
         keks.collect()
     }
+}
+
+/// Returns the [`access_tests`] for all KEKs in `cluster`.
+fn needed_requests(cluster: &Cluster, settings: &Settings, deadline: Deadline) -> Vec<Call> {
+    let keyring = &settings.keyring;
+    let keks = keyring.keks.iter().filter(|kek| kek.cluster == *cluster.name());
+    keks.flat_map(|kek| access_tests(kek, keyring, deadline)).collect()
 }
 
 /// Creates a client for each configured Vault cluster, or reuses the client in `running` if the

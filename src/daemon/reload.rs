@@ -23,7 +23,7 @@ use super::shared::{LastReload, SharedState};
 use super::state::StateFile;
 use super::watch::FileWatch;
 use crate::clock::node_time;
-use crate::config::change;
+use crate::config::change::{self, Rejection, RejectionReason};
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, LoadedConfig, Sources};
 use crate::config::settings::{ClusterName, Settings};
@@ -118,16 +118,17 @@ impl Reloader {
         if let Ok(now) = NotifyState::monotonic_usec_now() {
             notify(&[NotifyState::Reloading, now]);
         }
-        let error = match catch_panic(self.try_reload()).await {
+        let rejection = match catch_panic(self.try_reload()).await {
             Ok(Ok(())) => None,
-            Ok(Err(problems)) => Some(format_errors(&problems)),
+            Ok(Err(Rejection { problems, reason })) => Some((format_errors(&problems), reason)),
             Err(()) => {
                 report_panic("reload", "keeping the current configuration");
-                Some("the reload panicked; please report this bug".to_owned())
+                let error = "the reload panicked; please report this bug";
+                Some((error.to_owned(), RejectionReason::Other))
             }
         };
-        if let Some(error) = error {
-            self.record_result(Some(error.clone()));
+        if let Some((error, reason)) = rejection {
+            self.record_result(Some((error.clone(), reason)));
             tracing::error!("Reload failed; keeping the current configuration: {error}");
         }
         notify(&[NotifyState::Ready]);
@@ -135,16 +136,18 @@ impl Reloader {
 
     /// Records the result of a reload for `/readyz` and the metrics. Call this before logging the
     /// result, so that `/readyz` and the metrics are up to date when the log line appears.
-    fn record_result(&self, error: Option<String>) {
+    fn record_result(&self, error: Option<(String, RejectionReason)>) {
         let result = if error.is_none() { "ok" } else { "failed" };
         metrics::add(Metric::Reloads, 1, &[KeyValue::new("result", result)]);
         let mut diagnostics = self.shared.diagnostics.lock();
         diagnostics.is_reloading = false;
-        diagnostics.last_reload = Some(LastReload { time: node_time().0, rejection: error });
+        let (rejection, rejection_reason) = error.unzip();
+        diagnostics.last_reload =
+            Some(LastReload { time: node_time().0, rejection, rejection_reason });
     }
 
     /// Replaces the running generation, or returns why the new configuration is rejected.
-    async fn try_reload(&mut self) -> Result<(), Problems> {
+    async fn try_reload(&mut self) -> Result<(), Rejection> {
         if let Some(watch) = &mut self.watch {
             watch.reset_baseline().await;
         }
@@ -158,7 +161,7 @@ impl Reloader {
         let running_config = running.as_ref().map(|running| &running.redacted);
         let in_use = running.as_deref().map(Generation::keks_in_use).unwrap_or_default();
         let started_with = &self.shared.started_with;
-        reject_if_any(change::rejected_changes(&new, started_with, running_config, &in_use))?;
+        change::check_changes(&new, started_with, running_config, &in_use)?;
 
         if let Some(running) = &running {
             tracing::info!(
@@ -180,7 +183,7 @@ impl Reloader {
         .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
         if let Some(running) = &running {
             let errors = next.check_readiness(running, settings.reload.timeout).await;
-            reject_if_any(errors.iter().map(|error| readiness_problem(&new, error)).collect())?;
+            reject_unless_ready(&new, &errors)?;
             let losses = next.check_local_keys(running, settings).await;
             reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
             next.check_access(running, settings)
@@ -203,6 +206,7 @@ impl Reloader {
             .unwrap_or_default();
         let changes =
             if differences.is_empty() { "none".to_owned() } else { differences.join("; ") };
+        next.forget_unneeded_denials(settings);
         self.activate(next, settings);
         self.settings = new.settings;
         self.record_result(None);
@@ -249,6 +253,18 @@ fn cluster_problem(new: &LoadedConfig, cluster: &ClusterName, error: impl ToStri
     setting_problem(new, &setting, error, advice)
 }
 
+/// Fails if [`Generation::check_readiness`] has returned any `errors`.
+fn reject_unless_ready(new: &LoadedConfig, errors: &[ReadinessError]) -> Result<(), Rejection> {
+    let is_wrong_key = |error: &ReadinessError| matches!(error, ReadinessError::Kek { error, .. } if error.is_key_lost());
+    let reason = if errors.iter().any(is_wrong_key) {
+        RejectionReason::WrongKey(new.redacted.clone())
+    } else {
+        RejectionReason::Other
+    };
+    reject_if_any(errors.iter().map(|error| readiness_problem(new, error)).collect())
+        .map_err(|problems| Rejection { problems, reason })
+}
+
 /// Presents an error from [`Generation::check_readiness`] as a validation error, with advice on how
 /// to fix it.
 fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
@@ -278,7 +294,7 @@ fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
 /// Presents an error from [`Generation::check_local_keys`] as a validation error.
 fn last_copy_problem(new: &LoadedConfig, error: &LastCopyError) -> Problem {
     let advice = format!(
-        "undo the change until Vault can decrypt these keys, and do not restart the daemon; if no \
+        "undo the change until Vault can decrypt these keys. Do not restart the daemon. If no \
          object or backup needs them, add {} to `retired`",
         error.key_ids.join(", ")
     );

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::generation::Generation;
 use super::scan_reader::ScanReader;
+use crate::config::change::RejectionReason;
 use crate::config::load::{Flags, Sources};
 use crate::config::redacted::RedactedConfig;
 use crate::health::findings::Finding;
@@ -52,6 +53,8 @@ pub(super) struct Diagnostics {
     pub(super) missing_keks: Vec<String>,
     /// The problem with the state directory (the `stateDir` setting), if any.
     pub(super) state_dir: Option<Finding>,
+    /// The path of the socket, if that file has been deleted.
+    pub(super) deleted_socket: Option<PathBuf>,
 }
 
 /// The result of a reload, for `/configz` and `/statusz`.
@@ -62,6 +65,8 @@ pub struct LastReload {
     pub time: i64,
     /// Why the new configuration was rejected. `None` if the reload succeeded.
     pub rejection: Option<String>,
+    /// The same as data.
+    pub rejection_reason: Option<RejectionReason>,
 }
 
 // === impl SharedState ===
@@ -85,6 +90,7 @@ impl SharedState {
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,
+                deleted_socket: None,
             }),
             first_build_attempted: CancellationToken::new(),
         }

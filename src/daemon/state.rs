@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use crate::config::settings::{KekSettings, Settings};
 use crate::file::{self, Access};
 use crate::health::component::Component;
+use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
 use crate::keyring::kek::StoredKek;
 use crate::server::CurrentKeyring;
@@ -286,7 +287,10 @@ impl StateFile {
              not detect a replaced key after a restart. Free up disk space, or make this directory \
              writable by the daemon's user only"
         );
-        Some(Finding::new(Component::StateDir, Level::Warning, text))
+        Some(
+            Finding::new(Component::StateDir, Level::Warning, text)
+                .with_kind(ProblemKind::StateDirUnusable),
+        )
     }
 
     /// Writes the current state to the file, unless it equals `written`, the state saved by the

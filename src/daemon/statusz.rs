@@ -12,6 +12,7 @@ use super::snapshot::{ClusterSnapshot, Snapshot};
 use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
+use crate::config::settings::KekName;
 use crate::health::component::Subject;
 use crate::health::diagnosis::Diagnosis;
 use crate::health::findings::{Finding, Level, problems};
@@ -58,7 +59,7 @@ pub struct RunningConfig {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DaemonStatus {
-    /// What is wrong and how to fix it, most urgent first. Empty if everything works.
+    /// What is wrong and how to fix it, most urgent first. Empty if no problem is known.
     pub problems: Vec<Problem>,
     /// Recommended changes. Unlike `problems`, these are only advice, and do not cause calls to
     /// fail.
@@ -117,6 +118,9 @@ pub struct KekStatus {
     pub last_success_seconds: Option<u64>,
     /// What is wrong with this KEK, if anything.
     pub problem: Option<String>,
+    /// Whether the KEK's tests had a result in time for this response. If not, Vault is slow, or
+    /// has a problem that may not be listed yet.
+    pub is_tested: bool,
     /// The state of outage protection, which uses derived *local keys* to keep working while Vault
     /// is unavailable. `None` if outage protection is disabled or has a problem.
     pub outage: Option<String>,
@@ -184,6 +188,15 @@ pub struct EndpointStatus {
     pub last_error: Option<String>,
 }
 
+// === impl DaemonStatus ===
+
+impl DaemonStatus {
+    /// Whether every KEK [is tested](KekStatus::is_tested).
+    pub fn is_tested(&self) -> bool {
+        self.keks.iter().all(|kek| kek.is_tested)
+    }
+}
+
 // === impl SharedState ===
 
 impl SharedState {
@@ -214,8 +227,8 @@ impl SharedState {
         }
     }
 
-    /// Builds the `/statusz` response.
-    pub(super) fn status(&self) -> DaemonStatus {
+    /// Builds the `/statusz` response. The latest tests of the `untested` KEKs have no result.
+    pub(super) fn status(&self, untested: &[KekName]) -> DaemonStatus {
         let snapshot = Snapshot::take(self);
         let findings = snapshot.health.findings;
         let last_scan = snapshot.scan.report.and_then(|report| report.last_scan);
@@ -223,6 +236,7 @@ impl SharedState {
         let notices = findings.iter().filter(|finding| finding.level == Level::Notice);
         DaemonStatus {
             problems: group_problems(&findings),
+
             warnings: notices.map(describe).collect(),
             status: snapshot.health.status,
             key_id: snapshot.key_id.map(|key_id| key_id.as_str().to_owned()),
@@ -235,7 +249,11 @@ impl SharedState {
             is_reloading: snapshot.is_reloading,
             last_reload: snapshot.last_reload,
             last_scan_seconds: last_scan.map(|scan| node_time().since(scan.time).as_secs()),
-            keks: snapshot.keks.into_iter().map(|kek| kek_status(kek, &findings)).collect(),
+            keks: snapshot
+                .keks
+                .into_iter()
+                .map(|kek| kek_status(kek, &findings, untested))
+                .collect(),
             clusters: snapshot.clusters.into_iter().map(cluster_status).collect(),
         }
     }
@@ -269,7 +287,7 @@ fn group_problems(findings: &[Finding]) -> Vec<Problem> {
     grouped
 }
 
-fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
+fn kek_status(kek: KekSnapshot, findings: &[Finding], untested: &[KekName]) -> KekStatus {
     let name = kek.settings.name.to_string();
     let finding_for = |subject| findings.iter().find(|finding| finding.subject == subject);
     let problem =
@@ -284,6 +302,7 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding]) -> KekStatus {
         version_age_seconds: kek.version_age.map(|age| age.as_secs()),
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),
         last_success_seconds: kek.since_last_success.map(|elapsed| elapsed.as_secs()),
+        is_tested: !untested.contains(&kek.settings.name),
         problem: problem.map(|finding| finding.text.clone()),
         outage: protection.map(|finding| finding.text.clone()),
         protection: kek.protection,

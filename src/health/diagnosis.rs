@@ -4,8 +4,10 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use strum::IntoEnumIterator as _;
 
 use super::component::Component;
+use crate::config::change::RejectionReason;
 
 /// Identifies a problem without describing it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,9 +17,24 @@ pub struct Diagnosis {
 }
 
 /// The problems that need different actions from the operator, most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::EnumIter,
+    strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum ProblemKind {
+    /// A command cannot query the daemon.
+    DaemonUnreachable,
     /// The Transit key was deleted or replaced.
     KeyLost,
     /// The key's mount was moved or disabled.
@@ -27,7 +44,11 @@ pub enum ProblemKind {
     VersionLost,
     /// kube-apiserver needs a version that was archived or trimmed.
     VersionArchived,
-    /// Versions are missing, but a second response has not confirmed that yet.
+    /// Another Vault cluster responds, or an uninitialized one, and its key cannot be checked.
+    VaultReplaced,
+    /// An expired local key is not erased, because it may be the last copy.
+    LocalKeyKept,
+    /// There has been a sign of a loss, which Vault has neither confirmed nor ruled out.
     LossSuspected,
     /// A key that this node has used is no longer in `keyNames`.
     KeyNotConfigured,
@@ -37,10 +58,13 @@ pub enum ProblemKind {
     UnusableFile,
     VaultSealed,
     VaultUnreachable,
+    /// Requests fail, because the nodes that respond cannot pass them to an active node.
+    NoActiveNode,
     TlsFails,
     RateLimited,
     /// The login of a check has used up the AppRole secret ID.
     SecretIdUsedUp,
+    /// Vault rejects the credential, or the daemon cannot read it.
     LoginFails,
     /// Requests fail for another reason, or for different reasons at each endpoint.
     VaultUnavailable,
@@ -53,35 +77,51 @@ pub enum ProblemKind {
     KeyUnusable,
     /// The first login or the first read of a key has not finished.
     Starting,
+    /// A standby serves the keys, but the active node, which every login needs, does not respond.
+    OnlyStandbys,
+    /// The socket file was deleted.
+    SocketMissing,
     /// Most of the recent calls have failed, although the daemon's own tests pass.
     CallsFail,
     /// A recent Decrypt call matched no configured key.
     Undecryptable,
+    #[strum(disabled)] // see `all` and `as_str`
     Drift(DriftKind),
     /// kube-apiserver does not call the daemon.
     SocketUnused,
     /// The credential or the token will stop working.
     CredentialAtRisk,
+    /// The token still works, but the last attempt to renew, verify or replace it has failed.
+    RenewalFails,
+    /// The certificate files have changed, and cannot be used.
+    CertificateRejected,
     /// A certificate expires soon, or does not work for new connections.
     CertificateAtRisk,
     /// One of several endpoints cannot be used.
     EndpointDown,
     ReloadRejected,
+    /// A reload is rejected only because it removes a key that was needed recently.
+    ReloadTooEarly,
+    /// A reload is rejected, and changes only settings that require a restart.
+    RestartRequired,
     /// Outage protection is enabled, but there is no local key.
     NotProtected,
     /// The local keys cannot be saved as configured.
     ProtectionNotSaved,
+    StateDirUnusable,
     /// A version was lost before it started to encrypt.
     PendingVersionLost,
     /// The hourly scan has failed, or has left objects that need to be re-encrypted.
     ReencryptionIncomplete,
+    /// Re-encryption has stopped because of etcd's quota.
+    EtcdFull,
     Reloading,
     /// Only the message describes the problem. Also used for the kinds of a later release.
     #[serde(other)]
     Other,
 }
 
-/// The kinds of drift, most urgent first. These are also the values of the drift metric's `kind`
+/// The kinds of drift, most urgent first. These are also values of the problem metric's `kind`
 /// label.
 #[derive(
     Clone,
@@ -121,6 +161,19 @@ pub enum DriftKind {
 // === impl ProblemKind ===
 
 impl ProblemKind {
+    /// Returns every kind, including each kind of drift.
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::iter().chain(DriftKind::iter().map(Self::Drift))
+    }
+
+    /// The value of the problem metric's `kind` label, which the alerting rules select.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Drift(kind) => kind.into(),
+            kind => kind.into(),
+        }
+    }
+
     /// Attributes this problem to `component`.
     pub fn of(self, component: Component) -> Diagnosis {
         Diagnosis { kind: self, component }
@@ -143,9 +196,11 @@ impl ProblemKind {
             Self::KeyLost
                 | Self::MountMoved
                 | Self::OtherVault
+                | Self::VaultReplaced
                 | Self::UnusableFile
                 | Self::VaultSealed
                 | Self::VaultUnreachable
+                | Self::NoActiveNode
                 | Self::TlsFails
                 | Self::RateLimited
                 | Self::SecretIdUsedUp
@@ -159,24 +214,45 @@ impl ProblemKind {
         )
     }
 
+    /// Whether Vault has lost a key that objects need, or may have lost it.
+    pub const fn is_loss(self) -> bool {
+        matches!(
+            self,
+            Self::KeyLost
+                | Self::MountMoved
+                | Self::OtherVault
+                | Self::VersionLost
+                | Self::VersionArchived
+                | Self::VaultReplaced
+                | Self::LocalKeyKept
+                | Self::LossSuspected
+        )
+    }
+
+    /// Whether the daemon rejects a changed configuration, for any reason.
+    pub const fn is_rejected_reload(self) -> bool {
+        matches!(self, Self::ReloadRejected | Self::ReloadTooEarly | Self::RestartRequired)
+    }
+
     /// Returns the cause of an outage, given the problem of each endpoint. One sealed node among
-    /// unreachable ones does not make a sealed Vault, so the problems must agree.
+    /// unreachable ones does not make a sealed Vault, so the problems must agree. The exception is
+    /// a node without an active node, which is what remains of a cluster that has lost its quorum.
     pub fn of_outage(endpoint_problems: impl IntoIterator<Item = Self>) -> Self {
-        let shared = |kind, other| if kind == other { kind } else { Self::VaultUnavailable };
+        let shared = |kind, other| match (kind, other) {
+            (Self::NoActiveNode, _) | (_, Self::NoActiveNode) => Self::NoActiveNode,
+            _ if kind == other => kind,
+            _ => Self::VaultUnavailable,
+        };
         endpoint_problems.into_iter().reduce(shared).unwrap_or(Self::VaultUnavailable)
     }
 }
 
-// === impl DriftKind ===
-
-impl DriftKind {
-    /// The command that repairs this kind of drift, or explains what the operator must change.
-    pub(crate) fn repair_command(self) -> &'static str {
-        match self {
-            Self::NeverScanned | Self::HalfDisabled | Self::UnknownResource => {
-                "vault-kms-proxy reencrypt"
-            }
-            _ => "vault-kms-proxy enable --apply",
+impl From<&RejectionReason> for ProblemKind {
+    fn from(reason: &RejectionReason) -> Self {
+        match reason {
+            RejectionReason::RequiresRestart => Self::RestartRequired,
+            RejectionReason::KeyInUse => Self::ReloadTooEarly,
+            RejectionReason::WrongKey(_) | RejectionReason::Other => Self::ReloadRejected,
         }
     }
 }

@@ -31,6 +31,9 @@ pub struct Finding {
     pub text: String,
     /// What the problem is, as data. It has no meaning for a healthy component.
     pub diagnosis: Diagnosis,
+    /// The subject's less urgent problems. The metrics include them, so that one problem cannot
+    /// silence the alert for another.
+    pub further_problems: Vec<Diagnosis>,
     /// The subject of another finding that is the likely cause of this problem.
     pub cause: Option<Subject>,
     /// How long the problem must persist before it is logged.
@@ -64,6 +67,8 @@ struct OngoingProblem {
     since: Instant,
     /// The level at which the problem was last logged. `None` if it has not been logged yet.
     logged_level: Option<Level>,
+    /// The kind of loss that was last logged, if the problem was one.
+    logged_loss: Option<ProblemKind>,
 }
 
 /// Returns the findings that need attention. To report only root causes, a finding is omitted if
@@ -84,6 +89,7 @@ impl Finding {
             subject,
             level,
             text: text.into(),
+            further_problems: Vec::new(),
             cause: None,
             log_delay: LOG_DELAY,
         }
@@ -100,6 +106,13 @@ impl Finding {
     #[must_use]
     pub fn with_diagnosis(self, diagnosis: Diagnosis) -> Self {
         Self { diagnosis, ..self }
+    }
+
+    /// Adds to [`Self::further_problems`].
+    #[must_use]
+    pub fn with_further_problems(mut self, problems: impl IntoIterator<Item = Diagnosis>) -> Self {
+        self.further_problems.extend(problems);
+        self
     }
 
     /// Marks this problem as a likely symptom of a problem in the component named `cause`. While
@@ -177,14 +190,15 @@ impl ProblemLog {
     }
 
     /// Tracks `problem`. Logs it once its log delay has passed, and again whenever its level
-    /// changes.
+    /// or its kind of loss changes, as when a suspected loss is confirmed.
     fn log_if_due(&mut self, problem: &Finding) {
-        let ongoing = self
-            .by_subject
-            .entry(problem.subject.clone())
-            .or_insert_with(|| OngoingProblem { since: Instant::now(), logged_level: None });
+        let ongoing = self.by_subject.entry(problem.subject.clone()).or_insert_with(|| {
+            OngoingProblem { since: Instant::now(), logged_level: None, logged_loss: None }
+        });
         let is_due = ongoing.since.elapsed() >= problem.log_delay;
-        if !is_due || ongoing.logged_level == Some(problem.level) {
+        let loss = Some(problem.diagnosis.kind).filter(|kind| kind.is_loss());
+        let is_logged = ongoing.logged_level == Some(problem.level) && ongoing.logged_loss == loss;
+        if !is_due || is_logged {
             return;
         }
 
@@ -195,6 +209,7 @@ impl ProblemLog {
             _ => tracing::warn!("{subject}: {text}."),
         }
         ongoing.logged_level = Some(problem.level);
+        ongoing.logged_loss = loss;
     }
 }
 
@@ -274,5 +289,19 @@ mod tests {
         }
         let line = |level| format!("{level} Vault main: no response.");
         assert_eq!(logs.take(), [line("WARN"), line("ERROR")]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_changed_cause_is_logged_again_only_for_a_loss() {
+        use ProblemKind::{OtherVault, VaultReplaced, VaultSealed, VaultUnreachable};
+        let (logs, _guard) = CapturedLogs::capture();
+        let mut problem_log = ProblemLog::default();
+        for kind in [VaultSealed, VaultSealed, VaultUnreachable, VaultReplaced, OtherVault] {
+            problem_log
+                .update(&[Finding::new(vault(), Level::Error, kind.as_str()).with_kind(kind)]);
+            sleep(Duration::from_secs(1)).await;
+        }
+        let line = |kind: ProblemKind| format!("ERROR Vault main: {}.", kind.as_str());
+        assert_eq!(logs.take(), [VaultSealed, VaultReplaced, OtherVault].map(line));
     }
 }

@@ -11,6 +11,7 @@
 //! - A drift check looks for *drift*: a change to the control plane that conflicts with the
 //!   encryption that the operator set up with `enable`. [`DriftKind`] lists the cases.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -177,10 +178,11 @@ impl ScanReport {
     /// Returns the finding for `status` and `/readyz`, or `None` if there is nothing to report.
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
         let drift = self.current_drift(now);
-        let most_urgent = drift.iter().map(|drift| drift.kind).min();
-        let kind = most_urgent.map_or(ProblemKind::ReencryptionIncomplete, ProblemKind::Drift);
+        let mut kinds: BTreeSet<_> =
+            drift.iter().map(|drift| ProblemKind::Drift(drift.kind)).collect();
         let mut sentences: Vec<_> = drift.into_iter().map(|drift| drift.message).collect();
         if self.is_etcd_full {
+            kinds.insert(ProblemKind::EtcdFull);
             sentences.push(ETCD_FULL_MESSAGE.to_owned());
         }
         let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
@@ -214,7 +216,11 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
-        Some(Finding::new(Component::Encryption, level, sentences.join(" ")).with_kind(kind))
+        let most_urgent = kinds.pop_first().unwrap_or(ProblemKind::ReencryptionIncomplete);
+        let finding = Finding::new(Component::Encryption, level, sentences.join(" "))
+            .with_kind(most_urgent)
+            .with_further_problems(kinds.into_iter().map(|kind| kind.of(Component::Encryption)));
+        Some(finding)
     }
 }
 

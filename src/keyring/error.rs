@@ -118,6 +118,11 @@ impl KeyringError {
         matches!(self, Self::Transit { source, .. } if source.is_outage())
     }
 
+    /// Whether Vault lacks the key, or a version, that this control plane node has seen.
+    pub(crate) fn is_key_lost(&self) -> bool {
+        matches!(self, Self::Replaced { .. } | Self::VersionMissing { .. })
+    }
+
     /// Whether the request is invalid or needs a key that is not configured.
     pub(super) fn is_caused_by_request(&self) -> bool {
         use KeyringError::{InvalidCiphertext, InvalidPlaintext, LocalKey, UnknownKek};

@@ -57,6 +57,8 @@ pub(super) struct FakeVault {
     pub(super) cluster_id: Option<&'static str>,
     /// Makes every Vault node unavailable.
     pub(super) is_down: bool,
+    /// Whether the health checks find only uninitialized nodes.
+    pub(super) is_uninitialized: bool,
     /// Makes only this operation unavailable, such as `hmac`.
     pub(super) unavailable_operation: Option<&'static str>,
     pub(super) latency: Duration,
@@ -277,6 +279,7 @@ impl FakeTransit {
             has_cloned_cluster: false,
             cluster_id: None,
             is_down: false,
+            is_uninitialized: false,
             unavailable_operation: None,
             latency: Duration::ZERO,
             active_node_latency: None,
@@ -454,6 +457,10 @@ impl TransitKey for FakeTransit {
 
     fn cluster_id(&self) -> Option<String> {
         self.vault.lock().unwrap().cluster_id.map(str::to_owned)
+    }
+
+    fn is_vault_uninitialized(&self) -> bool {
+        self.vault.lock().unwrap().is_uninitialized
     }
 
     fn has_cloned_cluster(&self) -> bool {

@@ -97,6 +97,9 @@ struct State {
     local_keys: LocalKeys,
     /// The error from the last metadata fetch, or `None` if it succeeded.
     metadata_error: Option<TransitError>,
+    /// Set if the last metadata fetch showed that Vault's active node does not respond. A standby
+    /// may have served that fetch.
+    active_node_error: Option<TransitError>,
     /// The oldest version that may encrypt, according to the last response from any Vault node.
     ///
     /// Whether the rest of a response is trusted depends on `state.json`, which an attacker may
@@ -541,6 +544,13 @@ impl Kek {
         cluster_ids.is_some_and(|(expected, actual)| *expected != actual)
     }
 
+    /// Whether the Vault in which this control plane node has used the key seems to have been
+    /// replaced by another one, or by one that is not initialized.
+    fn is_vault_replaced(&self, state: &State) -> bool {
+        let has_used_key = !state.history.record.versions.is_empty();
+        self.has_cluster_changed(state) || (has_used_key && self.transit.is_vault_uninitialized())
+    }
+
     /// Fails if the Vault cluster [has changed](Self::has_cluster_changed).
     fn check_same_cluster(&self) -> Result<(), KeyringError> {
         if self.has_cluster_changed(&self.state.lock()) {
@@ -567,11 +577,22 @@ impl Kek {
         }
     }
 
-    /// Triggers a metadata fetch and waits for it to finish.
-    pub(super) async fn refresh_metadata(&self, deadline: Deadline) {
+    /// Triggers a metadata fetch and waits for it to finish. Returns whether it finished in time.
+    pub(super) async fn refresh_metadata(&self, deadline: Deadline) -> bool {
         let started = self.refresh_progress.borrow().started;
         self.wake_refresh.notify_one();
         self.wait_for_refresh_after(started, deadline).await;
+        self.refresh_progress.borrow().finished > started
+    }
+
+    /// Like [`Self::refresh_metadata`], but also repeats the tests that an outage has left without
+    /// a result, so that an outage that has ended is no longer reported.
+    pub(super) async fn retest(&self, deadline: Deadline) -> bool {
+        self.state.lock().local_keys.retest_if_unconfirmed();
+        if self.state.lock().round_trip_error.as_ref().is_some_and(KeyringError::is_outage) {
+            self.wake_self_test.notify_one();
+        }
+        self.refresh_metadata(deadline).await
     }
 
     /// Waits for the first attempt to test the local keys and derive any missing ones.

@@ -152,6 +152,8 @@ pub(super) struct LocalKeyEntry {
     /// Whether the last test was inconclusive, only a standby rejected the key, or the key has not
     /// been tested since a restart.
     pub(super) is_unconfirmed: bool,
+    /// Why the last test left the key unconfirmed.
+    pub(super) test_error: Option<String>,
     /// When Vault last decrypted the key.
     last_success: Instant,
 }
@@ -509,6 +511,23 @@ impl LocalKeys {
         !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
     }
 
+    /// Returns the ascending version numbers of the expired local keys that
+    /// [`Self::erase_expired`] keeps because of a sign of a loss: their own test, or the Transit
+    /// key's `has_unconfirmed_loss`. That only standbys have responded is no such sign.
+    pub(super) fn kept_versions(
+        &self,
+        loss_check: LossCheck,
+        has_unconfirmed_loss: bool,
+    ) -> Vec<u32> {
+        let expired = self.entries.values().filter(|entry| !self.can_decrypt(entry));
+        let kept = expired
+            .filter(|entry| entry.may_be_last_copy(loss_check))
+            .filter(|entry| has_unconfirmed_loss || entry.verdict == Verdict::Lost);
+        let mut numbers: Vec<_> = kept.map(|entry| entry.wrapped.version()).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
     /// Returns the local keys that can decrypt, each with its remaining lifetime.
     pub(super) fn usable_for_decrypt(&self) -> impl Iterator<Item = (&LocalKeyEntry, Duration)> {
         self.entries
@@ -548,6 +567,13 @@ impl LocalKeys {
             normal_interval.min(RETEST_INTERVAL)
         };
         self.last_test.map_or(Duration::ZERO, |time| interval.saturating_sub(time.elapsed()))
+    }
+
+    /// Makes the next test due now, if the last one was inconclusive.
+    pub(super) fn retest_if_unconfirmed(&mut self) {
+        if self.entries.values().any(|entry| entry.is_unconfirmed) {
+            self.last_test = None;
+        }
     }
 
     /// If a test is due, records that it has started and returns the local keys to test.
@@ -608,14 +634,9 @@ impl LocalKeys {
     pub(super) fn erase_expired(&mut self, loss_check: LossCheck) {
         self.sealed = None;
         let entries = std::mem::take(&mut self.entries);
-        let may_be_last_copy = |entry: &LocalKeyEntry| match loss_check {
-            LossCheck::Complete => false,
-            LossCheck::AwaitingConfirmation => entry.verdict != Verdict::Denied,
-            LossCheck::Failed => entry.verdict == Verdict::Lost,
-        };
         let (kept, expired): (BTreeMap<_, _>, BTreeMap<_, _>) = entries
             .into_iter()
-            .partition(|(_, entry)| self.can_decrypt(entry) || may_be_last_copy(entry));
+            .partition(|(_, entry)| self.can_decrypt(entry) || entry.may_be_last_copy(loss_check));
         self.entries = kept;
 
         for entry in expired.into_values() {
@@ -668,6 +689,7 @@ impl LocalKeyEntry {
             last_error: String::new(),
             verdict_since: now,
             is_unconfirmed: false,
+            test_error: None,
             last_success: now,
         }
     }
@@ -689,6 +711,14 @@ impl LocalKeyEntry {
         let key = LocalKey::new(Plaintext::new(hex::decode(key).ok()?));
         let entry = Self::new(key, wrapped, version);
         Some(Self { verdict, last_error, is_unconfirmed: true, last_success, ..entry })
+    }
+
+    fn may_be_last_copy(&self, loss_check: LossCheck) -> bool {
+        match loss_check {
+            LossCheck::Complete => false,
+            LossCheck::AwaitingConfirmation => self.verdict != Verdict::Denied,
+            LossCheck::Failed => self.verdict == Verdict::Lost,
+        }
     }
 
     /// Returns the time since Vault last decrypted the key, rounded up to the next step.
@@ -717,6 +747,8 @@ impl LocalKeyEntry {
         let verdict = self.classify(result);
         self.is_unconfirmed =
             verdict.is_none() || result.as_ref().is_err_and(KeyringError::is_outage);
+        self.test_error =
+            result.as_ref().err().filter(|_| self.is_unconfirmed).map(ToString::to_string);
         let verdict = verdict?;
 
         if verdict == Verdict::Decrypted {

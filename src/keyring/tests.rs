@@ -25,6 +25,7 @@ mod persistence;
 mod reload;
 mod rotation;
 mod status;
+mod unconfirmed;
 
 /// A KMS v2 caller that has not called Status.
 const V2: EncryptCaller = EncryptCaller::V2 { reported: None };

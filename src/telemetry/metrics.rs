@@ -85,9 +85,9 @@ metrics! {
     /// 1 if `/readyz` returns 200, otherwise 0. It returns 200 while the KMS v2 Status call reports
     /// `ok`.
     Ready = Kind::Gauge, "vault_kms_proxy.ready", "{state}", [];
-    /// 1 if a `/readyz` check passes, otherwise 0. The check named `status` reports the result of
-    /// the KMS v2 Status call.
-    CheckOk = Kind::Gauge, "vault_kms_proxy.check_ok", "{state}", ["check"];
+    /// Always 1, with one series for each current problem of a component. These are the problems
+    /// that `status` reports. Select them by `kind`, because the wording of `component` can change.
+    Problem = Kind::Gauge, "vault_kms_proxy.problem", "{problem}", ["kind", "component"];
     /// Always 1. `key_id` identifies the key version that is used for encryption, as reported by
     /// KMS v2 Status.
     KeyInfo = Kind::Gauge, "vault_kms_proxy.key_info", "{key}", ["key_id"];
@@ -110,8 +110,6 @@ metrics! {
     /// Number of attempts to reload the certificate files after a change. `result` is `ok` or
     /// `failed`.
     TlsReloads = Kind::Counter, "vault_kms_proxy.tls.reloads", "{reload}", ["cluster", "result"];
-    /// Whether the certificate files are usable (1), or have changed and were rejected (0).
-    TlsFilesOk = Kind::Gauge, "vault_kms_proxy.tls.files_ok", "{state}", ["cluster"];
     /// Unix time at which a Vault endpoint's certificate expires.
     CertificateExpiry = Kind::Gauge, "vault_kms_proxy.certificate.expiry.timestamp", "s",
         ["cluster", "endpoint"];
@@ -144,9 +142,6 @@ metrics! {
     /// Unix time until which this KEK can be used for encryption while Vault is unavailable. 0 if
     /// encryption would fail without Vault. Present only if `outage.enabled` is true.
     ProtectedUntil = Kind::Gauge, "vault_kms_proxy.outage.protected_until.timestamp", "s", ["kek"];
-    /// 1 if this control plane node's state key is unusable, in which case outage protection does
-    /// not survive a restart of the daemon. Present only if `outage.enabled` is true.
-    StateKeyLost = Kind::Gauge, "vault_kms_proxy.outage.state_key_lost", "{state}", ["kek"];
     /// Number of configuration reloads.
     Reloads = Kind::Counter, "vault_kms_proxy.reloads", "{reload}", ["result"];
     /// Number of panics in calls and background tasks. Every panic is a bug.
@@ -158,22 +153,12 @@ metrics! {
     /// is `unknown_key` if the ciphertext names a KEK that is not configured, or `wrong_key` if
     /// Vault rejects the ciphertext.
     Undecryptable = Kind::Counter, "vault_kms_proxy.undecryptable", "{request}", ["reason"];
-    /// 1 if the KEK's Transit key was replaced or is missing a version that objects may need,
-    /// otherwise 0. The loss of a version that was still waiting for its activation does not count.
-    KeyLost = Kind::Gauge, "vault_kms_proxy.kek.lost", "{state}", ["kek"];
-    /// Whether the last configuration reload succeeded (1) or was rejected (0).
-    LastReloadOk = Kind::Gauge, "vault_kms_proxy.config.last_reload_successful", "{state}", [];
     /// Unix time at which `reencrypt` or `enable` last completed a scan of etcd on this node.
     /// Absent if encryption is not enabled, or if this node cannot run scans.
     ScanTime = Kind::Gauge, "vault_kms_proxy.scan.timestamp", "s", [];
     /// Number of objects that still needed re-encryption in the last scan of etcd, because they
     /// were not stored with the current provider or key.
     StaleObjects = Kind::Gauge, "vault_kms_proxy.scan.stale_objects", "{object}", [];
-    /// 1 if the last re-encryption stopped because etcd was close to its quota, otherwise 0.
-    EtcdFull = Kind::Gauge, "vault_kms_proxy.scan.etcd_full", "{state}", [];
-    /// 1 if the last drift check found this `kind` of drift, otherwise 0. The `command` label is
-    /// the command that repairs the drift or explains what to change.
-    Drift = Kind::Gauge, "vault_kms_proxy.drift", "{state}", ["kind", "command"];
     /// Number of calls batched into one request to Vault.
     BatchSize = Kind::Histogram(BATCH_SIZE_BUCKETS), "vault_kms_proxy.batch.size", "{call}",
         ["cluster", "verb"];

@@ -13,7 +13,7 @@ use super::{KeyMetadata, RequiredNode, TransitFuture, TransitKey, VaultCiphertex
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::KekSettings;
 use crate::secret::Plaintext;
-use crate::vault::{CallErrorKind, Cluster, Verb, clone_detection};
+use crate::vault::{Cluster, Verb, clone_detection};
 
 /// A Transit key in a real Vault cluster. Concurrent requests of the same kind are batched.
 pub struct HttpTransitKey {
@@ -107,6 +107,10 @@ impl TransitKey for HttpTransitKey {
         self.key.cluster.endpoints.cluster_id()
     }
 
+    fn is_vault_uninitialized(&self) -> bool {
+        self.key.cluster.endpoints.is_uninitialized()
+    }
+
     fn has_cloned_cluster(&self) -> bool {
         self.key.cluster.endpoints.has_cloned_cluster()
     }
@@ -117,12 +121,8 @@ impl TransitKey for HttpTransitKey {
 
     fn known_problem(&self) -> Option<String> {
         let token = self.key.cluster.token_state();
-        let error = token.last_error().filter(|_| !token.has_token())?;
-        Some(format!(
-            "{} {}",
-            self.key.cluster.name().label(),
-            CallErrorKind::NoToken(error.to_owned())
-        ))
+        let has_login_failed = token.last_error().is_some() && !token.has_token();
+        has_login_failed.then(|| self.key.cluster.no_token_error().to_string())
     }
 }
 

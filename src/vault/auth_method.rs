@@ -61,9 +61,10 @@ const WRONG_SECRET_HINTS: [Hint; 2] = [
 const OTHER_LOGIN_HINTS: [Hint; 10] = [
     Hint {
         patterns: &["source address"],
-        advice: "if this is the address of a proxy, do not allow it, because that would admit all \
-                 of the proxy's clients; pass on the client's address with the PROXY protocol or \
-                 X-Forwarded-For. Otherwise, add the address to the CIDR blocks of the role",
+        advice: "check whose address this is. Do not allow the address of a proxy, because that \
+                 would admit all of its clients. Make the proxy pass on the client's address with \
+                 the PROXY protocol or X-Forwarded-For. If it is this node's address, add it to \
+                 the CIDR blocks of the role",
     },
     Hint {
         patterns: &["namespace not authorized"],
@@ -229,7 +230,7 @@ async fn read_secret(path: &Path) -> Result<SecretString, String> {
     match std::str::from_utf8(&bytes).map(|text| text.trim_start_matches('\u{feff}').trim()) {
         Ok("") => Err("it is empty".to_owned()),
         Ok(text) => Ok(SecretString::from(text)),
-        Err(_) => Err("it is not text".to_owned()),
+        Err(_) => Err("it is not UTF-8 text; save it as UTF-8".to_owned()),
     }
 }
 

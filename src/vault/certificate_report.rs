@@ -2,13 +2,14 @@
 
 use super::endpoint_name::EndpointName;
 use crate::clock::UnixSeconds;
+use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::Finding;
 
 /// The state of a cluster's certificate files, and of the certificates in use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CertificateReport {
     /// Set while the certificate files have changed, but cannot be used.
-    pub(crate) reload_failure: Option<Finding>,
+    pub(super) reload_failure: Option<Finding>,
     pub(crate) client: Inspection,
     pub(super) servers: Vec<(EndpointName, Inspection)>,
 }
@@ -29,8 +30,11 @@ impl CertificateReport {
     }
 
     /// Returns the current and upcoming problems.
-    pub(super) fn findings(&self) -> impl Iterator<Item = &Finding> {
+    pub(super) fn findings(&self) -> impl Iterator<Item = Finding> {
         let server_warnings = self.servers.iter().flat_map(|(_, inspection)| &inspection.warning);
-        self.reload_failure.iter().chain(&self.client.warning).chain(server_warnings)
+        let warnings = self.client.warning.iter().chain(server_warnings);
+        let at_risk =
+            warnings.map(|warning| warning.clone().with_kind(ProblemKind::CertificateAtRisk));
+        self.reload_failure.clone().into_iter().chain(at_risk)
     }
 }

@@ -25,6 +25,7 @@ use crate::clock::jitter;
 use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::file;
 use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
 use crate::telemetry::logs::human_duration;
 use crate::telemetry::metrics::{self, Metric};
@@ -85,6 +86,7 @@ pub(super) async fn watch(
                 capitalize(error)
             );
             Finding::new(Component::CertificateFiles(cluster.to_string()), Level::Warning, text)
+                .with_kind(ProblemKind::CertificateRejected)
         });
         endpoints.certificates.store(Arc::new(report.clone()));
 

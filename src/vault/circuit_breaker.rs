@@ -129,6 +129,7 @@ mod tests {
 
     use super::*;
     use crate::vault::Call;
+    use crate::vault::error::Limit;
     use crate::vault::role::Role;
     use crate::vault::testing::{attempt, attempt_of, call, endpoints, error, response};
 
@@ -202,7 +203,7 @@ mod tests {
         let decrypt = || call(Verb::Decrypt);
         let forwarded = || Call { forwarding_index: Some("index".parse().unwrap()), ..decrypt() };
         let rate_limit =
-            || Fault::RateLimited { is_from_vault: true, delay: Duration::from_secs(1) };
+            || Fault::RateLimited { limit: Limit::RateQuota, delay: Duration::from_secs(1) };
         let redirect_to = |target: &str| Fault::Redirected { target: target.to_owned() };
         for (case, call, fault, expected) in [
             ("the active node hangs", forwarded(), Fault::Deadline, 20),

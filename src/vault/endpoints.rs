@@ -174,6 +174,16 @@ impl Endpoints {
             .find_map(|health| health.cluster_id)
     }
 
+    /// Whether a node reports that it is not initialized, and none reports that it is, as after
+    /// Vault has lost its storage. A sealed node is initialized.
+    pub fn is_uninitialized(&self) -> bool {
+        let nodes: Vec<_> = self.current().iter().map(|endpoint| endpoint.health.state()).collect();
+        nodes.iter().any(|node| node.role == Role::Uninitialized)
+            && nodes.iter().all(|node| {
+                node.is_checked && matches!(node.role, Role::Uninitialized | Role::Unknown)
+            })
+    }
+
     /// Whether the endpoints include both a Vault cluster and a clone of it, such as a second
     /// cluster that was restored from a snapshot.
     pub fn has_cloned_cluster(&self) -> bool {

@@ -31,13 +31,6 @@ use crate::text::capitalize;
 /// The delay before retrying a node whose cluster has no active node.
 pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(250));
 
-const VAULT_QUOTA: &str = "a rate limit quota in Vault rejects this node's requests; find it with \
-    `vault list sys/quotas/rate-limit`, and raise it or stop the client that exhausts it";
-
-const PROXY_LIMIT: &str = "the request was rate limited, without an error message from Vault; \
-    raise the limit in the proxy in front of Vault, or check whether it replaces Vault's error \
-    responses";
-
 /// A call that failed, with the errors of its attempts.
 #[derive(Debug, thiserror::Error)]
 #[error("{} {kind}{}", cluster.label(), format_attempts(attempts))]
@@ -66,8 +59,12 @@ pub enum CallErrorKind {
     TokenRejected,
     #[error("rejected the request. {endpoint}: {refusal}")]
     Refused { refusal: VaultRefusal, endpoint: EndpointName },
-    #[error("cannot be used, because there is no token. {}", capitalize(.0))]
-    NoToken(String),
+    #[error("cannot be used, because there is no token. {}", capitalize(reason))]
+    NoToken {
+        reason: String,
+        /// Whether the credential or Vault is at fault.
+        cause: ProblemKind,
+    },
 }
 
 /// A failed attempt at one endpoint.
@@ -125,10 +122,10 @@ pub enum Fault {
         /// The `Location` header up to `/v1/`.
         target: String,
     },
-    /// A rate limit rejected the request. The next request should wait for `delay`.
-    #[error("{} (HTTP 429)", if *is_from_vault { VAULT_QUOTA } else { PROXY_LIMIT })]
+    /// A rate limit or a quota rejected the request. The next request should wait for `delay`.
+    #[error("{limit} (HTTP 429)")]
     #[strum(serialize = "retry")]
-    RateLimited { is_from_vault: bool, delay: Duration },
+    RateLimited { limit: Limit, delay: Duration },
     /// HTTP status 403 without one of Vault's known error messages. This is ambiguous. A proxy in
     /// front of Vault may have blocked the request, or replaced the error that Vault returned for
     /// an invalid token or a policy denial.
@@ -168,6 +165,27 @@ pub enum Fault {
     TokenRejected,
 }
 
+/// The source of a response with HTTP status 429.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Limit {
+    #[error(
+        "a rate limit quota in Vault rejects this node's requests; find it with `vault list \
+         sys/quotas/rate-limit`, and raise it or stop the client that exhausts it"
+    )]
+    RateQuota,
+    /// Only Vault Enterprise has these quotas.
+    #[error(
+        "a lease count quota in Vault allows no more tokens; find it with `vault list \
+         sys/quotas/lease-count`, and raise it or revoke unused leases"
+    )]
+    LeaseCountQuota,
+    #[error(
+        "the request was rate limited, without an error message from Vault; raise the limit in \
+         the proxy in front of Vault, or check whether it replaces Vault's error responses"
+    )]
+    Proxy,
+}
+
 /// Why an endpoint [declined](Fault::Declined) or [failed](Fault::Failed) a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Explanation {
@@ -177,6 +195,8 @@ pub enum Explanation {
          https://), and make sure that no proxy replaces Vault's error responses"
     )]
     NotFromVault,
+    #[error("has no active node")]
+    NoActiveNode,
     /// A cause that is only reported.
     #[error("{0}")]
     Other(String),
@@ -205,9 +225,9 @@ pub enum VaultRefusal {
     #[error("the key has no such version; was it deleted and recreated, or restored?")]
     TooNew,
     #[error(
-        "no such key in Transit. Check keyNames and transitPath. If the key was deleted, do not \
-         restart kube-apiserver, and restore the key from a backup. Create it only if it never \
-         existed: `vault write -f <mount>/keys/<key>`"
+        "no such key in Transit. Check keyNames and transitPath. Do not restart kube-apiserver if \
+         the key was deleted. In that case, restore the key from a backup. Create it only if it \
+         never existed: `vault write -f <mount>/keys/<key>`"
     )]
     KeyNotFound,
     #[error("the key was soft-deleted; restore it in Vault")]
@@ -260,10 +280,26 @@ impl CallError {
     /// Identifies the problem of the Vault cluster.
     pub(crate) fn diagnosis(&self) -> Diagnosis {
         let kind = match self.kind {
-            CallErrorKind::NoToken(_) | CallErrorKind::TokenRejected => ProblemKind::LoginFails,
+            CallErrorKind::NoToken { cause, .. } => cause,
+            CallErrorKind::TokenRejected => ProblemKind::LoginFails,
             _ => ProblemKind::of_outage(self.attempts.iter().map(|attempt| attempt.fault.kind())),
         };
         kind.of_vault(&self.cluster)
+    }
+
+    /// Whether this call, which required the active node, shows that the active node does not
+    /// respond. If a load balancer merely hides that node, the call either finds no endpoint to
+    /// try, or gets a response that it cannot confirm.
+    pub(crate) fn is_active_node_down(&self) -> bool {
+        let faults = self.attempts.iter().map(|attempt| &attempt.fault);
+        let mut tried = faults.filter(|fault| !matches!(fault, Fault::NotTried(_))).peekable();
+        let is_failure = |fault: &Fault| match fault {
+            Fault::Declined { reason, .. } => *reason == Explanation::NoActiveNode,
+            Fault::Redirected { .. } | Fault::Failed { .. } | Fault::CannotServe { .. } => true,
+            Fault::Tls(_) => true,
+            _ => fault.is_no_response(),
+        };
+        tried.peek().is_some() && tried.all(is_failure)
     }
 
     /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.
@@ -336,7 +372,12 @@ impl Fault {
         match self {
             Self::CannotServe { role, .. } => role.problem_kind(),
             Self::Tls(_) => ProblemKind::TlsFails,
-            Self::RateLimited { .. } => ProblemKind::RateLimited,
+            Self::RateLimited { limit: Limit::RateQuota | Limit::Proxy, .. } => {
+                ProblemKind::RateLimited
+            }
+            Self::Redirected { .. } | Self::Declined { reason: Explanation::NoActiveNode, .. } => {
+                ProblemKind::NoActiveNode
+            }
             _ if self.is_no_response() => ProblemKind::VaultUnreachable,
             _ => ProblemKind::VaultUnavailable,
         }
@@ -407,6 +448,23 @@ mod tests {
         ] {
             let error = call_error(&[Fault::Deadline, fault]);
             assert_eq!(error.is_denial(), expected, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_hidden_active_node_is_not_down() {
+        let declined = |status, reason| Fault::Declined { status, reason, delay: None };
+        let unconfirmed = || declined(200, Explanation::Other("may be a standby".into()));
+        let dead = || Fault::Unreachable("connection refused".into());
+        for (faults, is_down) in [
+            (vec![Fault::Redirected { target: "https://leader".into() }, dead()], true),
+            (vec![declined(500, Explanation::NoActiveNode), Fault::NotTried(None)], true),
+            (vec![Fault::Deadline], true),
+            (vec![Fault::NotTried(None)], false),
+            (vec![dead(), unconfirmed()], false),
+            (vec![Fault::Stale(VaultRefusal::KeyNotFound)], false),
+        ] {
+            assert_eq!(call_error(&faults).is_active_node_down(), is_down, "{faults:?}");
         }
     }
 }

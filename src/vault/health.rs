@@ -317,7 +317,13 @@ impl Health {
         open: OpenCircuit,
     ) {
         state.circuit.record_failure(source, open);
-        state.last_error = Some(fault);
+        state.last_error = Some(match (fault, state.role) {
+            // Except in `sys/health`, an uninitialized node reports only that it is sealed.
+            (Fault::CannotServe { status, role: Role::Sealed }, role @ Role::Uninitialized) => {
+                Fault::CannotServe { status, role }
+            }
+            (fault, _) => fault,
+        });
         state.penalize();
     }
 }
@@ -412,6 +418,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::vault::error::Limit;
 
     const fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -649,7 +656,7 @@ mod tests {
         let health = health();
         for (elapsed, is_outage) in [(0, false), (2_000, false), (1, true)] {
             tokio::time::advance(ms(elapsed)).await;
-            let fault = Fault::RateLimited { is_from_vault: true, delay: ms(1_000) };
+            let fault = Fault::RateLimited { limit: Limit::RateQuota, delay: ms(1_000) };
             health.record_declined(fault, None);
             // Health checks are exempt from rate limits.
             check(&health, Role::Active);
@@ -659,7 +666,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_declined_request_is_reported_for_15_seconds() {
-        let rate_limit = Fault::RateLimited { is_from_vault: true, delay: Duration::ZERO };
+        let rate_limit = Fault::RateLimited { limit: Limit::RateQuota, delay: Duration::ZERO };
         for fault in [Fault::Locked(503), rate_limit] {
             let health = health();
             health.record_declined(fault.clone(), None);

@@ -18,7 +18,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 
 use super::endpoint_name::EndpointName;
-use super::error::{ELECTION_DELAY, Explanation, Fault, VaultRefusal};
+use super::error::{ELECTION_DELAY, Explanation, Fault, Limit, VaultRefusal};
 use super::request::Verb;
 use super::role::Role;
 use crate::text::redact;
@@ -234,15 +234,18 @@ impl Response {
                 self.declined(LAGGING, Some(self.retry_after(REPLICATION_LAG_DELAY)))
             }
             (429, _) => {
-                Fault::RateLimited { is_from_vault, delay: self.retry_after(RATE_LIMIT_DELAY) }
+                let limit = match is_from_vault {
+                    true if mentions("lease count") => Limit::LeaseCountQuota,
+                    true => Limit::RateQuota,
+                    false => Limit::Proxy,
+                };
+                Fault::RateLimited { limit, delay: self.retry_after(RATE_LIMIT_DELAY) }
             }
             (472, _) => self.cannot_serve(Role::DrSecondary),
             (473, _) => {
                 self.declined("is a performance standby that does not serve this request", None)
             }
-            (474, _) => {
-                self.declined("is a standby that cannot reach the active node", ELECTION_DELAY)
-            }
+            (474, _) => self.no_active_node(verb),
             (530, _) => self.cannot_serve(Role::Removed),
             (502..=504, false) => failed(
                 "the response is not in Vault's format; a load balancer may have no working node, \
@@ -278,7 +281,8 @@ impl Response {
     }
 
     fn no_active_node(&self, _: Verb) -> Fault {
-        self.declined("has no active node", ELECTION_DELAY)
+        let status = self.status.as_u16();
+        Fault::Declined { status, reason: Explanation::NoActiveNode, delay: ELECTION_DELAY }
     }
 
     fn declined(&self, reason: &str, delay: Option<Duration>) -> Fault {

@@ -18,7 +18,7 @@ pub enum Role {
     #[strum(serialize = "performance standby")]
     PerformanceStandby,
     Sealed,
-    #[strum(serialize = "not initialised")]
+    #[strum(serialize = "not initialized")]
     Uninitialized,
     /// Part of a disaster recovery secondary, which serves no requests.
     #[strum(serialize = "disaster recovery secondary")]

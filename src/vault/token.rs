@@ -100,6 +100,8 @@ pub struct TokenState {
 #[derive(Clone, Debug)]
 struct LoginFailure {
     message: String,
+    /// [`ProblemKind::LoginFails`], unless Vault was unavailable.
+    kind: ProblemKind,
     /// The earliest time of the next login. `None` if the login failed because Vault was
     /// unavailable.
     retry_at: Option<Instant>,
@@ -226,7 +228,7 @@ impl TokenState {
     /// Returns why the last login was rejected, or why the next one will fail.
     pub fn login_problem(&self) -> Option<&str> {
         match (&self.login_failure, &self.next_login) {
-            (Some(LoginFailure { message, retry_at: Some(_) }), _)
+            (Some(LoginFailure { message, retry_at: Some(_), .. }), _)
             | (_, NextLogin::Fails(message)) => Some(message),
             _ => None,
         }
@@ -235,15 +237,25 @@ impl TokenState {
     /// Returns why the last login or renewal failed. If neither failed but Vault rejects every new
     /// token, returns a message that explains this.
     pub fn last_error(&self) -> Option<&str> {
-        let is_unproven =
-            self.token.as_ref().is_none_or(|token| token.is_recently_issued(SHORT_LIFETIME));
-        let rejects_new_tokens = is_unproven && self.short_lived_tokens >= SHORT_LIVED_THRESHOLD;
-        let rejection = rejects_new_tokens.then_some(
+        let rejection = self.are_new_tokens_rejected().then_some(
             "the login succeeds, but Vault then rejects the new token. Check token_bound_cidrs, \
              and whether there is a proxy in front of Vault",
         );
         let login_error = self.login_failure.as_ref().map(|failure| failure.message.as_str());
         login_error.or(self.renewal_error.as_deref()).or(rejection)
+    }
+
+    fn are_new_tokens_rejected(&self) -> bool {
+        let is_unproven =
+            self.token.as_ref().is_none_or(|token| token.is_recently_issued(SHORT_LIFETIME));
+        is_unproven && self.short_lived_tokens >= SHORT_LIVED_THRESHOLD
+    }
+
+    /// Identifies why there is no token. `None` if the login has not finished yet.
+    fn missing_token_cause(&self) -> Option<ProblemKind> {
+        let is_token_unusable = self.are_new_tokens_rejected() || self.use_limit().is_some();
+        let login_failure = self.login_failure.as_ref().map(|failure| failure.kind);
+        login_failure.or(is_token_unusable.then_some(ProblemKind::LoginFails))
     }
 
     /// Returns the [`Finding`] (health report) that states whether a token is available, and
@@ -284,12 +296,17 @@ impl TokenState {
             (true, None, None) => (Level::Ok, "has a token".to_owned()),
         };
         let kind = match (level, self.has_token()) {
-            (Level::Error, _) => ProblemKind::LoginFails,
+            (Level::Error, _) => {
+                self.missing_token_cause().unwrap_or(ProblemKind::VaultUnavailable)
+            }
             (Level::Warning, _) => ProblemKind::CredentialAtRisk,
             (_, false) => ProblemKind::Starting,
-            (_, true) => ProblemKind::Other,
+            (_, true) => ProblemKind::RenewalFails,
         };
-        Finding::new(subject, level, text).with_kind(kind)
+        // Even while the old token works, a failed login means that a reboot would stop the node.
+        let failed_login =
+            self.login_failure.as_ref().map(|failure| failure.kind.of(subject.component()));
+        Finding::new(subject, level, text).with_kind(kind).with_further_problems(failed_login)
     }
 
     /// Returns a notice if changes to the role take effect only after the daemon is restarted.
@@ -479,23 +496,24 @@ impl TokenManager {
     /// Builds the error for a call that cannot be sent because there is no token.
     pub(super) fn no_token_error(&self) -> CallError {
         let state = self.state.borrow().clone();
-        let cause = match (state.last_error(), state.use_limit_warning(self.auth())) {
+        let cause = state.missing_token_cause().unwrap_or_else(|| self.endpoints.recent_problem());
+        let error = match (state.last_error(), state.use_limit_warning(self.auth())) {
             (Some(error), _) => error.to_owned(),
             (None, Some(warning)) => warning,
             (None, None) => self.describe_pending_login(&state),
         };
         let reason = match state.token {
             Some(_) if state.has_token() => {
-                format!("the token could not be verified. {}", capitalize(cause))
+                format!("the token could not be verified. {}", capitalize(error))
             }
             Some(_) => format!(
                 "the previous token has expired and was not replaced yet. {}",
-                capitalize(cause)
+                capitalize(error)
             ),
-            None => cause,
+            None => error,
         };
         let cluster = self.endpoints.cluster.clone();
-        CallError { cluster, kind: CallErrorKind::NoToken(reason), attempts: Vec::new() }
+        CallError { cluster, kind: CallErrorKind::NoToken { reason, cause }, attempts: Vec::new() }
     }
 
     /// Explains why there is no token although no login has failed.

@@ -4,6 +4,7 @@ pub(crate) mod transcript;
 pub(crate) mod troubleshooting;
 pub(crate) mod vault_fixtures;
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt;
 use std::path::Path;
@@ -16,6 +17,7 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
+use vault_kms_proxy::health::diagnosis::ProblemKind;
 
 use crate::DAEMON;
 
@@ -127,6 +129,24 @@ impl GrpcCallers {
         }
         Ok(())
     }
+}
+
+/// Returns the `kind` labels of `vault_kms_proxy_problem` in a response from `/metrics`.
+pub(crate) fn problem_kinds(metrics: &str) -> BTreeSet<String> {
+    // A healthy daemon has no such series, so an error page must not pass for its response.
+    assert!(metrics.contains("\nvault_kms_proxy_ready "), "{metrics}");
+    let series = metrics.lines().filter(|line| line.starts_with("vault_kms_proxy_problem{"));
+    let kinds = series.filter_map(|line| line.split("kind=\"").nth(1)?.split('"').next());
+    kinds.map(str::to_owned).collect()
+}
+
+/// Like [`problem_kinds`], but returns only the kinds of drift, in alphabetical order.
+pub(crate) fn drift_kinds(metrics: &str) -> Vec<String> {
+    let is_drift = |label: &String| {
+        ProblemKind::all()
+            .any(|kind| matches!(kind, ProblemKind::Drift(_)) && kind.as_str() == label)
+    };
+    problem_kinds(metrics).into_iter().filter(is_drift).collect()
 }
 
 /// Whether `output` contains a private key as text, as a list of bytes, or in Base64.

@@ -143,7 +143,7 @@ fn describe_unmet(scan: &Fields<'_>, requirement: &Requirement<'_>) -> String {
         (_, 0) => format!("Do not retire {target}, for the reason in the details."),
         (true, _) => format!("{subject} or may need {target}, so keep it as long as this backup."),
         (false, _) => format!(
-            "{subject} or may need {target}, so do not retire it. Once a newer key or version \
+            "{subject} or may need {target}. Do not retire it. Once a newer key or version \
              encrypts, run `vault-kms-proxy reencrypt`."
         ),
     }

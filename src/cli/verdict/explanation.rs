@@ -4,14 +4,23 @@ use crate::health::diagnosis::{Diagnosis, DriftKind, ProblemKind};
 
 const FOLLOW_LOST_KEY: &str = "Follow docs/incidents/lost-key.md now.";
 
+const FIND_ORIGINAL_VAULT: &str = "Point `addr` and DNS at the original Vault, and reload the \
+    daemon. If that Vault is gone, follow docs/incidents/lost-key.md now.";
+
 /// The effect of a key or a version that Vault no longer has.
 const ONLY_IN_MEMORY: &str = "The affected Secrets may be readable only from the memory of \
-    kube-apiserver or the daemon, so do not restart either, or reboot a control plane node.";
+    kube-apiserver or the daemon. Do not restart kube-apiserver. Do not restart the daemon. Do not \
+    reboot a control plane node.";
 
 /// Returns what has happened, and the next step.
 pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static str) {
     let component = &diagnosis.component;
     match diagnosis.kind {
+        ProblemKind::DaemonUnreachable => (
+            "The daemon cannot be reached.".to_owned(),
+            "See `systemctl status vault-kms-proxy` and `journalctl -u vault-kms-proxy`. If the \
+             daemon uses a different admin address, pass --running URL.",
+        ),
         ProblemKind::KeyLost => {
             (format!("The {component} was deleted or replaced in Vault."), FOLLOW_LOST_KEY)
         }
@@ -22,7 +31,7 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
         ),
         ProblemKind::OtherVault => (
             format!("A different Vault is responding, which lacks the original {component}."),
-            "Point `addr` and DNS at the original Vault.",
+            FIND_ORIGINAL_VAULT,
         ),
         ProblemKind::VersionLost => (
             format!("Vault has lost a version of the {component}."),
@@ -33,9 +42,21 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Lower the key's min_decryption_version in Vault if you can, and run \
              `vault-kms-proxy reencrypt` now.",
         ),
+        ProblemKind::VaultReplaced => (
+            format!(
+                "A different or uninitialized Vault is responding, which may lack the {component}."
+            ),
+            FIND_ORIGINAL_VAULT,
+        ),
+        ProblemKind::LocalKeyKept => (
+            format!(
+                "The daemon keeps an expired local key, because Vault may lack the {component}."
+            ),
+            "Restore this node's access to Vault's active node, so that the daemon can check the key.",
+        ),
         ProblemKind::LossSuspected => (
-            format!("Vault may have lost a version of the {component}."),
-            "Check again in ten seconds.",
+            format!("Vault may have lost the {component}, or one of its versions."),
+            "Fix any other error in the details, and check again in ten seconds.",
         ),
         ProblemKind::KeyNotConfigured => (
             format!("This node has used the {component}, which is no longer in keyNames."),
@@ -53,6 +74,15 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
         ProblemKind::VaultUnreachable => (
             format!("{component} does not respond."),
             "Check that Vault is running, and that this node can reach it.",
+        ),
+        ProblemKind::NoActiveNode => (
+            format!("The active node of {component} does not respond."),
+            "Check that Vault has a quorum, and that requests can reach its active node.",
+        ),
+        ProblemKind::OnlyStandbys => (
+            format!("The active node of {component} does not respond, so a login may fail."),
+            "Do not restart the daemon. Do not reboot this node. Check that Vault has a quorum, \
+             and that requests can reach its active node.",
         ),
         ProblemKind::TlsFails => (
             format!("TLS connections to {component} fail."),
@@ -91,6 +121,10 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "The daemon is waiting for Vault to respond.".to_owned(),
             "Check again in ten seconds.",
         ),
+        ProblemKind::SocketMissing => (
+            "The daemon's socket was deleted.".to_owned(),
+            "Restart the daemon with `systemctl restart vault-kms-proxy.socket`.",
+        ),
         ProblemKind::CallsFail => (
             "At least half of the recent calls to the daemon have failed.".to_owned(),
             "Fix the last error, which the details show.",
@@ -112,7 +146,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             format!("The next login to {component} may fail."),
             "Repair or replace the credential before the daemon restarts or its token expires.",
         ),
-        ProblemKind::CertificateAtRisk => (
+        ProblemKind::RenewalFails => (
+            format!("The token for {component} could not be renewed, verified or replaced."),
+            "Fix the error in the details before the token expires.",
+        ),
+        ProblemKind::CertificateRejected | ProblemKind::CertificateAtRisk => (
             "A TLS certificate expires soon, or a changed one does not work.".to_owned(),
             "Replace the certificate that the details name before you restart the daemon.",
         ),
@@ -125,6 +163,17 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Reload the daemon with a corrected file. Until then, a restart would load the rejected \
              one.",
         ),
+        ProblemKind::ReloadTooEarly => (
+            "The changed configuration removes a key that may have been needed in the last ten \
+             minutes."
+                .to_owned(),
+            "If no object needs the key, reload the daemon after the time that the details give. \
+             Do not restart the daemon instead.",
+        ),
+        ProblemKind::RestartRequired => (
+            "A reload cannot apply the changed settings.".to_owned(),
+            "Restart the daemon with `systemctl restart vault-kms-proxy`.",
+        ),
         ProblemKind::NotProtected => (
             format!("The {component} has no outage protection, so it depends on Vault."),
             "Check that Vault is available, and that the policy allows `hmac` for this key.",
@@ -135,12 +184,16 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
                 .to_owned(),
             "Repair the state key or `stateDir`, as the details describe.",
         ),
+        ProblemKind::StateDirUnusable => (
+            "The daemon cannot use `stateDir`.".to_owned(),
+            "Repair the directory, as the details describe.",
+        ),
         ProblemKind::PendingVersionLost => (
             format!("Vault has lost a version of the {component} that was not active yet."),
             "Run `vault-kms-proxy scan --verify`. If it succeeds, retire that version, as the \
              details describe.",
         ),
-        ProblemKind::ReencryptionIncomplete => (
+        ProblemKind::ReencryptionIncomplete | ProblemKind::EtcdFull => (
             "The last re-encryption did not finish, so some objects may be unencrypted or use an \
              old key."
                 .to_owned(),
@@ -161,17 +214,13 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
 /// keys still work.
 pub(super) const fn inherent_effect(kind: ProblemKind) -> Option<&'static str> {
     Some(match kind {
-        ProblemKind::KeyLost
-        | ProblemKind::MountMoved
-        | ProblemKind::OtherVault
-        | ProblemKind::VersionLost
-        | ProblemKind::VersionArchived => ONLY_IN_MEMORY,
-        ProblemKind::LossSuspected | ProblemKind::Undecryptable => {
-            "Some Secrets may be readable only from kube-apiserver's cache, so do not restart \
+        _ if kind.is_loss() => ONLY_IN_MEMORY,
+        ProblemKind::Undecryptable => {
+            "Some Secrets may be readable only from kube-apiserver's cache. Do not restart \
              kube-apiserver."
         }
         ProblemKind::KeyNotConfigured => {
-            "The daemon cannot decrypt Secrets that still use it, so do not restart kube-apiserver."
+            "The daemon cannot decrypt Secrets that still use it. Do not restart kube-apiserver."
         }
         ProblemKind::CallsFail => "Requests for Secrets can fail on this node.",
         ProblemKind::SocketUnused => "It may be storing new Secrets unencrypted.",

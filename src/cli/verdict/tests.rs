@@ -16,6 +16,7 @@ fn kek(name: &str, seconds_left: u64) -> KekStatus {
         name: name.to_owned(),
         cluster: "default".to_owned(),
         protection: Some(protection),
+        is_tested: true,
         ..KekStatus::default()
     }
 }
@@ -24,10 +25,18 @@ fn status(keks: Vec<KekStatus>, diagnosis: Diagnosis) -> DaemonStatus {
     DaemonStatus {
         problems: vec![Problem { diagnosis, message: String::new(), details: Vec::new() }],
         status: "ok".to_owned(),
+
         key_id: Some("prod-1:v1:0".to_owned()),
         keks,
         ..DaemonStatus::default()
     }
+}
+
+fn online_report(problem_of_daemon: Diagnosis) -> Report {
+    let mut report = Report::new(|_| {});
+    report.online = true;
+    report.running_daemon = Some(status(vec![kek("prod-1", HOUR)], problem_of_daemon));
+    report
 }
 
 fn sealed(keks: Vec<KekStatus>) -> String {
@@ -72,4 +81,40 @@ fn a_missing_key_does_not_hide_that_the_node_cannot_encrypt() {
     assert!(!of_status(&both).contains(CANNOT_START));
     both.problems.extend(status(Vec::new(), ProblemKind::VaultSealed.of_vault("default")).problems);
     assert!(of_status(&both).contains(CANNOT_START));
+}
+
+#[test]
+fn an_unfinished_test_supports_no_claim() {
+    let endpoint = Component::Endpoint("https://vault-0:8200".to_owned());
+    let mut status = status(vec![kek("prod-1", HOUR)], ProblemKind::EndpointDown.of(endpoint));
+    assert!(of_status(&status).contains(STILL_WORKS));
+    status.keks[0].is_tested = false;
+    assert!(of_status(&status).contains(NOT_TESTED));
+}
+
+#[test]
+fn a_restart_is_not_advised_while_a_key_or_the_next_login_is_in_doubt() {
+    let advises_restart = |kind: ProblemKind| {
+        let mut report = online_report(kind.of_key("prod-1"));
+        report.fail(ProblemKind::RestartRequired.of(Component::Configuration), "");
+        of_check(&report).contains("Restart the daemon")
+    };
+    assert!(advises_restart(ProblemKind::EndpointDown));
+    let doubts =
+        [ProblemKind::OnlyStandbys, ProblemKind::CredentialAtRisk, ProblemKind::PendingVersionLost];
+    for kind in
+        ProblemKind::all().filter(|kind| kind.is_loss() || kind.blocks_vault()).chain(doubts)
+    {
+        assert!(!advises_restart(kind), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_restart_is_not_advised_with_a_file_that_a_reload_would_reject() {
+    let socket = ProblemKind::SocketMissing.of(Component::Socket);
+    let mut report = online_report(socket.clone());
+    report.fail(socket, "");
+    assert_eq!(restart_after_check(&report), Restart::Safe);
+    report.fail(ProblemKind::ReloadRejected.of(Component::Configuration), "");
+    assert!(of_check(&report).contains(RESTART_LATER));
 }

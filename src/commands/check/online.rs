@@ -84,7 +84,7 @@ pub(super) async fn check_cluster(
         // Without a token, the KEKs cannot be checked.
         let diagnosis = error.diagnosis();
         let reason = match error.kind {
-            CallErrorKind::NoToken(reason) => capitalize(reason),
+            CallErrorKind::NoToken { reason, .. } => capitalize(reason),
             _ => error.to_string(),
         };
         return checker.report.fail(diagnosis, format_args!("no token. {reason}"));
@@ -151,6 +151,7 @@ impl ClusterChecker<'_> {
                  ID. Alternatively, start the daemon with a new secret ID without checking again",
             );
         } else if let Some(warning) = next_login.warning() {
+            self.report.is_credential_at_risk = true;
             self.report.warn(warning);
         } else if let Some(caveat) = next_login.caveat() {
             if next_login.has_unlimited_uses() == Some(true) {
@@ -180,6 +181,7 @@ impl ClusterChecker<'_> {
             ));
         };
         if let Some(refusal) = state.login_problem() {
+            self.report.is_credential_at_risk = true;
             self.report.warn(format_args!(
                 "Vault requests will fail once the token expires. {}",
                 capitalize(refusal)

@@ -28,6 +28,11 @@ pub(crate) struct Report {
     host: String,
     /// Whether the configuration was tested against Vault.
     pub(crate) online: bool,
+    /// Whether the running daemon needs a reload before it works with this configuration.
+    pub(crate) needs_reload: bool,
+    /// Whether one of the warnings is that a later login will fail.
+    #[serde(skip)]
+    pub(super) is_credential_at_risk: bool,
     entries: Vec<Entry>,
     /// The state of the daemon that uses this configuration. `None` if it was not read.
     pub(crate) running_daemon: Option<DaemonStatus>,
@@ -63,6 +68,8 @@ impl Report {
             warnings: 0,
             host: statusz::host_name(),
             online: false,
+            needs_reload: false,
+            is_credential_at_risk: false,
             entries: Vec::new(),
             running_daemon: None,
         }
@@ -115,7 +122,7 @@ impl Report {
             diagnosis.kind,
             ProblemKind::VaultUnavailable | ProblemKind::KeyUnusable | ProblemKind::Other
         );
-        if !has_several_causes && self.diagnoses().any(|known| known == diagnosis) {
+        if !has_several_causes && self.has_found(diagnosis) {
             self.note(format_args!("{}: the daemon has the same problem", diagnosis.component));
         } else {
             self.fail_once(diagnosis.clone(), one_line(message));
@@ -142,6 +149,11 @@ impl Report {
         self.diagnoses().any(|known| known.component == *component)
     }
 
+    /// Whether exactly this problem has been reported.
+    pub(crate) fn has_found(&self, diagnosis: &Diagnosis) -> bool {
+        self.diagnoses().any(|known| known == diagnosis)
+    }
+
     /// Whether the login of a check used up an AppRole secret ID.
     pub(crate) fn has_used_up_secret_id(&self) -> bool {
         self.diagnoses().any(|diagnosis| diagnosis.kind == ProblemKind::SecretIdUsedUp)
@@ -152,7 +164,8 @@ impl Report {
         self.diagnoses().min_by_key(|diagnosis| diagnosis.kind)
     }
 
-    fn diagnoses(&self) -> impl Iterator<Item = &Diagnosis> {
+    /// Returns the problems that have been reported.
+    pub(crate) fn diagnoses(&self) -> impl Iterator<Item = &Diagnosis> {
         self.entries.iter().filter_map(|entry| entry.diagnosis.as_ref())
     }
 

@@ -5,17 +5,26 @@ use std::time::Duration;
 
 use super::report::Report;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
-use crate::config::change::{differences, rejected_changes};
+use crate::config::change::{Rejection, RejectionReason, check_changes, differences};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
-use crate::daemon::statusz::{DaemonStatus, RunningConfig};
+use crate::daemon::statusz::{DaemonStatus, LastReload, RunningConfig};
 use crate::health::component::Component;
-use crate::health::diagnosis::ProblemKind;
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::one_line;
 
 /// How long to wait for the daemon to respond. It fetches the metadata of every Transit key from
 /// Vault before it responds to `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a reload would do to the running daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reload {
+    /// No reload is planned, or the configurations could not be compared.
+    Unknown,
+    KeepsSettings,
+    ChangesSettings,
+}
 
 /// Reports what a reload would change. Each of the following is reported as a failure:
 ///
@@ -30,24 +39,37 @@ pub(crate) async fn compare(
     url: Option<&str>,
     sources: &Sources,
     settings: &Settings,
-) {
-    if let Some(url) = url {
-        return match daemon_client::fetch(url, "/configz", TIMEOUT).await {
-            Ok(running) => compare_with(report, &running, sources),
-            Err(error) => report.fail(
-                ProblemKind::Other.of(Component::Daemon),
-                format_args!("cannot read the running configuration from {url}: {error}"),
-            ),
+) -> Reload {
+    let running = match url {
+        Some(url) => match daemon_client::fetch(url, "/configz", TIMEOUT).await {
+            Ok(running) => Some(running),
+            Err(error) => {
+                report.fail(
+                    ProblemKind::Other.of(Component::Daemon),
+                    format_args!("cannot read the running configuration from {url}: {error}"),
+                );
+                None
+            }
+        },
+        None => daemon_client::running_config(settings, sources.file.as_deref()).await,
+    };
+    let Some(running) = running else { return Reload::Unknown };
+    let reload = compare_with(report, &running, sources);
+
+    // Whether a restart is safe depends on the daemon's state.
+    if report.has_found(&ProblemKind::RestartRequired.of(Component::Configuration)) {
+        report.running_daemon = match url {
+            Some(url) => daemon_client::fetch(url, "/statusz", TIMEOUT).await.ok(),
+            None => daemon_client::status(settings).await,
         };
     }
-    if let Some(running) = daemon_client::running_config(settings, sources.file.as_deref()).await {
-        compare_with(report, &running, sources);
-    }
+    reload
 }
 
 /// Reports the running daemon's problems and warnings. These include key versions that are missing
 /// from Vault, which only the daemon can detect because it records the versions that it has seen.
-/// The problems of the `ignored_components` are skipped.
+/// The problems of the `ignored_components` are skipped, and those that the `reload` should end
+/// are only warnings.
 ///
 /// Reports nothing if no daemon listens, or if it uses a different configuration file.
 pub(crate) async fn check_status(
@@ -55,6 +77,7 @@ pub(crate) async fn check_status(
     sources: &Sources,
     settings: &Settings,
     ignored_components: &[Component],
+    reload: Reload,
 ) {
     let Some(url) = daemon_client::admin_url(settings) else { return };
     let mut status: DaemonStatus = match daemon_client::fetch(&url, "/statusz", TIMEOUT).await {
@@ -76,9 +99,16 @@ pub(crate) async fn check_status(
         status
             .problems
             .retain(|problem| !ignored_components.contains(&problem.diagnosis.component));
-        match &status.problems[..] {
-            [] => report.ok("no problems reported"),
-            problems => problems.iter().for_each(|problem| report.daemon_problem(problem)),
+        if status.problems.is_empty() {
+            report.ok("no problems reported");
+        }
+        for problem in &status.problems {
+            if should_end_with_reload(&problem.diagnosis, reload, report, settings) {
+                report.needs_reload = true;
+                report.warn(format_args!("before the reload: {}", one_line(&problem.message)));
+            } else {
+                report.daemon_problem(problem);
+            }
         }
         for warning in &status.warnings {
             report.warn(one_line(warning));
@@ -87,14 +117,55 @@ pub(crate) async fn check_status(
     }
 }
 
+/// Whether a `problem` of the running daemon is one that the checks in `report` would have found
+/// too, if `settings` still had it. They cannot find a lost key, for example.
+fn should_end_with_reload(
+    problem: &Diagnosis,
+    reload: Reload,
+    report: &Report,
+    settings: &Settings,
+) -> bool {
+    use ProblemKind as Kind;
+    if reload == Reload::Unknown || problem.kind.is_loss() || report.has_found(problem) {
+        return false;
+    }
+    match (problem.kind, &problem.component) {
+        (kind, _) if kind.is_rejected_reload() => true,
+        // A failure can end the checks early.
+        _ if report.failures > 0 => false,
+        // Credentials are not compared, and every reload tests them again.
+        (Kind::LoginFails, _) => true,
+        (Kind::CredentialAtRisk, _) => !report.is_credential_at_risk,
+        _ if reload == Reload::KeepsSettings => false,
+        (Kind::KeyNotConfigured, Component::Key(name)) => {
+            settings.keyring.keks.iter().any(|kek| kek.name.as_str() == name)
+                || settings.reload.retired.contains(name)
+        }
+        (
+            Kind::VaultCopy
+            | Kind::OnlyStandbys
+            | Kind::CallsFail
+            | Kind::RenewalFails
+            | Kind::CertificateRejected
+            | Kind::EndpointDown
+            | Kind::NotProtected,
+            _,
+        ) => true,
+        (kind, _) => kind.blocks_vault(),
+    }
+}
+
 /// Reports what a reload would change in the `running` configuration, and any reasons why the
 /// daemon would reject that reload.
-fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources) {
+fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources) -> Reload {
     // A reload keeps the daemon's command-line flags, so load the file with those flags.
     let sources = Sources { flags: running.flags.clone(), ..sources.clone() };
     let mut loaded = match load::load(&sources) {
         Ok(loaded) => loaded,
-        Err(problems) => return problems.iter().for_each(|problem| report.problem(problem)),
+        Err(problems) => {
+            problems.iter().for_each(|problem| report.problem(problem));
+            return Reload::Unknown;
+        }
     };
 
     let RunningConfig { started_with, configuration, in_use, .. } = running;
@@ -116,7 +187,7 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
             );
         }
     }
-    let problems = rejected_changes(&loaded, started_with, configuration.as_ref(), in_use);
+    let result = check_changes(&loaded, started_with, configuration.as_ref(), in_use);
     let new = &loaded.redacted;
 
     let generation = match running.generation {
@@ -125,6 +196,8 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     };
     let daemon = format!("the running daemon (pid {}, {generation})", running.pid);
     let mut changes = differences(current, new);
+    let reload = if changes.is_empty() { Reload::KeepsSettings } else { Reload::ChangesSettings };
+    report.needs_reload = !changes.is_empty();
     let suffix = if changes.is_empty() { " nothing." } else { ":" };
     if new.has_secrets() || current.has_secrets() {
         changes.push(
@@ -135,16 +208,28 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     let lines: String = changes.iter().map(|line| format!("\n  {}", one_line(line))).collect();
     report.info(format_args!("A reload of {daemon} would change{suffix}{lines}"));
 
-    let last_rejection = running.last_reload.as_ref().and_then(|last| last.rejection.as_ref());
-    if !problems.is_empty() {
+    if let Err(Rejection { problems, reason }) = result {
         report.info("The daemon would reject the reload:");
-        for problem in &problems {
+        for problem in problems.iter() {
             report.fail_once(
-                ProblemKind::ReloadRejected.of(Component::Configuration),
+                ProblemKind::from(&reason).of(Component::Configuration),
                 problem.one_line(),
             );
         }
-    } else if let Some(reason) = last_rejection {
-        report.info(format_args!("The last reload was rejected. {}", one_line(reason)));
+    } else if let Some(LastReload { rejection: Some(errors), rejection_reason, .. }) =
+        &running.last_reload
+    {
+        report.needs_reload = true;
+        report.info(format_args!("The last reload was rejected. {}", one_line(errors)));
+        // Only the daemon can tell whether Vault has the keys that it has used.
+        if matches!(rejection_reason, Some(RejectionReason::WrongKey(rejected)) if rejected == new)
+        {
+            report.fail(
+                ProblemKind::ReloadRejected.of(Component::Configuration),
+                "the file has not changed since then. If you have restored the key in Vault, \
+                 reload the daemon",
+            );
+        }
     }
+    reload
 }

@@ -149,7 +149,7 @@ pub(crate) enum PlanError {
     DuplicatePrefix(String),
     #[error(
         "with automatic reload, kube-apiserver rejects this file: {0}. Correct the file on every \
-         control plane node, and do not restart kube-apiserver before that"
+         control plane node. Do not restart kube-apiserver before that"
     )]
     InvalidFile(ValidationError),
     #[error("kube-apiserver would reject the new file: {0}. Check --resource and --name")]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::config::change::{differences, rejected_changes};
+use crate::config::change::{RejectionReason, check_changes, differences};
 use crate::config::{Problem, RedactedConfig};
 
 const BASE: &str = "keyNames: [kube, old]\naddr: https://v:8200\ntokenFile: /t\n";
@@ -18,8 +18,9 @@ fn reload_errors(before: &str, after: &str) -> Vec<String> {
     let case = Case::yaml(after);
     let loaded = case.accepted();
     let before = redacted(before);
-    let problems = rejected_changes(&loaded, &before, Some(&before), &BTreeMap::new());
-    problems.iter().map(Problem::one_line).map(|line| case.strip_directory(&line)).collect()
+    let rejection = check_changes(&loaded, &before, Some(&before), &BTreeMap::new()).err();
+    let problems = rejection.iter().flat_map(|rejection| rejection.problems.iter());
+    problems.map(Problem::one_line).map(|line| case.strip_directory(&line)).collect()
 }
 
 #[test]
@@ -94,6 +95,26 @@ fn rejects_changes_that_need_a_restart() {
     // A removed setting has no line number, so the error points to the file as a whole.
     let errors = reload_errors(&changed, BASE);
     assert!(errors.iter().any(|line| line.starts_with("vkp.yaml: stateDir: ")), "{errors:#?}");
+}
+
+#[test]
+fn a_restart_or_a_wait_is_the_remedy_only_if_nothing_else_is_left_unchecked() {
+    let running = redacted(BASE);
+    let in_use = BTreeMap::from([("old".to_owned(), "12:00".to_owned())]);
+    let state_dir = "stateDir: /var/lib/x\n";
+    let removal = BASE.replace("[kube, old]", "[kube]\nretired: [old]");
+    let other_vault = BASE.replace("https://v", "https://w");
+    for (text, reason) in [
+        (format!("{BASE}{state_dir}"), RejectionReason::RequiresRestart),
+        (format!("{other_vault}{state_dir}"), RejectionReason::Other),
+        (format!("{removal}{state_dir}"), RejectionReason::Other),
+        (removal.replace("[kube]", "[new, kube]"), RejectionReason::Other),
+        (removal, RejectionReason::KeyInUse),
+    ] {
+        let result =
+            check_changes(&Case::yaml(&text).accepted(), &running, Some(&running), &in_use);
+        assert_eq!(result.unwrap_err().reason, reason, "{text}");
+    }
 }
 
 #[test]

@@ -189,7 +189,7 @@ async fn statusz_returns_the_status_as_json() {
     assert!(response.contains("content-type: application/json"), "{response}");
     let json = response.split_once("\r\n\r\n").unwrap().1;
     let status: DaemonStatus = serde_json::from_str(json).unwrap();
-    assert_eq!(status, admin.shared.status());
+    assert_eq!(status, admin.shared.status(&[]));
 }
 
 #[test]

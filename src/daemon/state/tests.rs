@@ -304,7 +304,7 @@ async fn local_keys_on_tmpfs_are_not_reported_to_survive_a_reboot() {
         let state = StateFile::open(directory.path().to_owned(), true).await;
         state.save_and_check_durability(&*node.shared, None).unwrap();
         tokio::time::sleep(Duration::from_secs(20)).await;
-        let outage = node.shared.status().keks.remove(0).outage.unwrap_or_default();
+        let outage = node.shared.status(&[]).keks.remove(0).outage.unwrap_or_default();
         assert_eq!(outage.contains("survives a reboot"), survives, "{parent}: {outage}");
     }
 }

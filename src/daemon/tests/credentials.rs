@@ -106,3 +106,26 @@ async fn a_new_kek_has_no_access_to_lose() {
     node.setup.keks().push(json!({ "name": "other", "cluster": "b" }));
     node.reload().await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_corrected_path_ends_the_logins_for_the_rejected_one() {
+    let mut node = Node::start_with(|setup| {
+        setup.cluster("a")["auth"] = json!({ "appRole": { "roleID": "first" } });
+    })
+    .await;
+    node.setup.vault.reply_with(denied(), |_, request| request.path.contains("/typo/"));
+    node.setup.keks()[0]["mount"] = json!("typo");
+    assert_rejected(node.reload().await, "keyNames[0]");
+    node.setup.keks()[0]["mount"] = json!("transit");
+    node.reload().await.unwrap();
+
+    node.setup.vault.requests.lock().clear();
+    wait_seconds(300).await;
+    for request in node.setup.vault.requests.lock().iter() {
+        assert!(
+            request.verb != Verb::Login && !request.path.contains("/typo/"),
+            "{}",
+            request.path
+        );
+    }
+}

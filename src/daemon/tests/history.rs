@@ -94,7 +94,7 @@ async fn turning_off_outage_protection_applies_to_unchanged_keks() {
 async fn a_new_epoch_keeps_the_saved_local_keys_only_if_vault_was_not_asked_for_them() {
     for is_restart in [true, false] {
         let mut node = Node::start_with(Setup::enable_outage_protection).await;
-        let key_id = node.shared.status().key_id.unwrap();
+        let key_id = node.shared.status(&[]).key_id.unwrap();
         node.save();
         node.setup.keks()[0]["transitKey"] = json!("other");
         node.setup.keks()[0]["epoch"] = json!("2");
@@ -135,10 +135,10 @@ async fn a_kek_that_a_restart_removes_is_reported_until_it_is_retired() {
     let mut node = first.restart().await;
     assert_eq!(node.shared.diagnostics.lock().missing_keks, ["old"]);
     let is_about_missing_keys = |problem: &Problem| problem.message.starts_with("missing keys");
-    assert!(node.shared.status().problems.iter().any(is_about_missing_keys));
+    assert!(node.shared.status(&[]).problems.iter().any(is_about_missing_keys));
     node.setup.retire_old_kek();
     node.reload().await.unwrap();
-    assert!(!node.shared.status().problems.iter().any(is_about_missing_keys));
+    assert!(!node.shared.status(&[]).problems.iter().any(is_about_missing_keys));
 }
 
 #[tokio::test(start_paused = true)]

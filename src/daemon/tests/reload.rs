@@ -102,7 +102,7 @@ async fn a_changed_file_is_reloaded_once_and_only_if_it_is_watched() {
         node.setup.write_config();
         let _task = OwnedTask::spawn(node.reloader.run());
         wait_seconds(10).await;
-        assert_eq!(node.shared.status().generation, Some(generation));
+        assert_eq!(node.shared.status(&[]).generation, Some(generation));
     }
 }
 

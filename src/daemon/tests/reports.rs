@@ -2,22 +2,29 @@
 
 use super::*;
 use crate::clock::node_time;
-use crate::daemon::scan_reader::CachedScan;
 use crate::daemon::snapshot::Snapshot;
 use crate::health::scan_report::{CompletedScan, ScanReport};
 use crate::telemetry::metrics::{Component, render};
+
+/// Returns the labels of each series of the problem metric. The fake Vault has no endpoints, which
+/// counts as an outage, so its own series are left out.
+fn problem_labels(node: &Node) -> Vec<String> {
+    let metrics = render(&gauges::compute(&Snapshot::take(&node.shared)), |_| true);
+    let labels = |line: &str| {
+        Some(line.strip_prefix("vault_kms_proxy_problem")?.strip_suffix(" 1")?.to_owned())
+    };
+    metrics.lines().filter(|line| !line.contains("Vault")).filter_map(labels).collect()
+}
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_key_is_reported_for_its_own_kek() {
     let node = Node::start().await;
     node.setup.vault.recreate("old");
     wait_for_loss_detection().await;
-    let status = node.shared.status();
+    let status = node.shared.status(&[]);
     assert_eq!(status.keks[0].problem, None);
     assert!(status.keks[1].problem.is_some());
-    let metrics = render(&gauges::compute(&Snapshot::take(&node.shared)), |_| true);
-    let lost: Vec<_> = metrics.lines().filter(|line| line.contains("kek_lost{")).collect();
-    assert!(lost[0].ends_with(r#""new"} 0"#) && lost[1].ends_with(r#""old"} 1"#), "{lost:?}");
+    assert_eq!(problem_labels(&node), [r#"{component="key old",kind="key_lost"}"#]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -34,16 +41,15 @@ async fn only_configured_components_keep_their_metrics() {
     }
 }
 
-#[test]
-fn drift_is_unknown_if_the_scan_report_could_never_be_read() {
-    let mut snapshot = Snapshot::take(&SharedState::default());
-    for (report, is_stale, is_known) in
-        [(None, false, true), (None, true, false), (Some(ScanReport::default()), true, true)]
-    {
-        snapshot.scan = CachedScan { report, is_stale };
-        let metrics = render(&gauges::compute(&snapshot), |_| true);
-        assert_eq!(metrics.contains("drift{"), is_known, "{metrics}");
-    }
+#[tokio::test(start_paused = true)]
+async fn each_problem_in_the_scan_report_has_a_series() {
+    let node = Node::start().await;
+    let drift = ["files_differ", "half_enabled"].map(|kind| json!({ "kind": kind, "message": "" }));
+    let report = json!({ "expectedSince": node_time(), "drift": drift, "isEtcdFull": true });
+    node.setup.write("scan.json", &report.to_string());
+    node.shared.scan_reader.refresh().await;
+    let labels = |kind| format!(r#"{{component="encryption",kind="{kind}"}}"#);
+    assert_eq!(problem_labels(&node), ["etcd_full", "files_differ", "half_enabled"].map(labels));
 }
 
 #[tokio::test(start_paused = true)]

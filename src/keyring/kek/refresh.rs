@@ -144,8 +144,9 @@ impl Kek {
         let mut state = self.state.lock();
         let losses = |state: &State| (state.history.is_replaced(), state.history.record.lost.len());
         let previous_losses = losses(&state);
-        // A rebuilt Vault rejects the daemon's login, so its ID may be the only sign of the loss.
-        if self.has_cluster_changed(&state) {
+        // A rebuilt Vault rejects the daemon's login, so `sys/health` may have the only sign of the
+        // loss.
+        if self.is_vault_replaced(&state) {
             state.history.record.has_unconfirmed_loss = true;
         }
         let mut is_metadata_current = false;
@@ -227,6 +228,12 @@ impl Kek {
 
         let mut node = RequiredNode::Active;
         let mut response = self.transit.read(node, Deadline::after(active_node_timeout)).await;
+        // Without metadata, the timeout is so short that a healthy node may miss it.
+        let active_node_error = response
+            .as_ref()
+            .err()
+            .filter(|error| has_metadata && error.is_active_node_down())
+            .cloned();
         if response.as_ref().is_err_and(TransitError::is_outage) {
             node = RequiredNode::Any;
             response = self.transit.read(node, deadline).await;
@@ -241,6 +248,7 @@ impl Kek {
             }
             Err(error) => Err(error),
         };
+        self.state.lock().active_node_error = active_node_error;
         (node, result)
     }
 

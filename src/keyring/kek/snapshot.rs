@@ -32,12 +32,8 @@ pub struct KekSnapshot {
     pub creation_times: BTreeMap<String, UnixSeconds>,
     /// See [`Kek::time_since_last_success`].
     pub since_last_success: Option<Duration>,
-    /// Whether the Transit key was replaced, or is missing a version that objects may need.
-    pub is_lost: bool,
     /// `None` if outage protection is disabled, or does not support this type of key.
     pub protection: Option<Protection>,
-    /// Whether the state key is unusable. `None` if outage protection is disabled.
-    pub is_state_key_lost: Option<bool>,
     /// See [`Kek::can_replace_state_key`].
     pub can_replace_state_key: bool,
 }
@@ -71,7 +67,6 @@ impl Kek {
 
         let state = self.state.lock();
         let last_active_version = active_version.or(state.last_activated);
-        let is_lost = state.history.is_data_at_risk();
         let state_key =
             state.local_keys.protection.as_ref().map(|protection| &protection.state_key);
         let metadata = state.history.metadata.as_ref();
@@ -88,7 +83,6 @@ impl Kek {
             },
             has_needed_vault: state.history.record.vault_needed.is_some(),
         });
-        let is_state_key_lost = state_key.map(|state_key| matches!(state_key, StateKey::Lost(_)));
         drop(state);
 
         KekSnapshot {
@@ -100,9 +94,7 @@ impl Kek {
             next_version: self.next_version(),
             creation_times: self.creation_times(),
             since_last_success: self.time_since_last_success(),
-            is_lost,
             protection,
-            is_state_key_lost,
             can_replace_state_key: self.can_replace_state_key(),
         }
     }

@@ -143,14 +143,26 @@ impl Kek {
         if let Some(loss) = loss.filter(|_| !state.history.is_replaced()) {
             let current = key_id.unwrap_or_else(|error| self.describe_key(&state, Err(error)).1);
             return Finding::new(subject, Level::Error, format!("{current}; {loss}"))
-                .with_diagnosis(kind.of_key(self.name()));
+                .with_diagnosis(kind.of_key(self.name()))
+                .with_further_problems(self.fetch_problem(&state));
         }
         if state.history.suspected_loss.is_some() {
             return Finding::new(subject, Level::Pending, SUSPECTED_LOSS)
                 .with_diagnosis(self.diagnosis(&state));
         }
+        if let Some(kind) = self.unconfirmed_loss(&state) {
+            return Finding::new(subject, Level::Error, describe_unconfirmed_loss(kind, &state))
+                .with_kind(kind);
+        }
 
+        let vault = Component::Vault(self.settings.cluster.to_string());
         let (level, text) = self.describe_key(&state, key_id);
+        if let Some(error) = state.active_node_error.as_ref().filter(|_| level == Level::Ok) {
+            let text = format!("{text}; a standby responds, but the active node does not. {error}");
+            return Finding::new(subject, Level::Warning, text)
+                .with_diagnosis(ProblemKind::OnlyStandbys.of(vault.clone()))
+                .caused_by(vault);
+        }
         let finding = match self.describe_lost_pending_versions(&state) {
             Some(warning) if level == Level::Ok => {
                 Finding::new(subject, Level::Warning, format!("{text}; {warning}"))
@@ -160,10 +172,37 @@ impl Kek {
         };
         let is_outage = state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage)
             || state.metadata_error.as_ref().is_some_and(TransitError::is_outage);
-        if is_outage && !state.history.is_replaced() {
-            finding.caused_by(Component::Vault(self.settings.cluster.to_string()))
+        if is_outage && !state.history.is_replaced() { finding.caused_by(vault) } else { finding }
+    }
+
+    /// Reports a self-test that has failed because of an outage, which Status hides at first.
+    pub(in crate::keyring) fn self_test_finding(&self) -> Option<Finding> {
+        let state = self.state.lock();
+        let error = state.round_trip_error.as_ref().filter(|error| error.is_outage())?;
+        let text = format!("its last test failed. {error}");
+        let finding = Finding::new(Subject::Kek(self.name().to_string()), Level::Warning, text)
+            .with_diagnosis(self.diagnosis(&state))
+            .caused_by(Component::Vault(self.settings.cluster.to_string()));
+        Some(finding)
+    }
+
+    /// Identifies what went wrong in the last metadata fetch, if anything.
+    fn fetch_problem(&self, state: &State) -> Option<Diagnosis> {
+        match (&state.metadata_error, &state.active_node_error) {
+            (Some(error), _) => Some(error.diagnosis(&self.settings)),
+            (None, Some(_)) => Some(ProblemKind::OnlyStandbys.of_vault(&self.settings.cluster)),
+            (None, None) => None,
+        }
+    }
+
+    /// Identifies a sign of a loss that the daemon has been unable to check.
+    fn unconfirmed_loss(&self, state: &State) -> Option<ProblemKind> {
+        if !state.history.record.has_unconfirmed_loss || state.history.is_replaced() {
+            None
+        } else if self.is_vault_replaced(state) {
+            Some(ProblemKind::VaultReplaced)
         } else {
-            finding
+            state.metadata_error.is_some().then_some(ProblemKind::LossSuspected)
         }
     }
 
@@ -344,7 +383,16 @@ impl Kek {
         let state_key = &protection.state_key;
         let lifetime = active.and_then(|version| state.local_keys.encrypt_lifetime(version));
 
-        let finding = self.describe_protection(&state, state_key, active, lifetime);
+        let is_unsaved = matches!(state_key, StateKey::Lost(_));
+        let finding = self
+            .kept_keys_finding(&state)
+            .unwrap_or_else(|| self.describe_protection(&state, state_key, active, lifetime))
+            .with_further_problems(
+                lifetime.is_none().then(|| ProblemKind::NotProtected.of_key(self.name())),
+            )
+            .with_further_problems(
+                is_unsaved.then(|| ProblemKind::ProtectionNotSaved.of(Component::StateDir)),
+            );
         if finding.level == Level::Ok
             && state.local_keys.unused_records().any(|record| record.is_from_other_epoch)
             && let Some(warning) = self.unused_records_finding(&state)
@@ -352,6 +400,23 @@ impl Kek {
             return Some(warning);
         }
         Some(finding)
+    }
+
+    /// Reports the expired local keys that may be the last copy, if there are any.
+    fn kept_keys_finding(&self, state: &State) -> Option<Finding> {
+        let has_unconfirmed_loss = state.history.record.has_unconfirmed_loss;
+        let kept = state.local_keys.kept_versions(state.loss_check, has_unconfirmed_loss);
+        if kept.is_empty() {
+            return None;
+        }
+        let text = format!(
+            "the local keys of {} have expired. The daemon keeps them without using them, because \
+             they may be the last copy. Do not restart the daemon. Do not reboot this node. See \
+             docs/incidents/lost-key.md",
+            format_versions(&kept)
+        );
+        let subject = Subject::OutageProtection(self.name().to_string());
+        Some(Finding::new(subject, Level::Error, text).with_kind(ProblemKind::LocalKeyKept))
     }
 
     /// Describes the state of the local keys. `lifetime` is how long the `active` version can keep
@@ -392,7 +457,16 @@ impl Kek {
                     "local keys encrypt and decrypt without Vault for another {lifetime}; \
                      {persistence}"
                 );
-                return warning(&text, vault_outage);
+                return match (&state.metadata_error, &entry.test_error) {
+                    // The finding for the Transit key or for Vault has the error.
+                    (Some(_), _) => warning(&text, vault_outage),
+                    (None, Some(error)) => {
+                        warning(&format!("{text}. Their last test failed. {error}"), vault_outage)
+                    }
+                    (None, None) => {
+                        warning(&text, ProblemKind::Starting.of_vault(&self.settings.cluster))
+                    }
+                };
             }
         }
 
@@ -467,6 +541,25 @@ fn describe_lost_versions(state: &State) -> Option<String> {
         "{versions} lost, probably because Vault was restored from an older backup. \
          {DO_NOT_RESTART} {REENCRYPT_NOW}"
     ))
+}
+
+/// Describes the result of [`Kek::unconfirmed_loss`].
+fn describe_unconfirmed_loss(kind: ProblemKind, state: &State) -> String {
+    let is_vault_replaced = kind == ProblemKind::VaultReplaced;
+    let sign = if is_vault_replaced {
+        "a different or uninitialized Vault is responding"
+    } else {
+        "there has been a sign that Vault has lost the key or one of its versions"
+    };
+    let text = format!(
+        "{sign}, and the daemon cannot check whether the key still exists. {DO_NOT_RESTART} See \
+         docs/incidents/lost-key.md"
+    );
+    // The errors from a replaced Vault suggest repairs that would not bring the key back.
+    match state.metadata_error.as_ref().filter(|_| !is_vault_replaced) {
+        Some(error) => format!("{text}. {error}"),
+        None => text,
+    }
 }
 
 /// Returns `version v2 is` or `versions v2, v3 are`, or `None` if no version is lost.

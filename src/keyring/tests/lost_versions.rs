@@ -126,7 +126,7 @@ async fn the_loss_of_a_pending_version_is_a_warning() {
     assert_eq!(finding.level, Level::Warning, "{finding}");
     assert!(finding.text.contains("`vault-kms-proxy scan --verify`"), "{finding}");
     assert!(finding.text.contains(&kek.lost_key_ids()[0]), "{finding}");
-    assert!(!kek.snapshot().is_lost);
+    assert!(!kek.finding().diagnosis.kind.is_loss());
     assert!(!kek.can_replace_state_key());
 }
 
@@ -165,7 +165,7 @@ async fn the_loss_of_a_pending_version_is_an_error_if_an_object_needs_it() {
                 assert_eq!(harness.decrypt(&ciphertext).await.is_ok(), is_protected);
             }
             assert_eq!(kek_finding(&harness).level, Level::Error);
-            assert!(harness.keyring.primary().snapshot().is_lost);
+            assert!(harness.keyring.primary().finding().diagnosis.kind.is_loss());
         }
     }
 }
@@ -199,7 +199,7 @@ async fn a_version_that_encrypts_before_its_activation_time_is_not_pending() {
 
         harness.fake_vault(0).key.as_mut().unwrap().min_encryption_version = 0;
         restore_backup(&harness, 1).await;
-        assert!(harness.keyring.primary().snapshot().is_lost, "{is_pinned}");
+        assert!(harness.keyring.primary().finding().diagnosis.kind.is_loss(), "{is_pinned}");
     }
 }
 
@@ -218,7 +218,7 @@ async fn a_version_that_encrypts_without_metadata_is_not_pending() {
 
         harness.fake_vault(0).metadata_error = None;
         restore_backup(&harness, 1).await;
-        assert!(harness.keyring.primary().snapshot().is_lost);
+        assert!(harness.keyring.primary().finding().diagnosis.kind.is_loss());
     }
 }
 

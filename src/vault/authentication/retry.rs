@@ -21,6 +21,7 @@ use tower::Service;
 
 use super::Authentication;
 use crate::clock::{Deadline, backoff};
+use crate::health::diagnosis::ProblemKind;
 use crate::vault::token::Token;
 use crate::vault::{Call, CallError, CallErrorKind, Response};
 
@@ -78,7 +79,10 @@ where
     fn explain_rejection(&self, error: CallError) -> CallError {
         let warning = self.tokens.state.borrow().use_limit_warning(self.tokens.auth());
         match warning {
-            Some(warning) => CallError { kind: CallErrorKind::NoToken(warning), ..error },
+            Some(reason) => {
+                let kind = CallErrorKind::NoToken { reason, cause: ProblemKind::LoginFails };
+                CallError { kind, ..error }
+            }
             None => error,
         }
     }

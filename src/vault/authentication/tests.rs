@@ -20,7 +20,7 @@ async fn a_call_waits_for_the_first_login_until_its_deadline() {
     vault.is_down.store(true, Ordering::Relaxed);
     let started = Instant::now();
     let error = cluster.call(decrypt(default_deadline())).await.unwrap_err();
-    assert!(matches!(&error.kind, CallErrorKind::NoToken(..)), "{error}");
+    assert!(matches!(&error.kind, CallErrorKind::NoToken { .. }), "{error}");
     assert!(error.to_string().contains("connection refused"), "{error}");
     assert_eq!(started.elapsed().as_secs(), 3);
     vault.is_down.store(false, Ordering::Relaxed);

@@ -8,6 +8,7 @@ use crate::health::component::Component;
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
+use crate::vault::role::Role;
 
 /// Describes an endpoint whose Vault cluster ID differs from the first working endpoint's. Either
 /// endpoint may be the misconfigured one.
@@ -46,6 +47,14 @@ impl Endpoints {
             findings.push(finding.with_kind(ProblemKind::VaultCopy));
         }
         findings
+    }
+
+    /// Identifies why a request that is still being retried has not succeeded yet.
+    pub(in crate::vault) fn recent_problem(&self) -> ProblemKind {
+        ProblemKind::of_outage(self.current().iter().filter_map(|endpoint| {
+            let health = endpoint.health.state();
+            Some(problem_kind(health.recent_error()?, health.role))
+        }))
     }
 
     /// Returns an explanation if `endpoint` is unreachable over IPv6 while its host name responds
@@ -130,10 +139,7 @@ impl Endpoints {
             if let Some((duration, error)) = health.outage() {
                 let seconds = duration.as_secs();
                 sentences.push(format!("{} (failing for {seconds} s): {error}", endpoint.name));
-                kinds.push(match error {
-                    Fault::Unusable(_) => health.role.problem_kind(),
-                    _ => error.kind(),
-                });
+                kinds.push(problem_kind(error, health.role));
             }
         }
         if kinds.contains(&ProblemKind::VaultUnreachable) {
@@ -147,6 +153,13 @@ impl Endpoints {
         }
         Finding::new(subject, Level::Error, sentences.join(". "))
             .with_kind(ProblemKind::of_outage(kinds))
+    }
+}
+
+const fn problem_kind(error: &Fault, role: Role) -> ProblemKind {
+    match error {
+        Fault::Unusable(_) => role.problem_kind(),
+        _ => error.kind(),
     }
 }
 

@@ -169,3 +169,22 @@ async fn failing_endpoints_are_only_a_notice_if_the_ip_version_explains_them() {
     take_down(&nodes[2]);
     assert_eq!(finding_levels(&endpoints), [Error, Warning, Warning, Warning]);
 }
+
+#[tokio::test]
+async fn a_cluster_is_uninitialized_only_if_no_node_is_known_to_be_initialized() {
+    use Role::{Sealed, Standby, Uninitialized, Unknown};
+    for (roles, expected) in [
+        (&[Uninitialized, Uninitialized][..], true),
+        (&[Uninitialized, Unknown], true),
+        (&[Uninitialized, Sealed], false),
+        (&[Uninitialized, Standby], false),
+        (&[Unknown, Unknown], false),
+        (&[Uninitialized], false), // the second node has not been checked yet
+    ] {
+        let endpoints = silent_endpoints(&["https://192.0.2.1", "https://192.0.2.2"]);
+        for (endpoint, role) in endpoints.current().iter().zip(roles) {
+            record_node(endpoint, *role, "c");
+        }
+        assert_eq!(endpoints.is_uninitialized(), expected, "{roles:?}");
+    }
+}

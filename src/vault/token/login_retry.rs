@@ -8,6 +8,7 @@ use super::login::Login;
 use super::{LoginFailure, MIN_INTERVAL, TokenManager, TokenState};
 use crate::clock::{backoff, jitter};
 use crate::config::settings::AuthSettings;
+use crate::health::diagnosis::ProblemKind;
 use crate::vault::auth_method::AuthError;
 
 /// The maximum backoff after a failed login, unless the secret ID or password was wrong.
@@ -59,6 +60,10 @@ impl TokenManager {
             let was_rejected = !matches!(error, AuthError::Unavailable(_));
             let failure = LoginFailure {
                 message: error.to_string(),
+                kind: match &error {
+                    AuthError::Unavailable(error) => error.diagnosis().kind,
+                    _ => ProblemKind::LoginFails,
+                },
                 retry_at: was_rejected.then_some(retry_at),
             };
             self.state.send_modify(|state| state.login_failure = Some(failure));

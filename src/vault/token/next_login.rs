@@ -202,7 +202,8 @@ impl TokenManager {
         };
 
         let cluster = &self.endpoints.cluster;
-        info!(%cluster, ?denied, error, "Logging in again did not resolve the problem.");
+        let denied_path = denied.as_ref().map(|request| request.path.as_str());
+        info!(%cluster, denied_path, error, "Logging in again did not resolve the problem.");
         self.state.send_modify(|state| {
             if let Some(forbidden) = &mut state.forbidden_lookup {
                 forbidden.login_error = Some(error);

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use super::backdate;
-use crate::support::{COMMAND_TIMEOUT, Run as _};
+use crate::support::{COMMAND_TIMEOUT, Run as _, drift_kinds, problem_kinds};
 use crate::{DAEMON, replace};
 
 mod advice;
@@ -98,11 +98,9 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         let text = file(&bed)?;
         assert!(text.contains("identity") && text.contains("aescbc") && !text.contains("kms.sock"));
         let metrics = bed.daemon.metrics().await?;
-        let is_alarming = |line: &str| {
-            line.starts_with("vault_kms_proxy_scan_")
-                || (line.starts_with("vault_kms_proxy_drift") && line.ends_with(" 1"))
-        };
-        assert!(!metrics.lines().any(is_alarming), "{metrics}");
+        assert!(!metrics.contains("\nvault_kms_proxy_scan_"), "{metrics}");
+        assert!(!problem_kinds(&metrics).contains("etcd_full"), "{metrics}");
+        assert!(drift_kinds(&metrics).is_empty(), "{metrics}");
         Ok(())
     })
     .await

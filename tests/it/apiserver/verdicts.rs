@@ -38,7 +38,13 @@ async fn expect(bed: &Testbed, name: &str, lines: &[&str]) -> lab::Result {
     for line in lines {
         let mut command = command(bed, line);
         match line.split(' ').next() {
-            Some("status" | "scan") => transcript.add(line, &mut command).await?,
+            Some("status" | "scan") => {
+                let verdict = transcript.add(line, &mut command).await?;
+                if verdict.contains("encrypt and decrypt Secrets") {
+                    let kms = bed.daemon.kms().v2();
+                    kms.decrypt(&kms.encrypt(&[7; 32], "uid").await?, "uid").await?;
+                }
+            }
             _ => transcript.add_last_line(line, &mut command).await?,
         }
     }

@@ -82,10 +82,19 @@ async fn check_attributes_a_failure_to_its_section() -> lab::Result {
 }
 
 #[tokio::test]
-async fn an_error_leaves_standard_output_empty() -> lab::Result {
+async fn status_reports_a_stopped_daemon_as_a_problem() -> lab::Result {
     let address = format!("127.0.0.1:{}", free_port()?);
+    let document = run_json(&mut cli(["status", "--running", &address])).await?;
+    assert_eq!(document["result"], "not_tested");
+    assert_eq!(document["problems"][0]["kind"], "daemon_unreachable");
+    assert!(document["problems"][0]["message"].to_string().contains(&address), "{document}");
+    assert!(document["verdict"].to_string().contains("cannot be reached"), "{document}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_error_leaves_standard_output_empty() -> lab::Result {
     for (arguments, code) in [
-        (["status", "--running", &address], 1),
         (["scan", "--snapshot", "/nowhere/etcd.db"], 1),
         (["check", "--config", "/nowhere/vault-plugin.yaml"], 64),
     ] {

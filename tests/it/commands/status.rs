@@ -202,3 +202,11 @@ async fn status_finds_the_daemon_through_its_configuration() -> lab::Result {
     assert!(text.contains(&format!(": pid {}, ", daemon.pid())), "{text}");
     Ok(())
 }
+
+/// Root can read any file, so this passes a directory.
+#[tokio::test]
+async fn a_file_that_cannot_be_read_is_not_called_invalid() -> lab::Result {
+    let (_, text) = status(&["--config", "/"]).await?;
+    assert!(text.contains("/ cannot be read") && !text.contains("invalid"), "{text}");
+    Ok(())
+}

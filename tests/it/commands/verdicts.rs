@@ -1,159 +1,22 @@
 //! What `status`, `check --online` and `scan` print for each fault of Vault, of a key and of the
 //! node. `apiserver::verdicts` covers the stages of a cluster's life.
+//!
+//! A transcript pins the wording. For each situation, the tests also try what the verdicts claim,
+//! and follow any advice to change the daemon's files.
 
 use std::fs;
-use std::path::PathBuf;
+use std::time::Duration;
 
-use lab::apiserver::sample;
-use lab::proto::v2::EncryptResponse;
 use lab::{
-    Authority, Config, Daemon, DevNode, Etcd, FaultProxy, RELOAD_FAILED, WAIT_TIMEOUT, free_port,
-    policy_for,
+    Authority, Cluster, Config, DevNode, FaultProxy, RELOAD_FAILED, ReverseProxy, WAIT_TIMEOUT,
 };
-use serde_json::{Value, json};
-use tempfile::TempDir;
+use serde_json::json;
 
-use crate::support::cli;
-use crate::support::transcript::Transcript;
-use crate::{DAEMON, replace};
+use self::node::{KEY, Node, OLD_KEY};
+use crate::replace;
 
-/// The name of the Transit key, and of the AppRole and its policy.
-const KEY: &str = "prod-1";
-const OLD_KEY: &str = "prod-1-old";
-
-/// A control plane node without kube-apiserver, and its Vault. Like the package, it has outage
-/// protection that does not survive a reboot.
-struct Node {
-    daemon: Daemon,
-    config: Config,
-    vault: DevNode,
-    etcd: Etcd,
-    _state_dir: TempDir,
-}
-
-fn full_policy() -> String {
-    policy_for(&[KEY, OLD_KEY]) + "path \"transit/hmac/*\" { capabilities = [\"update\"] }\n"
-}
-
-impl Node {
-    /// Starts a healthy node, and stores a Secret.
-    async fn start() -> lab::Result<Self> {
-        let node = Self::start_with(|config| config).await?;
-        node.wait_for_local_key().await?;
-        node.store_secret("db").await?;
-        Ok(node)
-    }
-
-    /// Starts a node without outage protection. Returns the DEK of its Secret.
-    async fn start_unprotected() -> lab::Result<(Self, EncryptResponse)> {
-        let node = Self::start_with(|config| config.without("outage")).await?;
-        let dek = node.store_secret("db").await?;
-        Ok((node, dek))
-    }
-
-    /// Starts the daemon with a changed configuration. `config` keeps the usual one.
-    async fn start_with(change: impl FnOnce(Config) -> Config) -> lab::Result<Self> {
-        lab::require_openbao("the wording of its errors")?;
-        let (vault, etcd) = tokio::try_join!(DevNode::start(), Etcd::start())?;
-        let admin = vault.admin();
-        vault.create_keys(&[OLD_KEY]).await?;
-        admin.create_key_with_backup(KEY).await?;
-        admin.write_policy(KEY, &full_policy()).await?;
-        let options =
-            json!({ "token_policies": [KEY], "token_no_default_policy": true, "token_ttl": "24h" });
-        let role = admin.create_approle(KEY, options).await?;
-
-        // The daemon warns about a state directory in memory, which `/tmp` may be.
-        let state_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-        let file = |name: &str| etcd.directory().join(name);
-        replace(&file("secret-id"), &role.secret_id)?;
-        replace(&file("state-key"), &"a".repeat(32))?;
-        replace(&file("state-key.volatile"), "")?;
-        let outage =
-            json!({ "enabled": true, "testInterval": "1s", "stateKeyFile": file("state-key") });
-        let config = Config::new()
-            .keys(&[KEY])
-            .addresses(&[vault.address()])
-            .with("vaultCACert", json!(vault.ca_file()))
-            .with("roleID", role.role_id)
-            .with("secretIDFile", json!(file("secret-id")))
-            .with("stateDir", json!(state_dir.path()))
-            .with("admin", json!({ "listen": format!("127.0.0.1:{}", free_port()?) }))
-            .with("rotation", json!({ "refresh": "1s", "activationDelay": "2s" }))
-            .with("status", json!({ "grace": "1h" }))
-            .with("outage", outage);
-        let daemon = Daemon::start(DAEMON, change(config.clone())).await?;
-        daemon.wait_ready(WAIT_TIMEOUT).await?;
-        Ok(Self { daemon, config, vault, etcd, _state_dir: state_dir })
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.etcd.directory().join(name)
-    }
-
-    async fn wait_for_local_key(&self) -> lab::Result {
-        self.daemon.wait_readyz("ready, with the local keys of v1; survives", WAIT_TIMEOUT).await
-    }
-
-    /// Stores a Secret in etcd, and returns its encrypted DEK.
-    async fn store_secret(&self, name: &str) -> lab::Result<EncryptResponse> {
-        let dek = self.daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-        let value = sample::v2(&[1; 100], &dek.key_id, dek.ciphertext.clone());
-        self.etcd.client().put_all(&[(format!("/registry/secrets/default/{name}"), value)]).await?;
-        Ok(dek)
-    }
-
-    async fn restart(&mut self) -> lab::Result {
-        self.daemon.stop().await?;
-        self.daemon = Daemon::start(DAEMON, &self.config).await?;
-        Ok(())
-    }
-
-    async fn restart_with(&mut self, setting: &str, value: Value) -> lab::Result {
-        self.config = self.config.clone().with(setting, value);
-        self.restart().await
-    }
-
-    /// Restarts the daemon with a new state key.
-    async fn reboot(&mut self) -> lab::Result {
-        self.daemon.stop().await?;
-        replace(&self.file("state-key"), &"b".repeat(32))?;
-        self.daemon = Daemon::start(DAEMON, &self.config).await?;
-        Ok(())
-    }
-
-    async fn rotate(&self) -> lab::Result {
-        self.vault.admin().rotate(KEY).await?;
-        self.daemon.wait_readyz("prod-1:v2:", WAIT_TIMEOUT).await
-    }
-
-    /// Removes the rules that contain `path` from the policy.
-    async fn deny(&self, path: &str) -> lab::Result {
-        let policy = full_policy();
-        let rules: Vec<_> = policy.lines().filter(|rule| !rule.contains(path)).collect();
-        self.vault.admin().write_policy(KEY, &rules.join("\n")).await
-    }
-
-    /// Compares the output of the three commands with the transcript `faults/NAME.txt`.
-    async fn expect(&self, name: &str) -> lab::Result {
-        let command = |line: &str| {
-            let mut command = cli(line.split(' '));
-            command.arg("--config").arg(self.daemon.config_file());
-            command
-        };
-        let mut transcript = Transcript::new(&format!("faults/{name}"));
-        transcript.add("status", &mut command("status")).await?;
-        transcript.add("check --online", &mut command("check --online")).await?;
-
-        // This form of `scan` needs no kube-apiserver.
-        let line = "scan --verify --require-none-on identity";
-        let mut scan = command(line);
-        scan.args(self.etcd.options()).arg("--socket").arg(self.daemon.socket());
-        transcript.add(line, &mut scan).await?;
-        transcript.assert_unchanged();
-        Ok(())
-    }
-}
+mod claims;
+mod node;
 
 // === Vault is unavailable ===
 
@@ -206,7 +69,13 @@ async fn one_address_and_then_all_addresses_are_down_on_openbao() -> lab::Result
     let second = FaultProxy::start(node.vault.authority()).await?;
     second.refuse().await?;
     node.restart_with("addr", json!([node.vault.address(), second.https()])).await?;
-    node.expect("one-address-down").await?;
+    node.expect_advice("one-address-down").await?;
+    node.edit("addr", json!([node.vault.address()]))?;
+    node.expect_advice("dead-address-removed").await?;
+    node.check_online_and_reload().await?;
+
+    node.restart_with("addr", json!([node.vault.address(), second.https()])).await?;
+    node.wait_for_local_key().await?;
     node.vault.kill();
     node.expect("all-addresses-down").await
 }
@@ -231,7 +100,9 @@ async fn vault_has_a_certificate_of_another_ca_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     replace(&node.file("ca.pem"), Authority::new("other")?.pem())?;
     node.restart_with("vaultCACert", json!(node.file("ca.pem"))).await?;
-    node.expect("untrusted-certificate").await
+    node.expect_advice("untrusted-certificate").await?;
+    node.edit("vaultCACert", json!(node.vault.ca_file()))?;
+    node.check_online_and_reload().await
 }
 
 #[tokio::test]
@@ -252,19 +123,115 @@ async fn a_quota_rejects_requests_on_openbao() -> lab::Result {
     node.expect("rate-limited").await
 }
 
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn vault_is_slow_on_openbao() -> lab::Result {
+    let (mut node, _) = Node::start_unprotected().await?;
+    // With delayed TLS handshakes too, calls would miss their deadline.
+    let proxy = FaultProxy::start(node.vault.http()).await?;
+    node.config = node.config.clone().without("outage");
+    node.restart_with("addr", json!([proxy.url("http")])).await?;
+    node.expect_healthy().await?;
+    // This is as long as `status` waits for Vault.
+    proxy.delay(Duration::from_secs(1));
+    node.expect_verdicts("slow", &["status"]).await?;
+    node.store_secret("cache").await?;
+    node.decrypt_secrets().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_audit_disk_is_full_on_openbao() -> lab::Result {
+    let mut node = Node::start_on(Cluster::builder().nodes(1), |config| config).await?;
+    node.vault.node(0).fill_audit_disk().await?;
+    node.expect_verdicts("audit-disk-full", &["status", "check --online"]).await?;
+    node.reboot().await?;
+    node.expect_verdicts("audit-disk-full-after-reboot", &["status"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn only_a_standby_survives_on_openbao() -> lab::Result {
+    let mut node = Node::start_on(Cluster::builder(), |config| config).await?;
+    node.keep_only_a_standby().await?;
+    node.expect_verdicts("no-quorum-on-openbao", &["status", "check --online"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and HashiCorp Vault"]
+async fn only_a_standby_survives_on_hashicorp_vault() -> lab::Result {
+    // Only `status` makes this daemon read the key.
+    let idle = json!({ "refresh": "1h", "activationDelay": "2h" });
+    let change = |config: Config| config.without("outage").with("rotation", idle);
+    let mut node = Node::start_on(Cluster::builder().hashicorp_vault(), change).await?;
+    node.keep_only_a_standby().await?;
+    claims::assert_true(&node, &[node.verdict("status").await?]).await?;
+    node.expect_verdicts("no-quorum-on-vault", &["status", "check --online"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd, nginx and OpenBao"]
+async fn a_load_balancer_hides_the_active_node_on_openbao() -> lab::Result {
+    let mut node = Node::start_on(Cluster::builder(), |config| config).await?;
+    let standby = node.vault.standby().await?.address();
+    let proxy = ReverseProxy::nginx(standby, "proxy_hide_header X-Vault-Index;").await?;
+    node.restart_with("addr", json!([proxy.address()])).await?;
+    node.wait_for_local_key().await?;
+    node.expect_verdicts("active-node-hidden", &["status"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd, nginx and OpenBao"]
+async fn a_lease_count_quota_rejects_the_login_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    // Only Vault Enterprise has these quotas.
+    let quota = r#"location /v1/auth/approle/login {
+        return 429 '{"errors":["lease count quota exceeded"]}';
+    }"#;
+    let proxy = ReverseProxy::nginx(node.vault.address(), quota).await?;
+    node.restart_with("addr", json!([proxy.address()])).await?;
+    node.expect_verdicts("lease-count-quota", &["status", "check --online"]).await?;
+    node.daemon.wait_readyz("vault list sys/quotas/lease-count", WAIT_TIMEOUT).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_local_key_is_erased_while_vault_is_sealed_or_down_on_openbao() -> lab::Result {
+    for is_sealed in [true, false] {
+        let mut node = Node::start().await?;
+        // Until the active node has listed the key, erasing it is delayed for ten minutes.
+        node.expect_healthy().await?;
+        if is_sealed {
+            node.vault.seal().await?;
+        } else {
+            node.vault.kill();
+        }
+        node.set_max_age("2s").await?;
+        node.daemon.wait_for_log("Erased a local key", WAIT_TIMEOUT).await?;
+        node.set_max_age("12h").await?;
+        node.decrypt_secrets().await.unwrap_err();
+    }
+    Ok(())
+}
+
 // === Vault denies access ===
 
 #[tokio::test]
 #[ignore = "needs etcd and OpenBao"]
 async fn the_secret_id_is_destroyed_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
-    let secret_id = fs::read_to_string(node.file("secret-id"))?;
-    node.vault.admin().destroy_secret_id(KEY, &secret_id).await?;
+    node.destroy_secret_id().await?;
     // A reload makes the daemon test its next login.
     node.daemon.sighup()?;
-    node.expect("secret-id-destroyed").await?;
+    node.expect_advice("secret-id-destroyed").await?;
+    node.install_new_secret_id().await?;
+    node.check_online_and_reload().await?;
+
+    node.destroy_secret_id().await?;
     node.restart().await?;
-    node.expect("secret-id-destroyed-after-restart").await
+    node.expect_advice("secret-id-destroyed-after-restart").await?;
+    node.install_new_secret_id().await?;
+    node.check_online_and_reload().await
 }
 
 #[tokio::test]
@@ -292,6 +259,20 @@ async fn the_policy_denies_the_derivation_of_local_keys_on_openbao() -> lab::Res
     node.expect("policy-denies-hmac").await
 }
 
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_secret_id_file_is_in_utf_16_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    let secret_id = fs::read_to_string(node.file("secret-id"))?;
+    let with_mark = format!("\u{feff}{secret_id}");
+    let bytes: Vec<_> = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(node.file("secret-id"), bytes)?;
+    node.restart().await?;
+    node.expect_advice("secret-id-in-utf-16").await?;
+    replace(&node.file("secret-id"), &secret_id)?;
+    node.check_online_and_reload().await
+}
+
 // === A key is missing ===
 
 #[tokio::test]
@@ -313,7 +294,7 @@ async fn the_mount_is_moved_on_openbao() -> lab::Result {
 #[tokio::test]
 #[ignore = "needs etcd and OpenBao"]
 async fn a_restore_loses_the_active_version_on_openbao() -> lab::Result {
-    let (node, _) = Node::start_unprotected().await?;
+    let (mut node, _) = Node::start_unprotected().await?;
     let backup = node.vault.admin().backup(KEY).await?;
     node.rotate().await?;
     node.store_secret("cache").await?;
@@ -330,7 +311,11 @@ async fn a_restore_loses_a_pending_version_on_openbao() -> lab::Result {
     node.vault.admin().rotate(KEY).await?;
     node.daemon.wait_readyz("the local keys of v1, v2", WAIT_TIMEOUT).await?;
     node.vault.admin().restore(KEY, &backup).await?;
-    node.expect("pending-version-lost").await
+    node.expect_advice("pending-version-lost").await?;
+    let (_, details) = node.daemon.admin_get("/readyz").await?;
+    let key_id = details.split("`retired: [").nth(1).and_then(|rest| rest.split(']').next());
+    node.edit("retired", json!([key_id]))?;
+    node.check_and_reload().await
 }
 
 #[tokio::test]
@@ -349,7 +334,9 @@ async fn a_key_is_removed_from_the_configuration_on_openbao() -> lab::Result {
     let mut node = Node::start_with(|config| config.without("outage").keys(&[OLD_KEY])).await?;
     node.store_secret("db").await?;
     node.restart().await?;
-    node.expect("key-not-configured").await
+    node.expect_advice("key-not-configured").await?;
+    node.edit("keyNames", json!([KEY, OLD_KEY]))?;
+    node.check_online_and_reload().await
 }
 
 #[tokio::test]
@@ -358,7 +345,63 @@ async fn a_configured_key_does_not_exist_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     node.vault.admin().delete_key(OLD_KEY).await?;
     node.restart_with("keyNames", json!([KEY, OLD_KEY])).await?;
-    node.expect("key-not-found").await
+    node.expect_advice("key-not-found").await?;
+    node.edit("keyNames", json!([KEY]))?;
+    node.edit("retired", json!([OLD_KEY]))?;
+    node.check_online_and_reload().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn vault_loses_its_storage_on_openbao() -> lab::Result {
+    let mut node = Node::start_on(Cluster::builder().nodes(1), |config| config).await?;
+    node.vault.node(0).erase_storage().await?;
+    expect_kept_key(&mut node, "uninitialized").await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn vault_is_initialized_again_on_openbao() -> lab::Result {
+    let mut node = Node::start_on(Cluster::builder().nodes(1), |config| config).await?;
+    node.vault.node(0).erase_storage().await?;
+    node.vault.node(0).initialize().await?;
+    expect_kept_key(&mut node, "rebuilt").await
+}
+
+/// Expects the transcripts before and after the local key expires, and that the daemon keeps it.
+async fn expect_kept_key(node: &mut Node<Cluster>, name: &str) -> lab::Result {
+    node.expect_verdicts(name, &["status", "check --online"]).await?;
+    node.set_max_age("2s").await?;
+    node.expect_verdicts(&format!("{name}-after-max-age"), &["status"]).await?;
+    node.daemon.wait_for_log("may be the last copy", WAIT_TIMEOUT).await?;
+    let (_, status) = node.daemon.admin_get("/statusz").await?;
+    assert!(status.contains("may be the last copy"), "{status}");
+    node.decrypt_secrets().await.unwrap_err();
+    node.set_max_age("12h").await?;
+    node.decrypt_secrets().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_file_points_at_another_vault_on_openbao() -> lab::Result {
+    let (mut node, _) = Node::start_unprotected().await?;
+    let original = node.config.clone().without("outage");
+    let other = DevNode::start().await?;
+    other.create_keys(&[KEY]).await?;
+    let other_config = other.config(&[KEY]).await?;
+    node.config = original.clone();
+    for setting in ["addr", "vaultCACert", "roleID", "secretIDFile"] {
+        node.edit(setting, json!(other_config.get(setting)))?;
+    }
+    node.expect_verdicts("other-vault-in-file", &["check --online"]).await?;
+
+    node.daemon.reload(&node.config, RELOAD_FAILED).await?;
+    node.expect_verdicts("other-vault-rejected", &["status", "check --online"]).await?;
+
+    node.restart().await?;
+    node.expect_verdicts("other-vault-after-restart", &["status", "check --online"]).await?;
+    node.daemon.write_config(original)?;
+    node.check_and_reload().await
 }
 
 // === The node has a problem ===
@@ -368,7 +411,9 @@ async fn a_configured_key_does_not_exist_on_openbao() -> lab::Result {
 async fn a_reload_is_rejected_on_openbao() -> lab::Result {
     let node = Node::start().await?;
     node.daemon.reload(node.config.clone().keys(&[OLD_KEY]), RELOAD_FAILED).await?;
-    node.expect("reload-rejected").await
+    node.expect_advice("reload-rejected").await?;
+    node.daemon.write_config(&node.config)?;
+    node.check_online_and_reload().await
 }
 
 #[tokio::test]
@@ -377,7 +422,9 @@ async fn the_state_key_is_lost_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     fs::remove_file(node.file("state-key"))?;
     node.restart().await?;
-    node.expect("state-key-lost").await
+    node.expect_advice("state-key-lost").await?;
+    replace(&node.file("state-key"), &"c".repeat(32))?;
+    node.check_and_reload().await
 }
 
 #[tokio::test]
@@ -388,4 +435,54 @@ async fn the_daemon_is_stopped_on_openbao() -> lab::Result {
     node.expect("daemon-stopped").await?;
     node.vault.seal().await?;
     node.expect("daemon-stopped-and-sealed").await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn a_typo_is_corrected_after_a_rejected_reload_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    let log = json!({ "level": "debug" });
+    node.daemon.reload(node.config.clone().with("logg", log.clone()), RELOAD_FAILED).await?;
+    node.edit("log", log)?;
+    node.expect_advice("typo-corrected").await?;
+    node.check_online_and_reload().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn a_change_requires_a_restart_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    node.edit("log", json!({ "format": "json" }))?;
+    node.vault.seal().await?;
+    node.expect_verdicts("restart-required-while-sealed", &["check"]).await?;
+
+    node.vault.unseal().await?;
+    node.daemon.reload(&node.config, RELOAD_FAILED).await?;
+    node.expect_verdicts("restart-required", &["status", "check", "check --online"]).await?;
+    node.restart().await?;
+    node.expect_healthy().await
+}
+
+/// A unit test of the daemon waits for the ten minutes, and then reloads.
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn a_key_is_removed_too_early_on_openbao() -> lab::Result {
+    let mut node = Node::start_with(|config| config.keys(&[OLD_KEY, KEY])).await?;
+    node.store_secret("db").await?;
+    node.restart_with("keyNames", json!([KEY, OLD_KEY])).await?;
+    node.decrypt_secrets().await?;
+    node.edit("keyNames", json!([KEY]))?;
+    node.edit("retired", json!([OLD_KEY]))?;
+    node.daemon.reload(&node.config, RELOAD_FAILED).await?;
+    node.expect_verdicts("key-removed-too-early", &["status", "check"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_socket_is_deleted_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    fs::remove_file(node.daemon.socket())?;
+    node.expect_advice("socket-deleted").await?;
+    node.restart().await?;
+    node.expect_healthy().await
 }

@@ -5,4 +5,5 @@ mod hung_disk;
 mod incidents;
 mod logs;
 mod monitoring;
+mod outage_alerts;
 mod traces;

@@ -69,7 +69,7 @@ pub(super) async fn wait_until_no_alert(node: &Machine) -> lab::Result {
     wait_for_status(node, SURVIVES_RESTART).await?;
     wait_for_status(node, "All keys work").await?;
     wait_for_metric(node, 0).await?;
-    let failing = "^vault_kms_proxy_(ready|check_ok|outage_protected_until).* 0$";
+    let failing = "^vault_kms_proxy_(problem[{]|(ready|outage_protected_until).* 0$)";
     wait_for(node, &format!("metrics=$({METRICS}) && ! grep -E '{failing}' <<<$metrics")).await
 }
 
@@ -85,10 +85,15 @@ async fn credential_hash(node: &Machine) -> lab::Result<String> {
     node.run(&format!("sha256sum {CREDENTIAL}")).await
 }
 
-/// Waits until the metric of the alert `VaultKmsProxyStateKeyLost` has this value.
-async fn wait_for_metric(node: &Machine, value: u8) -> lab::Result {
-    let line = format!("^vault_kms_proxy_outage_state_key_lost{{.*}} {value}$");
-    wait_for(node, &format!("{METRICS} | grep '{line}'")).await
+/// Waits until the alert `VaultKmsProxyStateKeyLost` has this many series to fire on. The daemon
+/// must have loaded its key, because the series is also absent before that.
+async fn wait_for_metric(node: &Machine, count: u8) -> lab::Result {
+    let problem = r#"^vault_kms_proxy_problem{.*kind="protection_not_saved".*} 1$"#;
+    let command = format!(
+        "metrics=$({METRICS}) && grep '^vault_kms_proxy_outage_protected_until' <<<$metrics && \
+         [ $(grep --count '{problem}' <<<$metrics) = {count} ]"
+    );
+    wait_for(node, &command).await
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ static VOLATILE_VALUES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"(?m)^[\d,]+ objects in", "[count] objects in"),
         (r"\(\d+ more resources\) +[\d,]+", "([count] more resources)  [count]"),
         // A health check has no HTTP status in its error, and either kind of request can be the last.
-        (r"unseal it \(HTTP 503\)", "unseal it"),
+        (r"(unseal it|not initialized) \(HTTP 503\)", "$1"),
         // Timing decides which timeout ends a request, and how many attempts fit into a call.
         (r"cannot connect \(TCP connects[^)]*\)|no response within the deadline", "[timeout]"),
         (r"Vault (could not serve the request|sent no response in time).*", "[failed attempts]"),
@@ -50,6 +50,7 @@ pub(crate) struct Transcript {
     expected: ExpectFile,
     text: String,
     created: Instant,
+    has_details: bool,
 }
 
 impl Transcript {
@@ -59,13 +60,19 @@ impl Transcript {
             expected: expect_file![directory.join(format!("{name}.txt"))],
             text: String::new(),
             created: Instant::now(),
+            has_details: true,
         }
+    }
+
+    /// Creates a transcript with only the verdicts, for a situation whose details depend on timing.
+    pub(crate) fn without_details(name: &str) -> Self {
+        Self { has_details: false, ..Self::new(name) }
     }
 
     /// Adds the output of a `command` that changes nothing. The daemon notices the effects of a
     /// fault over several seconds, so this polls until the output is the expected one, or the time
-    /// is up.
-    pub(crate) async fn add(&mut self, title: &str, command: &mut Command) -> lab::Result {
+    /// is up. Returns the command's [`verdict`].
+    pub(crate) async fn add(&mut self, title: &str, command: &mut Command) -> lab::Result<String> {
         let deadline = match std::env::var_os("UPDATE_EXPECT") {
             Some(_) => self.created + SETTLE_TIME,
             None => Instant::now() + WAIT_TIMEOUT,
@@ -73,11 +80,16 @@ impl Transcript {
         let expected = std::fs::read_to_string(&self.expected.path).unwrap_or_default();
         loop {
             let (code, output) = command.run().await?.code_and_text();
-            let text = if title == "status" { unwrap_lines(&output) } else { output };
+            let verdict = verdict(title, &output);
+            let text = match title {
+                _ if !self.has_details => verdict.clone(),
+                "status" => unwrap_lines(&output),
+                _ => output,
+            };
             let section = format_section(title, code, &text);
             if expected.contains(&section) || Instant::now() >= deadline {
                 self.text += &section;
-                return Ok(());
+                return Ok(verdict);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -98,6 +110,14 @@ impl Transcript {
     /// Compares the transcript with the expected one.
     pub(crate) fn assert_unchanged(self) {
         self.expected.assert_eq(&self.text);
+    }
+}
+
+/// Returns the first paragraph of `status`, or the last line of another command.
+pub(crate) fn verdict(command: &str, output: &str) -> String {
+    match command {
+        "status" => output.split("\n\n").next().unwrap_or_default().replace('\n', " "),
+        _ => output.lines().last().unwrap_or_default().to_owned(),
     }
 }
 

@@ -207,6 +207,44 @@ impl Node {
         self.process().as_ref().is_none_or(|running| running.exited().is_some())
     }
 
+    /// Kills a node of a [`Cluster`](crate::Cluster), deletes its data, and starts it uninitialized.
+    pub async fn erase_storage(&self) -> Result {
+        self.kill();
+        let storage = self.directory().join("raft");
+        std::fs::remove_dir_all(&storage)?;
+        std::fs::create_dir(&storage)?;
+        self.start_sealed().await
+    }
+
+    /// Initializes and unseals the node, and waits until it is active. Returns the new root token,
+    /// which [`Self::admin`] does not use.
+    pub async fn initialize(&self) -> Result<String> {
+        let keys = json!({ "secret_shares": 1, "secret_threshold": 1 });
+        let response = self.admin.write("sys/init", keys).await?;
+        let token = response["root_token"].as_str().context("sys/init returned no root token")?;
+        let key = response["keys_base64"][0].as_str().context("sys/init returned no unseal key")?;
+        self.set_unseal_key(key);
+        self.unseal().await?;
+        self.wait_active().await?;
+        Ok(token.to_owned())
+    }
+
+    /// Makes every write to the audit log fail, as a full disk does, and waits until the node
+    /// rejects requests.
+    pub async fn fill_audit_disk(&self) -> Result {
+        let log = self.directory().join("audit.log");
+        // With a link to `/dev/full`, a server that runs as root would change that device's mode.
+        std::fs::remove_file(&log)?;
+        std::fs::create_dir(&log)?;
+        self.sighup()?;
+        eventually(&format!("{} cannot audit requests", self.name), WAIT_TIMEOUT, || async {
+            let response =
+                self.admin.request("GET", "auth/token/lookup-self", &Value::Null).await?;
+            Ok((response.status == 500).then_some(()))
+        })
+        .await
+    }
+
     // --- state
 
     /// The status code of `sys/health`: 200 active, 429 standby, 503 sealed, 501 uninitialized.

@@ -1,6 +1,7 @@
 //! Leases, and what the state of the token reports.
 
 use super::*;
+use crate::health::diagnosis::ProblemKind;
 
 fn forbidden_lookup() -> Option<ForbiddenLookup> {
     Some(ForbiddenLookup { explanation: "forbidden".to_owned(), login_error: None })
@@ -44,7 +45,11 @@ fn the_credential_is_not_named_while_the_token_is_being_replaced() {
     named.credential_name = Some((None, "2027".to_owned()));
     assert_eq!(named.credential_name(), Some("2027"));
 
-    let failure = LoginFailure { message: "failed".to_owned(), retry_at: None };
+    let failure = LoginFailure {
+        message: "failed".to_owned(),
+        kind: ProblemKind::VaultSealed,
+        retry_at: None,
+    };
     for state in [
         TokenState { needs_replacement: true, ..named.clone() },
         TokenState { login_failure: Some(failure), ..named.clone() },

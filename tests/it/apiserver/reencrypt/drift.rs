@@ -7,15 +7,11 @@ use lab::{Testbed, WAIT_TIMEOUT, encryption_config, eventually};
 use super::{OBJECTS, reencrypt, rotate, run};
 use crate::DAEMON;
 use crate::apiserver::backdate;
+use crate::support::drift_kinds;
 
 /// Waits until the daemon reports exactly these kinds of drift, and `status` contains `phrase`.
 pub(super) async fn expect_reported(bed: &Testbed, kinds: &[&str], phrase: &str) -> lab::Result {
-    let metrics = bed.daemon.metrics().await?;
-    let series = metrics.lines().filter(|line| line.starts_with("vault_kms_proxy_drift{"));
-    let active = series.filter(|line| line.ends_with(" 1"));
-    let reported: Vec<_> =
-        active.filter_map(|line| line.split("kind=\"").nth(1)?.split('"').next()).collect();
-    assert_eq!(reported, kinds);
+    assert_eq!(drift_kinds(&bed.daemon.metrics().await?), kinds);
     eventually(&format!("`status` shows {phrase}"), WAIT_TIMEOUT, || async {
         let (_, text) = run(&mut bed.command("status")).await?;
         Ok(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(phrase).then_some(()))

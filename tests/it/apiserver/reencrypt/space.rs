@@ -7,6 +7,7 @@ use super::drift::expect_reported;
 use super::keys::reencrypt_on_kubeadm_node;
 use super::{SECRETS, reencrypt, rotate, run};
 use crate::DAEMON;
+use crate::support::problem_kinds;
 
 const QUOTA: u64 = 56 << 20;
 
@@ -91,13 +92,13 @@ async fn room_is_left_for_other_clients_and_for_the_compaction() -> lab::Result 
         let used = run_until_etcd_is_full().await?;
         assert!(used as u64 <= QUOTA / 5 * 4, "{used}");
         expect_reported(&bed, &[], "etcd is close to its quota. Run `etcdctl defrag`").await?;
-        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
+        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
 
         // Drift stops this run before it measures etcd, so the alert must continue.
         let has_flags = false;
         let (code, text) = run(&mut reencrypt_on_kubeadm_node(&bed, has_flags)).await?;
         assert_eq!(code, 2, "{text}");
-        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
+        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
 
         // A rescue may use the reserve.
         bed.bao.admin().set_min_decryption_version("kube", 2).await?;
@@ -133,12 +134,12 @@ async fn a_rescue_saves_what_fits_and_reports_the_rest_despite_drift() -> lab::R
         outdated.retain(|key| key.starts_with("/registry/secrets/"));
         assert_eq!(outdated, ["/registry/secrets/default/large"], "{text}");
         assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
-        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 1\n"));
+        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
         expect_reported(&bed, &["manifest_lost_flags"], "etcd is close to its quota").await?;
 
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert_eq!(code, 0, "{text}");
-        assert!(bed.daemon.metrics().await?.contains("vault_kms_proxy_scan_etcd_full 0\n"));
+        assert!(!problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
         Ok(())
     })
     .await

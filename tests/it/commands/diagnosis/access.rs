@@ -150,7 +150,7 @@ async fn a_rejected_source_address_is_not_blamed_on_the_role_name() -> lab::Resu
     let (vault, config) = vault().await?;
     let config =
         with_approle(&vault, config, json!({ "secret_id_bound_cidrs": ["192.0.2.1/32"] })).await?;
-    check(&config).await?.expect(2, &["if this is the address of a proxy, do not allow it"]);
+    check(&config).await?.expect(2, &["Do not allow the address of a proxy"]);
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use super::{
     DEK, KEY, check_beside, ready_daemon, status_with, vault, wait_for_round_trip, with_admin_port,
 };
 use crate::DAEMON;
+use crate::support::problem_kinds;
 
 const MOVED: &str = "the mount of the Transit key transit/kube was moved or disabled";
 
@@ -33,13 +34,16 @@ async fn a_moved_mount_is_reported_and_a_reload_switches_to_it() -> lab::Result 
         .expect_none_of(&["not been derived", "from a backup"]);
     check_beside(&daemon).await?.expect(2, &["whether the mount was moved", MOVED]);
     // A disabled mount looks the same, so the key counts as lost.
-    assert_eq!(daemon.metric("vault_kms_proxy_kek_lost", "").await?, 1.0);
+    assert!(problem_kinds(&daemon.metrics().await?).contains("mount_moved"));
     daemon.kms().v2().encrypt(&DEK, "uid").await.unwrap_err();
 
     daemon.reload(config.with("transitPath", "k8s/transit"), RELOAD_SUCCEEDED).await?;
     wait_for_round_trip(&daemon).await?;
     assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
-    assert_eq!(daemon.metric("vault_kms_proxy_kek_lost", "").await?, 0.0);
+    let problems = problem_kinds(&daemon.metrics().await?);
+    for loss in ["key_lost", "mount_moved", "other_vault", "version_lost"] {
+        assert!(!problems.contains(loss), "{problems:?}");
+    }
     Ok(())
 }
 

@@ -17,7 +17,8 @@ use crate::{DAEMON, replace};
 const ISSUE_PATH: &str = "auth/approle/role/kms/secret-id";
 
 /// The series on which the alert `VaultKmsProxyNextStartFails` fires.
-const FAILED_CHECK: &str = r#"vault_kms_proxy_check_ok{check="Vault"} 0"#;
+const CREDENTIAL_AT_RISK: &str =
+    r#"vault_kms_proxy_problem{component="Vault",kind="credential_at_risk"} 1"#;
 
 /// Returns `config` with a role that has these `limits`, and that lacks Vault's `default` policy.
 async fn with_limits(vault: &DevNode, config: Config, mut limits: Value) -> lab::Result<Config> {
@@ -40,7 +41,7 @@ async fn install_secret_id(daemon: &Daemon, config: &Config, secret_id: &str) ->
 /// Asserts that the daemon has a problem that raises an alert, but is ready and serves calls.
 async fn expect_only_a_warning(daemon: &Daemon) -> lab::Result {
     let metrics = daemon.metrics().await?;
-    assert!(metrics.contains(FAILED_CHECK), "{metrics}");
+    assert!(metrics.contains(CREDENTIAL_AT_RISK), "{metrics}");
     assert_eq!(daemon.admin_get("/readyz").await?.0, 200);
     round_trip(daemon).await
 }

@@ -7,6 +7,7 @@ use lab::{Callers, Config, Daemon, DevNode, RELOAD_FAILED, RELOAD_SUCCEEDED, WAI
 use serde_json::{Value, json};
 
 use crate::DAEMON;
+use crate::support::problem_kinds;
 
 /// The last two cannot encrypt: `kube-lost` is not in Vault, and `kube-signs` is a signing key.
 const KEYS: [&str; 4] = ["kube-2025", "kube-2026", "kube-lost", "kube-signs"];
@@ -179,9 +180,9 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
 
         // The metrics, `/readyz` and `/configz` must report the same.
         rejected += 1.0;
-        let count = |name, labels| daemon.metric(name, labels);
-        assert_eq!(count("vault_kms_proxy_reloads_total", "result=\"failed\"").await?, rejected);
-        assert_eq!(count("vault_kms_proxy_config_last_reload_successful", "").await?, 0.0);
+        let failed = daemon.metric("vault_kms_proxy_reloads_total", "result=\"failed\"").await?;
+        assert_eq!(failed, rejected);
+        assert_eq!(count_rejections(&daemon).await?, 1, "{what}");
         let (status, checks) = daemon.admin_get("/readyz").await?;
         let readyz_line = format!(
             "[-] configuration: generation 1. The last reload was rejected, and a restart would load the rejected file. {error}"
@@ -205,7 +206,7 @@ async fn an_invalid_configuration_is_rejected_and_explained() -> lab::Result {
     assert!(daemon.kms().v1().encrypt(&[7; 32]).await?.starts_with(b"kube-2026:v1:"));
     let (_, checks) = daemon.admin_get("/readyz").await?;
     assert!(checks.contains("[+] configuration: generation 2\n"), "{checks}");
-    assert_eq!(daemon.metric("vault_kms_proxy_config_last_reload_successful", "").await?, 1.0);
+    assert_eq!(count_rejections(&daemon).await?, 0);
     callers.expect_no_failure().await?;
     Ok(())
 }
@@ -254,4 +255,11 @@ async fn a_reload_accepts_an_rsa_key_that_decrypts() -> lab::Result {
     let (_, checks) = daemon.admin_get("/readyz").await?;
     assert!(checks.contains("[+] kek rsa: only decrypts\n"), "{checks}");
     Ok(())
+}
+
+/// Counts the daemon's problems on which the alert `VaultKmsProxyReloadRejected` fires.
+async fn count_rejections(daemon: &Daemon) -> lab::Result<usize> {
+    let problems = problem_kinds(&daemon.metrics().await?);
+    let rejections = ["reload_rejected", "restart_required", "reload_too_early"];
+    Ok(rejections.into_iter().filter(|kind| problems.contains(*kind)).count())
 }

@@ -12,7 +12,8 @@ use crate::DAEMON;
 
 const DEK: [u8; 32] = [7; 32];
 const SCRAPES: u64 = 32;
-const STATE_DIR_WARNING: &str = "vault_kms_proxy_check_ok{check=\"stateDir\"} 0\n";
+const STATE_DIR_WARNING: &str =
+    "vault_kms_proxy_problem{component=\"stateDir\",kind=\"state_dir_unusable\"} 1\n";
 
 /// Mounts a FUSE file system that has no server, in a mount namespace of its own. Opening the
 /// returned path blocks until the returned process is dropped.

@@ -14,7 +14,7 @@ use crate::{DAEMON, replace};
 const KEY: &str = "kube";
 /// The policy of the daemon's token.
 const POLICY: &str = "incidents";
-const ALERTS: &str = include_str!("../../../../config/prometheus/alerts.yaml");
+pub(super) const ALERTS: &str = include_str!("../../../../config/prometheus/alerts.yaml");
 
 /// What the incidents of a test share.
 struct Lab {
@@ -200,7 +200,7 @@ impl Lab {
 }
 
 /// The alerts with short durations, so that they fire within seconds.
-fn quick_alerts() -> String {
+pub(super) fn quick_alerts() -> String {
     // Every second part is the range of a query, such as `15m`, or of a subquery, such as `1d:5m`.
     let parts = ALERTS.split(['[', ']']).enumerate().map(|(n, part)| match n % 2 {
         0 => part,

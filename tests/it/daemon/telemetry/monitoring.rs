@@ -6,19 +6,36 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lab::{
-    Config, Context, Daemon, DevNode, FaultProxy, Prometheus, RELOAD_SUCCEEDED, WAIT_TIMEOUT,
-    eventually,
+    Config, Context, Daemon, DevNode, FaultProxy, Prometheus, RELOAD_FAILED, RELOAD_SUCCEEDED,
+    WAIT_TIMEOUT, eventually,
 };
 use serde_json::{Value, json};
+use vault_kms_proxy::health::diagnosis::ProblemKind;
 
 use crate::DAEMON;
-use crate::support::code_blocks;
+use crate::support::{code_blocks, problem_kinds};
 
 const ALERTS: &str = include_str!("../../../../config/prometheus/alerts.yaml");
 const ALERT_TESTS: &str = include_str!("../../../../config/prometheus/alerts_test.yaml");
 const DASHBOARD: &str = include_str!("../../../../config/grafana/dashboard.json");
 const MONITORING_PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
 const RUNBOOK: &str = include_str!("../../../../docs/incidents/runbook.md");
+
+const PROBLEM_METRIC: &str = "vault_kms_proxy_problem";
+const CANNOT_USE_VAULT: &str = "VaultKmsProxyCannotUseVault";
+
+/// The kinds of problems that no rule selects, and why.
+const KINDS_WITHOUT_A_RULE: &[(&str, &str)] = &[
+    ("calls_fail", "VaultKmsProxyCallsFail uses the rate of failed calls"),
+    ("undecryptable", "VaultKmsProxyUndecryptable uses a counter, which has the reason"),
+    ("socket_unused", "VaultKmsProxyUnused uses the rate of calls"),
+    ("reencryption_incomplete", "VaultKmsProxyScanMissing and VaultKmsProxyStaleObjects cover it"),
+    ("pending_version_lost", "no object needs the version"),
+    ("reloading", "a reload succeeds or is rejected within `reloadTimeout`"),
+    ("other", "it has no known effect or repair"),
+    ("secret_id_used_up", "only `check` reports it"),
+    ("daemon_unreachable", "only commands report it, and VaultKmsProxyDown covers it"),
+];
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -32,6 +49,35 @@ fn alerts_file() -> PathBuf {
 fn alert_rules() -> lab::Result<Vec<Value>> {
     let file: Value = serde_saphyr::from_str(ALERTS)?;
     file["groups"][0]["rules"].as_array().cloned().context("alerts.yaml has no rules")
+}
+
+/// Returns the kinds of problems that `rule` selects. Fails unless each selector lists its kinds,
+/// and matches on no other label.
+fn selected_kinds(rule: &Value) -> lab::Result<BTreeSet<String>> {
+    let expression = rule["expr"].as_str().context("a rule has no expression")?;
+    let selector = regex_lite::Regex::new(r#"^\{kind=(?:"(\w+)"|~"([\w|]+)")\}"#)?;
+    let mut kinds = BTreeSet::new();
+    for rest in expression.split(PROBLEM_METRIC).skip(1) {
+        let captures = selector.captures(rest).context(format!("no list of kinds in {rest}"))?;
+        let (_, [list]) = captures.extract();
+        kinds.extend(list.split('|').map(str::to_owned));
+    }
+    Ok(kinds)
+}
+
+/// Returns the kinds of problems that the rule with this name selects.
+fn kinds_of_alert(name: &str) -> lab::Result<BTreeSet<String>> {
+    let rules = alert_rules()?;
+    selected_kinds(rules.iter().find(|rule| rule["alert"] == name).context(name)?)
+}
+
+/// Returns the kinds of problems that any rule selects.
+fn kinds_with_a_rule() -> lab::Result<BTreeSet<String>> {
+    let mut kinds = BTreeSet::new();
+    for rule in alert_rules()? {
+        kinds.extend(selected_kinds(&rule)?);
+    }
+    Ok(kinds)
 }
 
 /// Returns the code block of docs/operate/monitoring.md that begins with `phrase`.
@@ -51,6 +97,40 @@ fn alerts_fire_only_when_they_should() -> lab::Result {
     let output = Command::new(promtool).args(["test", "rules"]).arg(tests).output()?;
     let text = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+    Ok(())
+}
+
+#[test]
+fn each_kind_of_problem_has_an_alert_or_needs_none() -> lab::Result {
+    let with_a_rule = kinds_with_a_rule()?;
+    for kind in ProblemKind::all() {
+        let label = kind.as_str();
+        let has_rule = with_a_rule.contains(label);
+        match KINDS_WITHOUT_A_RULE.iter().find(|(exempt, _)| *exempt == label) {
+            Some((_, reason)) => assert!(!has_rule, "{label} has a rule, although {reason}"),
+            None => assert!(has_rule, "add {label} to alerts.yaml, or to KINDS_WITHOUT_A_RULE"),
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_rules_name_only_kinds_that_exist() -> lab::Result {
+    let exempt = KINDS_WITHOUT_A_RULE.iter().map(|(label, _)| (*label).to_owned());
+    for label in kinds_with_a_rule()?.into_iter().chain(exempt) {
+        assert!(ProblemKind::all().any(|kind| kind.as_str() == label), "{label} does not exist");
+    }
+    Ok(())
+}
+
+#[test]
+fn one_alert_covers_each_kind_that_blocks_vault() -> lab::Result {
+    let selected = kinds_of_alert(CANNOT_USE_VAULT)?;
+    // Only `check` reports that it has used up the secret ID.
+    let of_the_daemon = ProblemKind::all().filter(|kind| *kind != ProblemKind::SecretIdUsedUp);
+    for kind in of_the_daemon.filter(|kind| kind.blocks_vault()) {
+        assert!(selected.contains(kind.as_str()), "{CANNOT_USE_VAULT} lacks {}", kind.as_str());
+    }
     Ok(())
 }
 
@@ -160,13 +240,19 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     let words = all.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let metrics: BTreeSet<_> = words.filter(|word| word.starts_with("vault_kms_proxy_")).collect();
     queries.extend(metrics.into_iter().map(str::to_owned));
-    for query in queries {
-        eventually(&format!("{query} has a result"), WAIT_TIMEOUT, || async {
-            daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
-            Ok((!prometheus.query(&query).await?.is_empty()).then_some(()))
-        })
-        .await?;
-    }
+    let wait_for_results = async |queries: Vec<String>| -> lab::Result {
+        for query in queries {
+            eventually(&format!("{query} has a result"), WAIT_TIMEOUT, || async {
+                daemon.kms().v2().encrypt(&[7; 32], "uid").await?;
+                Ok((!prometheus.query(&query).await?.is_empty()).then_some(()))
+            })
+            .await?;
+        }
+        Ok(())
+    };
+    let (problem_queries, other_queries) =
+        queries.into_iter().partition(|query| query.contains(PROBLEM_METRIC));
+    wait_for_results(other_queries).await?;
 
     eventually("Prometheus has evaluated the alerts, and none is active", WAIT_TIMEOUT, || async {
         let alerts = prometheus.alerts().await?;
@@ -176,7 +262,11 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
             None => Ok((!alerts.is_empty()).then_some(())),
         }
     })
-    .await
+    .await?;
+
+    // The remaining queries have a result only while the daemon has a problem.
+    daemon.reload(config.with("unknownSetting", true), RELOAD_FAILED).await?;
+    wait_for_results(problem_queries).await
 }
 
 #[tokio::test]
@@ -184,9 +274,8 @@ async fn metrics_show_that_the_daemon_is_not_ready() -> lab::Result {
     let config = Config::new().keys(&["kube"]).addresses(&["https://127.0.0.1:1"]);
     let config = config.token("hvs.nobody").with("admin", json!({ "listen": "127.0.0.1:0" }));
     let text = Daemon::start(DAEMON, config).await?.metrics().await?;
-    for line in ["vault_kms_proxy_ready 0\n", "vault_kms_proxy_check_ok{check=\"status\"} 0\n"] {
-        assert!(text.contains(line), "{line}{text}");
-    }
+    assert!(text.contains("vault_kms_proxy_ready 0\n"), "{text}");
+    assert!(!problem_kinds(&text).is_disjoint(&kinds_of_alert(CANNOT_USE_VAULT)?), "{text}");
     Ok(())
 }
 

@@ -3,15 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
-
 use super::Cluster;
 use crate::admin::Admin;
 use crate::dev::{ALLOW_AUDIT, enable_audit};
 use crate::node::{Launch, Node};
 use crate::process::storage_directory;
 use crate::tls::Authority;
-use crate::{Context, FaultProxy, Result, free_port, install};
+use crate::{FaultProxy, Result, free_port, install};
 
 /// Options for starting a cluster.
 #[derive(Debug, Clone)]
@@ -123,18 +121,12 @@ impl ClusterBuilder {
         let addresses: Vec<String> = nodes.iter().map(|node| node.address().to_owned()).collect();
 
         nodes[0].start_sealed().await?;
-        let keys = json!({ "secret_shares": 1, "secret_threshold": 1 });
-        let response = nodes[0].admin().write("sys/init", keys).await?;
-        let part = |value: &Value| value.as_str().map(str::to_owned);
-        let root_token =
-            part(&response["root_token"]).context("sys/init returned no root token")?;
-        let key = part(&response["keys_base64"][0]).context("sys/init returned no unseal key")?;
+        let root_token = nodes[0].initialize().await?;
+        let key = nodes[0].unseal_key().clone();
         for node in &mut nodes {
             node.set_root_token(&root_token);
             node.set_unseal_key(&key);
         }
-        nodes[0].unseal().await?;
-        nodes[0].wait_active().await?;
 
         let admin = Admin::new(&addresses, &authority, &root_token)?;
         if self.audit {
