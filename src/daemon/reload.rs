@@ -255,7 +255,10 @@ fn cluster_problem(new: &LoadedConfig, cluster: &ClusterName, error: impl ToStri
 
 /// Fails if [`Generation::check_readiness`] has returned any `errors`.
 fn reject_unless_ready(new: &LoadedConfig, errors: &[ReadinessError]) -> Result<(), Rejection> {
-    let is_wrong_key = |error: &ReadinessError| matches!(error, ReadinessError::Kek { error, .. } if error.is_key_lost());
+    let is_wrong_key = |error: &ReadinessError| match error {
+        ReadinessError::Kek { error, .. } => error.is_key_lost(),
+        ReadinessError::Cluster(_) => false,
+    };
     let reason = if errors.iter().any(is_wrong_key) {
         RejectionReason::WrongKey(new.redacted.clone())
     } else {

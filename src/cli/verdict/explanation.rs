@@ -52,7 +52,8 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             format!(
                 "The daemon keeps an expired local key, because Vault may lack the {component}."
             ),
-            "Restore this node's access to Vault's active node, so that the daemon can check the key.",
+            "Restore this node's access to Vault's active node, so that the daemon can check the \
+             key.",
         ),
         ProblemKind::LossSuspected => (
             format!("Vault may have lost the {component}, or one of its versions."),

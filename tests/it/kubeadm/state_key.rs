@@ -122,6 +122,12 @@ async fn by_default_local_keys_survive_a_restart_but_not_a_power_cut() -> lab::R
         let log = node.run(&format!("journalctl _SYSTEMD_INVOCATION_ID={invocation}")).await?;
         assert!(log.contains("INFO") && !log.contains("WARN") && !log.contains("ERROR"), "{log}");
 
+        // The advice for a deleted socket also restarts the daemon, and needs the real systemd.
+        node.run("rm /run/vault-kms-proxy/kms.sock").await?;
+        wait_for_status(&node, "socket was deleted").await?;
+        node.run("systemctl restart vault-kms-proxy.socket").await?;
+        wait_until_no_alert(&node).await?;
+
         site.set_vault_unreachable(true).await?;
         kill_daemon(&node).await?;
         for restart in [
