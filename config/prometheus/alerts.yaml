@@ -12,6 +12,8 @@
 # `kind`. Do not match on `component`, which is display text and can change in any release.
 groups:
   - name: vault-kms-proxy
+    # Prometheus's default interval would delay each alert by up to a minute.
+    interval: 10s
     rules:
       - alert: VaultKmsProxyDown
         expr: up{job=~".*vault-kms-proxy.*"} == 0 or absent(up{job=~".*vault-kms-proxy.*"})
@@ -57,8 +59,8 @@ groups:
 
       # Outage protection hides these problems from kube-apiserver, so this alert may be the only
       # warning before a reboot stops the node. The result has no `kind` label, so that a changing
-      # cause does not restart the timer. Prometheus's default scrape and evaluation intervals add
-      # up to two minutes to the delay.
+      # cause does not restart the timer. Prometheus's default scrape interval adds up to a minute to
+      # the delay.
       - alert: VaultKmsProxyCannotUseVault
         expr: |
           max by (job, instance) (

@@ -207,7 +207,7 @@ pub(super) fn quick_alerts() -> String {
         _ if part.contains(':') => "[6s:1s]",
         _ => "[6s]",
     });
-    let text: String = parts.collect();
+    let text = parts.collect::<String>().replace("interval: 10s", "interval: 1s");
     let lines = text.lines().map(|line| match line.split_once("for: ") {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 3s\n"),
         _ => format!("{line}\n"),

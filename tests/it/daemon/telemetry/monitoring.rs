@@ -203,7 +203,7 @@ async fn scrape_config(daemon: &Daemon) -> lab::Result<String> {
     let address = daemon.admin_url().await?.replace("http://", "");
     let config = config.replace(targets, &format!("[\"{address}\"]"));
     let config = config.replace("alerts.yaml", &alerts_file().display().to_string());
-    Ok(format!("global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\n{config}"))
+    Ok(format!("global: {{ scrape_interval: 1s }}\n{config}"))
 }
 
 /// The queries of the dashboard, with values for Grafana's variables.

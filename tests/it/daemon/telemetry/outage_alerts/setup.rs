@@ -49,7 +49,7 @@ pub(super) struct IdleNode {
     _directory: TempDir,
 }
 
-/// Starts a Prometheus that scrapes `nodes` and evaluates `rules` at the interval of `pace`.
+/// Starts a Prometheus that scrapes `nodes` at the interval of `pace`, and evaluates `rules`.
 pub(super) async fn start_prometheus(
     rules: &str,
     pace: Pace,
@@ -64,7 +64,7 @@ pub(super) async fn start_prometheus(
     }
     let interval = format!("{}s", pace.interval().as_secs());
     let config = json!({
-        "global": { "scrape_interval": interval, "evaluation_interval": interval },
+        "global": { "scrape_interval": interval },
         "rule_files": [rule_file.path()],
         "scrape_configs": jobs,
     });
