@@ -134,9 +134,10 @@ log:
   level: info  # error, warn, info, debug, trace; per module: info,vault_kms_proxy::vault=debug
   format: text # or json
 
-# Export traces using OTLP over gRPC. Tracing is disabled unless an endpoint is set.
+# Export traces using OTLP. Tracing is disabled unless an endpoint is set.
 traces:
   endpoint: http://127.0.0.1:4317
+  protocol: grpc  # or http/protobuf, usually on port 4318
   sampleRatio: 1.0
 
 # How long in-flight calls may take to finish after SIGTERM.

@@ -20,7 +20,7 @@ use crate::server;
 use crate::server::socket_activation::InheritedSockets;
 use crate::server::{connection, socket, socket_activation};
 use crate::task::OwnedTask;
-use crate::telemetry::Telemetry;
+use crate::telemetry::logs::LogControl;
 use crate::vault::Cluster;
 
 mod admin;
@@ -69,7 +69,7 @@ pub async fn run(
     watch: Option<FileWatch>,
     loaded: LoadedConfig,
     inherited: InheritedSockets,
-    telemetry: &Telemetry,
+    logs: LogControl,
 ) -> io::Result<()> {
     process::harden();
     let Signals { hangup, stop: mut stop_signals } = signals;
@@ -114,7 +114,7 @@ pub async fn run(
         watch,
         shared: Arc::clone(&shared),
         state_file: Arc::clone(&state_file),
-        logs: telemetry.logs.clone(),
+        logs,
         connect: Box::new(Cluster::connect),
     };
     // The reloader needs its own thread, because reading files can block.

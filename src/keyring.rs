@@ -32,6 +32,7 @@ use futures_util::future;
 use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::clock::Deadline;
 use crate::config::settings::{KekName, KeyringSettings};
@@ -41,6 +42,7 @@ use crate::health::findings::{Finding, Level};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces::{self, ServedBy};
 use crate::text::{self, capitalize};
 use crate::transit::{RequiredNode, VaultCiphertext};
 use envelope::{Ciphertext, Envelope, MAX_CIPHERTEXT_LEN_V1, MAX_CIPHERTEXT_LEN_V2};
@@ -208,6 +210,7 @@ impl Keyring {
         // case, keep using the KEK that Status reported.
         let reported_kek = self.keks.iter().find(|kek| kek.reported_version(&caller).is_some());
         let kek = reported_kek.unwrap_or_else(|| self.primary());
+        traces::record_key_name(&Span::current(), kek.name().as_str());
 
         if plaintext.is_empty() {
             return Err(KeyringError::InvalidPlaintext("there is nothing to encrypt".into()));
@@ -246,9 +249,12 @@ impl Keyring {
         caller: &EncryptCaller,
         deadline: Deadline,
     ) -> Result<Encrypted, KeyringError> {
+        let span = Span::current();
+        traces::record_served_by(&span, ServedBy::Vault);
         let result = kek.encrypt(plaintext, caller, deadline).await;
         let (vault_ciphertext, key_id) =
             result.inspect_err(|error| kek.record_verification_failure(error))?;
+        traces::record_key_version(&span, vault_ciphertext.version());
 
         let mut annotations = HashMap::new();
         if *caller != EncryptCaller::V1 {
@@ -280,6 +286,9 @@ impl Keyring {
             Err(error) => Err(error),
         };
 
+        if let Err(KeyringError::UnknownKek { kek, .. }) = &result {
+            traces::record_key_name(&Span::current(), kek.as_str());
+        }
         if result.as_ref().is_ok_and(local_key::has_key_marker) {
             return Err(KeyringError::LocalKey);
         }
@@ -304,9 +313,18 @@ impl Keyring {
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
         let kek = self.kek(name).expect("`envelope::parse` returns only configured KEKs");
+        let span = Span::current();
+        traces::record_key_name(&span, name.as_str());
         let result = match ciphertext {
-            Ciphertext::Vault(vault) => decrypt_with_vault(kek, vault, purpose, deadline).await,
-            Ciphertext::Local(local) => kek.decrypt_locally(local, purpose, deadline).await,
+            Ciphertext::Vault(vault) => {
+                traces::record_key_version(&span, vault.version());
+                traces::record_served_by(&span, ServedBy::Vault);
+                decrypt_with_vault(kek, vault, purpose, deadline).await
+            }
+            Ciphertext::Local(local) => {
+                traces::record_key_version(&span, local.wrapped.version());
+                kek.decrypt_locally(local, purpose, deadline).await
+            }
         };
         if purpose == DecryptPurpose::Serve {
             kek.record_decrypt(ciphertext, result.as_ref().err());
@@ -323,6 +341,10 @@ impl Keyring {
         purpose: DecryptPurpose,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
+        let span = Span::current();
+        traces::record_key_version(&span, ciphertext.version());
+        traces::record_served_by(&span, ServedBy::Vault);
+
         let candidates = self.candidate_keks(preferred_kek);
         let mut errors = Vec::new();
         for (index, kek) in candidates.iter().enumerate() {
@@ -333,6 +355,7 @@ impl Keyring {
 
             match decrypt_with_vault(kek, ciphertext, purpose, attempt_deadline).await {
                 Ok(plaintext) => {
+                    traces::record_key_name(&span, kek.name().as_str());
                     if purpose == DecryptPurpose::Serve {
                         kek.record_decrypt(&Ciphertext::Vault(ciphertext.clone()), None);
                     }
@@ -388,7 +411,10 @@ impl Keyring {
     /// Fails if no key version is allowed to encrypt, or if neither this process nor an earlier one
     /// has fetched the Transit key's metadata.
     pub fn status(&self) -> Result<StatusReport, KeyringError> {
+        let span = Span::current();
+        traces::record_key_name(&span, self.primary().name().as_str());
         let version = self.primary().activate_status_version()?;
+        traces::record_key_version(&span, version.number);
         Ok(self.primary().status(version, self.settings.status_grace))
     }
 

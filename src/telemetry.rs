@@ -14,72 +14,40 @@ use std::io;
 use std::sync::LazyLock;
 
 use opentelemetry::KeyValue;
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::clock::Deadline;
-use crate::config::settings::{LogSettings, TraceSettings};
+use crate::config::settings::LogSettings;
 use logs::LogControl;
 
-/// The value of `service.name` in traces and metrics.
+/// The default `service.name` in traces and metrics.
 pub(crate) const SERVICE: &str = "vault-kms-proxy";
 
-/// A handle to the process's logging and tracing, returned by [`install`].
-#[derive(Clone, Debug)]
-pub struct Telemetry {
-    /// The handle for changing the log filter at runtime.
-    pub logs: LogControl,
-    /// Exports traces. `None` if tracing is disabled.
-    traces: Option<SdkTracerProvider>,
-}
-
-/// Identifies this process in traces and metrics.
-static RESOURCE: LazyLock<Resource> = LazyLock::new(|| {
+/// The resource attributes that identify this process in traces and metrics.
+static PROCESS_ATTRIBUTES: LazyLock<[KeyValue; 4]> = LazyLock::new(|| {
     let instance_id = format!("{:032x}", rand::random::<u128>());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    Resource::builder()
-        .with_service_name(SERVICE)
-        .with_attributes([
-            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-            KeyValue::new("service.instance.id", instance_id),
-            KeyValue::new("host.name", host),
-        ])
-        .build()
+    [
+        KeyValue::new("service.name", SERVICE),
+        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        KeyValue::new("service.instance.id", instance_id),
+        KeyValue::new("host.name", host),
+    ]
 });
 
-/// Sets up logging and, if `traces` is set, trace export.
+/// Sets up logging and tracing. Tracing stays disabled until [`traces::apply`] enables it.
 ///
-/// Unusable trace settings must not prevent the daemon from starting, so in that case this function
-/// logs a warning and leaves tracing disabled.
-///
-/// Call this once, inside the tokio runtime. Call [`Telemetry::shutdown`] before the process exits,
-/// or the last log lines may be lost.
+/// Call this once. Call [`LogControl::flush`] before the process exits, or the last log lines may
+/// be lost.
 ///
 /// # Errors
 /// Fails if the log filter is invalid, or if the process already has a `tracing` subscriber.
-pub fn install(log: &LogSettings, traces: Option<&TraceSettings>) -> io::Result<Telemetry> {
+pub fn install(log: &LogSettings) -> io::Result<LogControl> {
     let (log_layer, logs) = logs::layer(log, io::stderr())?;
-    let mut layers = vec![log_layer.boxed()];
-    let provider = match traces.map(traces::layer) {
-        Some(Ok((trace_layer, provider))) => {
-            layers.push(trace_layer.boxed());
-            Ok(Some(provider))
-        }
-        Some(Err(error)) => Err(error),
-        None => Ok(None),
-    };
-
+    let layers = vec![log_layer.boxed(), traces::layer().boxed()];
     let subscriber = tracing_subscriber::registry().with(layers);
     tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
-
-    // Report an exporter error only now, because logging requires the subscriber.
-    let traces = provider.unwrap_or_else(|error| {
-        tracing::warn!(%error, "Failed to set up the trace exporter; tracing is disabled.");
-        None
-    });
-    Ok(Telemetry { logs, traces })
+    Ok(logs)
 }
 
 /// Installs a panic hook that logs and counts panics. The panic message is logged only if it is a
@@ -94,22 +62,5 @@ pub fn log_panics() {
     }));
 }
 
-// === impl Telemetry ===
-
-impl Telemetry {
-    /// Flushes pending spans and log lines, giving up at `deadline`.
-    pub async fn shutdown(self, deadline: Deadline) {
-        if let Some(traces) = self.traces {
-            // Shutting down blocks until all spans are exported. Use a blocking thread, because
-            // the gRPC exporter needs the runtime's worker threads to send the spans.
-            let shutdown = tokio::task::spawn_blocking(move || {
-                traces.shutdown_with_timeout(deadline.remaining())
-            });
-            let result = tokio::time::timeout_at(deadline.instant(), shutdown).await;
-            if !matches!(result, Ok(Ok(Ok(())))) {
-                tracing::warn!("Failed to export the remaining spans before shutdown.");
-            }
-        }
-        self.logs.queue.flush(deadline).await;
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! Loads the TLS configuration for connections to Vault, etcd and kube-apiserver.
+//! Loads the TLS configuration for connections to Vault, etcd, kube-apiserver and a trace receiver.
 
 use std::fmt;
 use std::path::Path;
@@ -135,8 +135,13 @@ pub(crate) fn control_plane_config(
     Some(build_config(provider, &verifier, client.map(Arc::new).as_ref()))
 }
 
-/// Reads the configuration for etcd from the files in `settings`, using blocking I/O.
-pub(crate) fn read_etcd_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsError> {
+/// Reads the configuration for etcd or a trace receiver from the files in `settings`, using
+/// blocking I/O. Without a CA file, it trusts the system's CAs. If no CA is usable, the error ends
+/// with `ca_advice`.
+pub(crate) fn read_config(
+    settings: &TlsSettings,
+    ca_advice: &str,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let ca_certificates = match &settings.ca_file {
         Some(path) => parse_certificates(path, &read_file(path)?)?,
         None => Vec::new(),
@@ -145,7 +150,7 @@ pub(crate) fn read_etcd_config(settings: &TlsSettings) -> Result<Arc<ClientConfi
     control_plane_config(ca_certificates, client.transpose()?).ok_or_else(|| {
         let ca_file = settings.ca_file.as_deref();
         let source = ca_file.map_or("the system's CA store".into(), Path::to_string_lossy);
-        TlsError(format!("no certificate in {source} is usable; pass etcd's CA with --cacert"))
+        TlsError(format!("no certificate in {source} is usable; {ca_advice}"))
     })
 }
 

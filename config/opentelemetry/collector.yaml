@@ -3,7 +3,7 @@
 #
 # Run the Collector on each control plane node, as a service or as a pod with `hostNetwork: true`.
 # It needs the Prometheus receiver, which is included in the `core`, `contrib` and `k8s`
-# distributions. To enable traces, add this to vault-kms-proxy's configuration, and restart the daemon:
+# distributions. To enable traces, add this to vault-kms-proxy's configuration, and reload the daemon:
 #   traces: { endpoint: http://127.0.0.1:4317 }
 receivers:
   otlp:

@@ -6,17 +6,24 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio::runtime::{Builder, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{fail, required_sources, usage_error};
 use crate::clock::Deadline;
 use crate::config::load::{self, Flags, Sources};
+use crate::config::settings::TraceSettings;
 use crate::daemon::process::Signals;
 use crate::daemon::{self, FileWatch};
 use crate::server::socket_activation;
-use crate::{telemetry, vault};
+use crate::telemetry::{self, traces};
+use crate::vault;
 
-/// How long to spend flushing traces at shutdown.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the start waits for the trace exporter, whose TLS files may be on a slow disk.
+const TRACING_SETUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait at shutdown for the last log lines to be written. It is short, because calls
+/// wait for the next process during a restart.
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait at shutdown for threads that are blocked, for example in a DNS lookup.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -31,8 +38,8 @@ const MAX_THREADS: usize = 4;
 ///
 /// The daemon accepts connections as soon as it starts, even if Vault is unreachable. SIGHUP
 /// reloads the configuration without failing any calls. A reload can change the list of keys, the
-/// Vault addresses, authentication, the TLS files and the log level. If the new configuration is
-/// invalid, the daemon rejects it and keeps the current one.
+/// Vault addresses, authentication, the TLS files, the log level and tracing. If the new
+/// configuration is invalid, the daemon rejects it and keeps the current one.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = super::MORE_HELP)]
 #[command(after_long_help = "Examples:\n  \
@@ -96,26 +103,36 @@ pub fn run(sources: Sources) -> Result<ExitCode, ExitCode> {
 
     let code = runtime.block_on(async {
         let settings = &loaded.settings;
-        let telemetry = match telemetry::install(&settings.log, settings.traces.as_ref()) {
-            Ok(telemetry) => telemetry,
+        let logs = match telemetry::install(&settings.log) {
+            Ok(logs) => logs,
             Err(error) => return fail(&error),
         };
         telemetry::log_panics();
         for warning in &loaded.warnings {
             tracing::warn!("{}", warning.one_line());
         }
+        let tracing_setup = start_tracing(settings.traces.clone()).await;
 
-        let result = daemon::run(signals, sources, watch, loaded, inherited, &telemetry).await;
+        let result = daemon::run(signals, sources, watch, loaded, inherited, logs.clone()).await;
         if let Err(error) = &result {
             tracing::error!("{error}");
         }
 
-        vault::wait_for_revocations().await;
-        telemetry.shutdown(Deadline::after(FLUSH_TIMEOUT)).await;
+        drop(tracing_setup);
+        tokio::join!(vault::wait_for_revocations(), traces::apply(None));
+        logs.flush(Deadline::after(LOG_FLUSH_TIMEOUT)).await;
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     });
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     Ok(code)
+}
+
+/// Sets up tracing in a task. Waits briefly for that task, so that the first login is traced.
+async fn start_tracing(settings: Option<TraceSettings>) -> AbortOnDropHandle<()> {
+    let setup = async move { traces::apply(settings.as_ref()).await };
+    let mut task = AbortOnDropHandle::new(tokio::spawn(setup));
+    let _ = tokio::time::timeout(TRACING_SETUP_TIMEOUT, &mut task).await;
+    task
 }
 
 /// Builds the daemon's runtime: one thread, or two to four on machines with at least eight cores.

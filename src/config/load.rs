@@ -140,7 +140,7 @@ pub(super) fn load_with(
 
     let values = root_value(&merged);
     let root = Field::root(&values);
-    let settings = settings::read(&mut report, &root);
+    let settings = settings::read(&mut report, &root, &sources.environment);
     let problems = Problems::new(report.problems);
     if problems.iter().any(|problem| problem.is_error) {
         return Err(problems);

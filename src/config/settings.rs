@@ -10,6 +10,7 @@ mod keyring;
 mod names;
 mod socket;
 mod telemetry;
+mod traces;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,7 +26,8 @@ pub use cluster::{ClientIdentity, ClusterSettings, Proxies, TlsSettings};
 pub use keyring::{KekSettings, KeyringSettings, OutageSettings, RotationSettings, WriteFormat};
 pub use names::{ClusterName, InvalidName, KekName, vault_label};
 pub use socket::{SocketSettings, socket_path};
-pub use telemetry::{LogFormat, LogSettings, TraceSettings, parse_filter};
+pub use telemetry::{LogFormat, LogSettings, parse_filter};
+pub use traces::{TraceProtocol, TraceSettings};
 
 /// All settings of a valid configuration.
 #[derive(Clone, Debug)]
@@ -67,7 +69,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 const DEFAULT_STATE_DIR: &str = "/var/lib/vault-kms-proxy";
 
 /// Reads every setting. The result is usable only if `report` has no errors.
-pub(super) fn read(report: &mut Report<'_>, root: &Field<'_>) -> Settings {
+pub(super) fn read(
+    report: &mut Report<'_>,
+    root: &Field<'_>,
+    environment: &[(String, String)],
+) -> Settings {
     let clusters = cluster::read_clusters(report, root);
     let state_dir = read_state_dir(report, root);
     let keyring = keyring::read_keyring(report, root, &clusters, &state_dir);
@@ -76,7 +82,7 @@ pub(super) fn read(report: &mut Report<'_>, root: &Field<'_>) -> Settings {
         clusters: clusters.into_iter().map(|cluster| cluster.settings).collect(),
         admin: telemetry::read_admin_addresses(report, root),
         log: telemetry::read_log(report, root),
-        traces: telemetry::read_traces(report, root),
+        traces: traces::read_traces(report, root, environment),
         shutdown_grace: report.read_duration(root, "shutdownGrace", SECOND..=10 * MINUTE),
         reload: ReloadSettings {
             timeout: report.read_duration(root, "reloadTimeout", SECOND..=10 * MINUTE),

@@ -7,6 +7,7 @@ mod hostile;
 mod oracle;
 mod rejected;
 mod sources;
+mod traces;
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt as _;

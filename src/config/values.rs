@@ -14,6 +14,9 @@ use http::Uri;
 use super::merged::Field;
 use super::report::{Report, printable};
 
+/// The characters that mark a URL's user name and password, its query and its fragment.
+const SENSITIVE_DELIMITERS: [char; 3] = ['@', '?', '#'];
+
 // === impl Report ===
 
 impl Report<'_> {
@@ -86,11 +89,11 @@ impl Report<'_> {
     /// a valid URL to suggest in that error.
     pub(super) fn read_url(&mut self, field: &Field<'_>, example: &str) -> Option<Uri> {
         let text = field.as_str();
-        let (message, advice) = if text.contains(['@', '?', '#']) {
+        let (message, advice) = if text.contains(SENSITIVE_DELIMITERS) {
             // Do not quote the URL, because these parts may contain secrets.
             let message = "an address must not contain a user name, a password or a query";
             (message.to_owned(), format!("use an address such as {example}"))
-        } else if let Some(uri) = text.trim_end_matches('/').parse().ok().filter(is_http_url) {
+        } else if let Some(uri) = parse_url(text) {
             if has_normalized_path(&uri) {
                 return Some(uri);
             }
@@ -130,6 +133,13 @@ impl Report<'_> {
             _ => self.read_vault_path(field),
         }
     }
+}
+
+/// Parses an `https://` or `http://` URL without credentials, a query or a fragment, and removes
+/// trailing slashes.
+pub(super) fn parse_url(text: &str) -> Option<Uri> {
+    let uri = text.trim_end_matches('/').parse().ok()?;
+    (is_http_url(&uri) && !text.contains(SENSITIVE_DELIMITERS)).then_some(uri)
 }
 
 /// Whether `uri` is a well-formed `https://` or `http://` URL.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
 use tokio::signal::unix::Signal;
+use tracing::Instrument as _;
 
 use super::generation::{Connect, Generation, ReadinessError};
 use super::notify::notify;
@@ -33,6 +34,7 @@ use crate::keyring::{KeyLoss, KeyringError};
 use crate::task::{catch_panic, report_panic};
 use crate::telemetry::logs::LogControl;
 use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces;
 
 /// The delay between attempts to build the first generation.
 const FIRST_BUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -118,7 +120,8 @@ impl Reloader {
         if let Ok(now) = NotifyState::monotonic_usec_now() {
             notify(&[NotifyState::Reloading, now]);
         }
-        let rejection = match catch_panic(self.try_reload()).await {
+        let span = traces::work_span("reload");
+        let rejection = match catch_panic(self.try_reload()).instrument(span.clone()).await {
             Ok(Ok(())) => None,
             Ok(Err(Rejection { problems, reason })) => Some((format_errors(&problems), reason)),
             Err(()) => {
@@ -128,6 +131,8 @@ impl Reloader {
             }
         };
         if let Some((error, reason)) = rejection {
+            // The error can quote a mistyped line of the file, so it must not leave the node.
+            traces::record_error(&span, "the reload failed; see the daemon's log");
             self.record_result(Some((error.clone(), reason)));
             tracing::error!("Reload failed; keeping the current configuration: {error}");
         }
@@ -209,6 +214,7 @@ impl Reloader {
         next.forget_unneeded_denials(settings);
         self.activate(next, settings);
         self.settings = new.settings;
+        traces::apply(self.settings.traces.as_ref()).await;
         self.record_result(None);
         tracing::info!(
             generation = number,

@@ -31,6 +31,7 @@ use crate::clock::{APISERVER_TIMEOUT, Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
+use crate::telemetry::traces::LatestWork;
 use crate::transit::{
     RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
 };
@@ -84,6 +85,8 @@ pub struct Kek {
     transit: Arc<dyn TransitKey>,
     state: Mutex<State>,
     refresh_progress: watch::Sender<RefreshProgress>,
+    /// The trace to which a wait for the refresh task links.
+    latest_refresh: LatestWork,
     /// Wakes the refresh task early.
     wake_refresh: Notify,
     /// Wakes the self-test task early.
@@ -193,6 +196,7 @@ impl Kek {
             transit,
             state: Mutex::new(state),
             refresh_progress: watch::Sender::default(),
+            latest_refresh: LatestWork::default(),
             wake_refresh: Notify::new(),
             wake_self_test: Notify::new(),
         };
@@ -597,16 +601,22 @@ impl Kek {
 
     /// Waits for the first attempt to test the local keys and derive any missing ones.
     pub async fn wait_for_local_keys(&self, deadline: Deadline) {
-        let mut receiver = self.refresh_progress.subscribe();
-        let initialized = receiver.wait_for(|progress| progress.local_keys_initialized);
-        let _ = timeout_at(deadline.instant(), initialized).await;
+        self.wait_for_progress(|progress| progress.local_keys_initialized, deadline).await;
     }
 
     /// Waits until more than `count` metadata fetches have finished.
     async fn wait_for_refresh_after(&self, count: u64, deadline: Deadline) {
+        self.wait_for_progress(|progress| progress.finished > count, deadline).await;
+    }
+
+    async fn wait_for_progress(
+        &self,
+        is_reached: impl Fn(&RefreshProgress) -> bool,
+        deadline: Deadline,
+    ) {
         let mut receiver = self.refresh_progress.subscribe();
-        let finished = receiver.wait_for(|progress| progress.finished > count);
-        let _ = timeout_at(deadline.instant(), finished).await;
+        let reached = timeout_at(deadline.instant(), receiver.wait_for(is_reached));
+        let _ = self.latest_refresh.wait("wait for the key", reached).await;
     }
 }
 

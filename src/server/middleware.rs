@@ -46,6 +46,8 @@ struct Method {
 }
 
 impl Method {
+    const UNKNOWN: Self = Self { api: "unknown", name: "unknown" };
+
     /// Identifies the method at a request's `path`. All unknown paths share the same labels, so
     /// that a client cannot create an unbounded number of time series.
     fn from_path(path: &str) -> Self {
@@ -56,7 +58,7 @@ impl Method {
             "/v2.KeyManagementService/Status" => ("v2", "Status"),
             "/v2.KeyManagementService/Encrypt" => ("v2", "Encrypt"),
             "/v2.KeyManagementService/Decrypt" => ("v2", "Decrypt"),
-            _ => ("unknown", "unknown"),
+            _ => return Self::UNKNOWN,
         };
         Self { api, name }
     }

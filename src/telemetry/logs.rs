@@ -30,16 +30,16 @@ const QUEUE_CAPACITY: usize = 4_096;
 /// How often a flush checks whether the queue is empty.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A handle for changing the log filter at runtime.
+/// A handle for changing the log filter at runtime, and for flushing the log.
 #[derive(Clone, Debug)]
 pub struct LogControl {
     filter: reload::Handle<EnvFilter, Registry>,
-    pub(super) queue: LineQueue,
+    queue: LineQueue,
 }
 
 /// A writer that queues log lines without blocking.
 #[derive(Clone, Debug)]
-pub(super) struct LineQueue {
+struct LineQueue {
     sender: SyncSender<String>,
     counts: Arc<LineCounts>,
 }
@@ -70,8 +70,7 @@ pub(super) fn layer(
         LogFormat::Json => formatter.json().flatten_event(true).boxed(),
     };
 
-    // Logs do not need spans. Without this filter, spans would be created even when tracing is
-    // disabled.
+    // Logs do not need spans. Without this filter, libraries would create theirs for nothing.
     let events_only = filter_fn(|metadata| metadata.is_event());
     Ok((layer.with_filter(reloadable_filter.and(events_only)), control))
 }
@@ -103,6 +102,11 @@ impl LogControl {
         drop(self.filter.reload(filter));
         Ok(())
     }
+
+    /// Waits until all queued lines are written, or until `deadline`.
+    pub async fn flush(&self, deadline: Deadline) {
+        self.queue.flush(deadline).await;
+    }
 }
 
 // === impl LineQueue ===
@@ -121,7 +125,7 @@ impl LineQueue {
     }
 
     /// Waits until all lines in the queue are written, or until `deadline`.
-    pub(super) async fn flush(&self, deadline: Deadline) {
+    async fn flush(&self, deadline: Deadline) {
         while self.counts.pending.load(Ordering::Acquire) > 0 && !deadline.remaining().is_zero() {
             tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }

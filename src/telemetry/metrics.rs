@@ -17,6 +17,7 @@ use std::sync::LazyLock;
 
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::{Counter, Histogram, Meter, MeterProvider, UpDownCounter};
+use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::proto::LabelPair;
 use prometheus::{GaugeVec, Opts};
@@ -287,9 +288,11 @@ impl Instruments {
             .scope_info_enabled(false) // there is only one scope
             .build()
             .expect("a new registry accepts the exporter");
+        // Leave out `OTEL_RESOURCE_ATTRIBUTES`, because one invalid label would fail every scrape.
+        let resource = Resource::builder_empty().with_attributes(super::PROCESS_ATTRIBUTES.clone());
         let provider = SdkMeterProvider::builder()
             .with_reader(exporter)
-            .with_resource(super::RESOURCE.clone())
+            .with_resource(resource.build())
             .build();
         let meter = provider.meter(super::SERVICE);
         let by_metric = METRICS.iter().map(|metric| Instrument::new(&meter, metric)).collect();

@@ -1,125 +1,188 @@
-//! Exports traces over OTLP/gRPC, with a span for each call from kube-apiserver and for each
-//! request to Vault.
+//! Records traces of calls and of background work, and exports them over OTLP.
 //!
-//! Only this crate's spans are exported, and only for sampled calls. The OpenTelemetry SDK exports
-//! them from a bounded queue on a separate thread, and drops spans when the queue is full.
+//! The `tracing` layer is installed once. It hands each finished span to the current *pipeline*,
+//! which a reload can add, replace or remove. The pipeline exports spans from a bounded queue on
+//! its own threads, and drops spans when the queue is full.
+//!
+//! - `spans` creates the spans. Work that is not sampled has none.
+//! - `exporter` connects to the receiver.
 
+mod exporter;
 mod spans;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::Uri;
-use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{
-    ExporterBuildError, SpanExporter as OtlpExporter, WithExportConfig, WithTonicConfig,
-};
+use arc_swap::ArcSwapOption;
+use opentelemetry::Context;
+use opentelemetry::trace::{SpanKind, TraceContextExt as _, TraceId, TracerProvider as _};
+use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
-use tonic::transport::ClientTlsConfig;
+use opentelemetry_sdk::resource::{EnvResourceDetector, SdkProvidedResourceDetector};
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Config, Sampler, SamplingDecision, SdkTracerProvider,
+    ShouldSample, Span, SpanData, SpanProcessor,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::level_filters::LevelFilter;
-use tracing::subscriber::Interest;
-use tracing::{Level, Metadata, Subscriber};
 use tracing_opentelemetry::OpenTelemetryLayer;
-use tracing_subscriber::Layer;
-use tracing_subscriber::filter::dynamic_filter_fn;
-use tracing_subscriber::layer::Context;
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::{Layer, Registry};
 
-use crate::config::settings::TraceSettings;
+use self::exporter::{Exporter, SetupError};
+use crate::config::settings::{TlsSettings, TraceSettings};
+use crate::file;
 
-pub use spans::{inject_traceparent, link_spans, record_grpc_status, record_uid, server_span};
+pub use spans::{
+    LatestWork, ServedBy, child_span, inject_traceparent, is_recording, link_spans, record_error,
+    record_grpc_status, record_key_name, record_key_version, record_served_by, record_uid,
+    server_span, traced, work_span,
+};
 
-/// The timeout for exporting one batch of spans.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a pipeline that is being stopped may take to export its remaining spans. It is short,
+/// because calls wait for the next process during a restart.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The sampling ratio for calls without a `traceparent` header, stored as the bits of an `f64`. It
-/// is 0 when tracing is disabled.
-static SAMPLE_RATIO: AtomicU64 = AtomicU64::new(0);
+/// Empty while tracing is disabled.
+static PIPELINE: ArcSwapOption<Pipeline> = ArcSwapOption::const_empty();
 
-/// An exporter that logs when exports start to fail and when they recover, rather than logging
-/// every failed batch.
-#[derive(Debug)]
-struct LoggingExporter {
-    inner: OtlpExporter,
-    endpoint: Uri,
-    is_failing: AtomicBool,
+/// Samples and exports traces according to one version of the settings.
+struct Pipeline {
+    settings: TraceSettings,
+    sampler: Box<dyn ShouldSample>,
+    processor: BatchSpanProcessor,
+    /// Abandons the remaining exports, so that a receiver that hangs cannot keep the threads alive.
+    _cancel_on_drop: DropGuard,
 }
 
-/// Creates the layer that records spans, and the provider that exports them. Must be called inside
-/// the tokio runtime.
-///
-/// # Errors
-/// Fails if the settings are unusable. An unreachable OTLP receiver is not an error, because it may
-/// start later.
-pub(super) fn layer<S>(
-    settings: &TraceSettings,
-) -> Result<(impl Layer<S> + Send + Sync + 'static, SdkTracerProvider), ExporterBuildError>
-where
-    S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
-{
-    let endpoint = settings.endpoint.clone();
-    let url = endpoint.to_string();
-    let mut otlp =
-        OtlpExporter::builder().with_tonic().with_endpoint(url).with_timeout(EXPORT_TIMEOUT);
-    if endpoint.scheme_str() == Some("https") {
-        otlp = otlp.with_tls_config(ClientTlsConfig::new().with_native_roots());
-    }
-    let mut inner = otlp.build()?;
-    inner.set_resource(&super::RESOURCE);
-    let exporter = LoggingExporter { inner, endpoint, is_failing: AtomicBool::new(false) };
+/// Passes each finished span to the current [`PIPELINE`].
+#[derive(Debug)]
+struct ForwardToPipeline;
 
+/// Creates the layer that records this crate's spans. Log lines are not added to the spans.
+pub(super) fn layer() -> impl Layer<Registry> + Send + Sync + 'static {
     let provider = SdkTracerProvider::builder()
-        .with_batch_exporter(exporter)
-        .with_sampler(Sampler::AlwaysOn) // `server_span` has already made the sampling decision
+        .with_span_processor(ForwardToPipeline)
+        .with_sampler(Sampler::AlwaysOn) // a span exists only if `is_sampled` has chosen its trace
         .build();
-    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
-    SAMPLE_RATIO.store(settings.sample_ratio.to_bits(), Ordering::Relaxed);
-
-    // Export the span of each call, and the spans and events nested inside it.
-    let is_in_call = |metadata: &Metadata<'_>, context: &Context<'_, S>| {
-        should_export(metadata) && (metadata.name() == "rpc" || context.lookup_current().is_some())
-    };
-    let filter = dynamic_filter_fn(is_in_call)
-        .with_callsite_filter(|metadata| {
-            if should_export(metadata) { Interest::sometimes() } else { Interest::never() }
-        })
-        .with_max_level_hint(LevelFilter::DEBUG);
-    let layer = OpenTelemetryLayer::new(provider.tracer(super::SERVICE))
+    let own_spans = filter_fn(|metadata| {
+        metadata.is_span() && metadata.target().starts_with("vault_kms_proxy")
+    });
+    OpenTelemetryLayer::new(provider.tracer(super::SERVICE))
         .with_location(false)
         .with_threads(false)
         .with_target(false)
         .with_tracked_inactivity(false)
-        .with_filter(filter);
-    Ok((layer, provider))
+        .with_filter(own_spans.with_max_level_hint(LevelFilter::INFO))
 }
 
-/// Whether to export a span or event. It must come from this crate. Spans are exported at every
-/// level except `trace`, and events at `info`, `warn` and `error`.
-fn should_export(metadata: &Metadata<'_>) -> bool {
-    let max_level = if metadata.is_span() { Level::DEBUG } else { Level::INFO };
-    metadata.level() <= &max_level && metadata.target().starts_with("vault_kms_proxy")
-}
+/// Starts, changes or (with `None`) stops the export of traces. Waits briefly for the spans that
+/// are still queued for the previous receiver.
+///
+/// Tracing must not prevent a start or a reload. If the settings are unusable, this function
+/// therefore logs a warning and disables tracing.
+pub async fn apply(settings: Option<&TraceSettings>) {
+    let is_unchanged = PIPELINE.load().as_ref().map(|pipeline| &pipeline.settings) == settings;
+    // The files may have been renewed, even if their paths are the same.
+    let has_tls_files = settings.is_some_and(|settings| settings.tls != TlsSettings::default());
+    if is_unchanged && !has_tls_files {
+        return;
+    }
 
-// === impl LoggingExporter ===
-
-impl SpanExporter for LoggingExporter {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let result = self.inner.export(batch).await;
-        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
-        let endpoint = &self.endpoint;
-        match &result {
-            Ok(()) if was_failing => tracing::info!(%endpoint, "Trace export has recovered."),
-            Err(error) if !was_failing => tracing::warn!(
-                %endpoint, %error,
-                "Failed to export traces; spans will be dropped until the receiver responds."
-            ),
-            _ => {}
-        }
-        result
+    let next = match settings {
+        Some(settings) => Pipeline::start(settings).await.map(Arc::new),
+        None => None,
+    };
+    let Some(previous) = PIPELINE.swap(next) else { return };
+    let flush = move || previous.processor.shutdown_with_timeout(FLUSH_TIMEOUT);
+    // The SDK's timeout does not cover the end of its thread, which waits for any DNS lookup.
+    let result = tokio::time::timeout(FLUSH_TIMEOUT, tokio::task::spawn_blocking(flush)).await;
+    if !matches!(result, Ok(Ok(Ok(())))) {
+        tracing::warn!("Dropped the remaining spans, because their export took too long.");
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// Decides whether to record a new trace, or the daemon's part of the caller's trace in `parent`.
+fn is_sampled(name: &str, kind: &SpanKind, parent: Option<&Context>) -> bool {
+    let Some(pipeline) = &*PIPELINE.load() else { return false };
+    // A new trace has no ID until its first span exists. Any random ID results in the same ratio.
+    let trace_id = match parent {
+        Some(parent) => parent.span().span_context().trace_id(),
+        None => TraceId::from_bytes(rand::random()),
+    };
+    let result = pipeline.sampler.should_sample(parent, trace_id, name, kind, &[], &[]);
+    result.decision == SamplingDecision::RecordAndSample
+}
+
+/// Identifies this process. `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME` take precedence.
+fn resource() -> Resource {
+    let mut builder = Resource::builder()
+        .with_attributes(super::PROCESS_ATTRIBUTES.clone())
+        .with_detector(Box::new(EnvResourceDetector::new()));
+    // Without the variable, this detector would name the service `unknown_service`.
+    if std::env::var("OTEL_SERVICE_NAME").is_ok_and(|name| !name.is_empty()) {
+        builder = builder.with_detector(Box::new(SdkProvidedResourceDetector));
+    }
+    builder.build()
+}
+
+// === impl Pipeline ===
+
+impl Pipeline {
+    /// Builds a pipeline, and logs the result. Returns `None` if the settings are unusable.
+    async fn start(settings: &TraceSettings) -> Option<Self> {
+        let owned_settings = settings.clone();
+        let result = file::run_blocking(move || Self::build(owned_settings)).await;
+        match result.map_err(SetupError::from).flatten() {
+            Ok(pipeline) => {
+                tracing::info!(endpoint = %settings.endpoint, "Tracing is enabled.");
+                Some(pipeline)
+            }
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "Failed to set up the trace exporter; tracing is disabled until a reload."
+                );
+                None
+            }
+        }
+    }
+
+    /// Reads the TLS files, using blocking I/O, and starts the threads.
+    fn build(settings: TraceSettings) -> Result<Self, SetupError> {
+        let cancel = CancellationToken::new();
+        let exporter = Exporter::new(&settings, &resource(), cancel.clone())?;
+        let batches = BatchConfigBuilder::default()
+            .with_max_queue_size(settings.queue_size)
+            .with_scheduled_delay(settings.export_interval)
+            .build();
+        let processor = BatchSpanProcessor::new(exporter, batches);
+
+        let sampler = match settings.sample_ratio {
+            Some(ratio) => Box::new(Sampler::parent_based(Sampler::TraceIdRatioBased(ratio))),
+            None => Config::default().sampler, // reads `OTEL_TRACES_SAMPLER`
+        };
+        Ok(Self { settings, sampler, processor, _cancel_on_drop: cancel.drop_guard() })
+    }
+}
+
+// === impl ForwardToPipeline ===
+
+/// It holds no spans, so it has nothing to flush. [`apply`] flushes the pipeline.
+impl SpanProcessor for ForwardToPipeline {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
+
+    fn on_end(&self, span: SpanData) {
+        if let Some(pipeline) = &*PIPELINE.load() {
+            pipeline.processor.on_end(span);
+        }
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        Ok(())
+    }
+
+    fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
+        Ok(())
+    }
+}

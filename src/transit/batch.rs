@@ -374,7 +374,7 @@ fn batch_span<I: Item>(items: &[QueuedItem<I>]) -> Span {
         info_span!(
             "transit.batch",
             otel.name = format!("batch {}", I::VERB.as_str()),
-            vault.batch.size = items.len(),
+            vault.batch.size = items.len() as i64,
         )
     });
     for queued in sampled() {

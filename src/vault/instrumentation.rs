@@ -15,6 +15,7 @@ use super::response::fault_of;
 use super::{Fault, Response};
 use crate::config::values::port;
 use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces;
 
 /// Passes each [`Attempt`] (one try at one endpoint) to `S`, and records the outcome.
 #[derive(Clone)]
@@ -74,20 +75,27 @@ fn record_latency(attempt: &Attempt, fault: Option<&Fault>, latency: Duration) {
 
 impl RequestSpan {
     fn new(attempt: &Attempt) -> Self {
+        if !traces::is_recording() {
+            return Self(Span::none());
+        }
         let Attempt { call, endpoint, .. } = attempt;
+        let number = attempt.number as i64;
+        let url = format!("{}{}", endpoint.url.to_string().trim_end_matches('/'), call.path);
         Self(info_span!(
             "vault.request",
             otel.name = format!("{call:?}"),
             otel.kind = "client",
             otel.status_description = field::Empty,
-            server.address = endpoint.url.host(),
-            server.port = port(&endpoint.url),
+            server.address = endpoint.url.host().map(|host| host.trim_matches(['[', ']'])),
+            server.port = i64::from(port(&endpoint.url)),
             network.peer.address = endpoint.ip.map(field::display),
+            url.full = url,
             http.request.method = call.method().as_str(),
+            http.request.resend_count = (number > 1).then_some(number - 1),
             http.response.status_code = field::Empty,
             error.type = field::Empty,
             vault.cluster = %attempt.endpoints.cluster,
-            vault.attempt = attempt.number,
+            vault.attempt = number,
             vault.reason = attempt.reason.as_str(),
             vault.request_id = field::Empty,
         ))
@@ -100,12 +108,12 @@ impl RequestSpan {
             return;
         }
         if let Ok(response) = result {
-            span.record("http.response.status_code", response.status.as_u16());
+            span.record("http.response.status_code", i64::from(response.status.as_u16()));
             span.record("vault.request_id", response.body["request_id"].as_str());
         }
         if let Some(fault) = fault_of(result) {
             span.record("error.type", fault.as_str());
-            span.record("otel.status_description", fault.to_string());
+            traces::record_error(&span, fault);
         }
     }
 }
@@ -113,6 +121,6 @@ impl RequestSpan {
 impl Drop for RequestSpan {
     fn drop(&mut self) {
         self.0.record("error.type", "cancelled");
-        self.0.record("otel.status_description", "the call ended before the response arrived");
+        traces::record_error(&self.0, "the call ended before the response arrived");
     }
 }

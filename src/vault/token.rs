@@ -26,7 +26,7 @@ use secrecy::SecretString;
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tracing::{Instrument as _, info, info_span};
+use tracing::info;
 
 use self::client::Client;
 pub use self::client::{LOOKUP_SELF, role_name};
@@ -42,6 +42,7 @@ use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
 use crate::health::component::Subject;
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
+use crate::telemetry::traces::LatestWork;
 use crate::text::capitalize;
 
 /// How long a new token may take to replicate to the standbys.
@@ -179,6 +180,8 @@ pub(super) struct TokenManager {
     reloads: watch::Sender<()>,
     /// Passes the login that a reload has made and tested to the background task.
     reload_login: watch::Sender<Option<Login>>,
+    /// The trace to which a wait for a token links.
+    latest_login: LatestWork,
 }
 
 // === impl TokenState ===
@@ -399,6 +402,7 @@ impl TokenManager {
             last_revalidation: Mutex::default(),
             reloads: watch::Sender::default(),
             reload_login: watch::Sender::default(),
+            latest_login: LatestWork::default(),
         }
     }
 
@@ -435,7 +439,7 @@ impl TokenManager {
             retry_at.is_some_and(|retry_at| retry_at > deadline)
         };
         let wait = self.wait_for(|state| usable_token(state).is_some() || is_login_too_late(state));
-        let state = timeout_at(deadline, wait).instrument(info_span!("wait for a token")).await;
+        let state = self.latest_login.wait("wait for a token", timeout_at(deadline, wait)).await;
         state.ok().and_then(|state| usable_token(&state)).ok_or_else(|| self.no_token_error())
     }
 

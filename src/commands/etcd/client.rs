@@ -111,7 +111,7 @@ impl Etcd {
     /// Fails if a certificate cannot be used.
     pub fn try_new(settings: &EtcdSettings) -> Result<Self, EtcdError> {
         let tls = if settings.endpoints.iter().any(Endpoint::uses_tls) {
-            tls::read_etcd_config(&settings.tls)?
+            tls::read_config(&settings.tls, "pass etcd's CA with --cacert")?
         } else {
             Arc::clone(&LoadedTls::read(&Default::default())?.snapshot().config)
         };

@@ -42,7 +42,7 @@ const fn with_default(name: &'static str, default: &'static str) -> Key {
 
 /// The settings and mappings that cannot be changed by a reload.
 pub(in crate::config) const REQUIRES_RESTART: &[&str] =
-    &["socket", "admin", "traces", "log.format", "stateDir"];
+    &["socket", "admin", "log.format", "stateDir"];
 
 /// The top-level keys.
 pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
@@ -76,7 +76,10 @@ pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
     key("legacy", Mapping(&[key("key", Scalar)])),
     key("admin", Mapping(ADMIN)),
     key("log", Mapping(&[with_default("level", "info"), with_default("format", "text")])),
-    key("traces", Mapping(&[key("endpoint", Scalar), with_default("sampleRatio", "1.0")])),
+    key(
+        "traces",
+        Mapping(&[key("endpoint", Scalar), key("protocol", Scalar), key("sampleRatio", Scalar)]),
+    ),
     with_default("shutdownGrace", "10s"),
     with_default("reloadTimeout", "15s"),
     with_default("watchConfig", "false"),

@@ -4,9 +4,9 @@
 //! Case and single underscores are ignored. For example, `VAULT_KMS_PROXY_KEY_NAMES=[kube, old]`
 //! sets `keyNames`, and `VAULT_KMS_PROXY_SOCKET__MODE=0660` sets `socket.mode`.
 //!
-//! The standard variables of Vault, OpenBao, systemd and OpenTelemetry are fallbacks: they apply
-//! only to settings that no other source sets. HTTP proxies can be configured only through the
-//! environment.
+//! The standard variables of Vault, OpenBao and systemd are fallbacks: they apply only to settings
+//! that no other source sets. HTTP proxies can be configured only through the environment.
+//! `settings::traces` reads OpenTelemetry's variables, which must never cause an error.
 
 use figment::value::Value;
 
@@ -35,7 +35,6 @@ const FALLBACKS: &[(&str, &[&str])] = &[
     ("clientKey", &["BAO_CLIENT_KEY", "VAULT_CLIENT_KEY"]),
     ("token", &["BAO_TOKEN", "VAULT_TOKEN"]),
     ("stateDir", &["STATE_DIRECTORY"]),
-    ("traces.endpoint", &["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]),
     // The schema has no `proxy` key, so these cannot be set in the file.
     ("proxy.vault", &["BAO_PROXY_ADDR", "VAULT_PROXY_ADDR", "BAO_HTTP_PROXY", "VAULT_HTTP_PROXY"]),
     ("proxy.https", &["HTTPS_PROXY", "https_proxy"]),

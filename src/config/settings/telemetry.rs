@@ -1,13 +1,11 @@
-//! Settings for the admin endpoint (health checks and metrics), logging and tracing.
+//! Settings for the admin endpoint (health checks and metrics) and logging.
 
 use std::io;
 use std::net::SocketAddr;
 
-use http::Uri;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
-use crate::config::diagnostics::Location;
 use crate::config::merged::Field;
 use crate::config::report::{Report, printable};
 
@@ -25,19 +23,6 @@ pub enum LogFormat {
     /// One JSON object per line.
     Json,
 }
-
-/// How traces are sent.
-#[derive(Clone, Debug, PartialEq)]
-pub struct TraceSettings {
-    /// The URL of the OpenTelemetry collector.
-    pub endpoint: Uri,
-    /// The fraction of calls to trace, from 0 to 1. A call that carries a trace context follows the
-    /// caller's sampling decision instead.
-    pub sample_ratio: f64,
-}
-
-/// The standard port for OTLP over HTTP.
-const OTLP_HTTP_PORT: u16 = 4318;
 
 /// Reads `admin.listen`. Returns an empty list if it is `off`.
 pub(super) fn read_admin_addresses(report: &mut Report<'_>, root: &Field<'_>) -> Vec<SocketAddr> {
@@ -101,28 +86,4 @@ pub fn parse_filter(text: &str) -> io::Result<EnvFilter> {
     let defaults = ["warn".to_owned(), "opentelemetry=off".to_owned()];
     let directives: Vec<_> = defaults.into_iter().chain(configured).collect();
     EnvFilter::builder().parse(directives.join(",")).map_err(io::Error::other)
-}
-
-/// Reads the `traces` mapping. Returns `None` if there is no endpoint.
-pub(super) fn read_traces(report: &mut Report<'_>, root: &Field<'_>) -> Option<TraceSettings> {
-    let sample_ratio = report.read_number(root, "traces.sampleRatio", 0.0..=1.0);
-    let field = root.get("traces.endpoint").filter(|field| field.as_str() != "off")?;
-
-    // An `OTEL_*` variable may be meant for another program, so a value without a scheme must not
-    // prevent startup.
-    let location = report.locations.find(&field.path);
-    let is_from_otel_variable =
-        matches!(location, Some(Location::Environment(name)) if name.starts_with("OTEL_"));
-    if is_from_otel_variable && !field.as_str().contains("://") {
-        let message = "this is not a URL, so tracing is disabled";
-        report.warn(&field.path, message, "prefix it with http:// or https://");
-        return None;
-    }
-
-    let endpoint = report.read_url(&field, "http://127.0.0.1:4317")?;
-    if endpoint.port_u16() == Some(OTLP_HTTP_PORT) {
-        let message = "traces are sent over gRPC, but 4318 is the port for OTLP over HTTP";
-        report.warn(&field.path, message, "use the port for OTLP over gRPC, usually 4317");
-    }
-    Some(TraceSettings { endpoint, sample_ratio })
 }

@@ -121,22 +121,6 @@ fn the_file_overrides_vault_environment_variables() {
 }
 
 #[test]
-fn opentelemetry_variables_enable_tracing() {
-    let case = || Case::yaml(MINIMAL).env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://otel:4317");
-    assert_eq!(case().accepted().settings.traces.unwrap().endpoint, "http://otel:4317");
-    // The variable may be meant for another program, so a missing scheme is only a warning.
-    let without_scheme =
-        Case::yaml(MINIMAL).env("OTEL_EXPORTER_OTLP_ENDPOINT", "otel:4317").accepted();
-    assert_eq!((without_scheme.settings.traces, without_scheme.warnings.len()), (None, 1));
-    let case = case().env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://t:4318");
-    assert_eq!(case.accepted().settings.traces.as_ref().unwrap().endpoint, "http://t:4318");
-    assert!(case.warnings()[0].contains("4318 is the port for OTLP over HTTP"));
-    let file = Case::yaml(&format!("{MINIMAL}traces: {{ endpoint: 'off' }}\n"))
-        .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://otel:4317");
-    assert_eq!(file.accepted().settings.traces, None);
-}
-
-#[test]
 fn debug_output_contains_no_secret() {
     let case = Case::yaml("keyNames: [k]\naddr: https://v\nroleID: r\nsecretID: hunter2\n")
         .env("VAULT_TOKEN", "hunter3");

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use futures_util::future::join_all;
+use tracing::Span;
 
 use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck};
 use crate::clock::Deadline;
@@ -15,6 +16,7 @@ use crate::keyring::outage::{LocalKeyEntry, Verdict};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
+use crate::telemetry::traces::{self, ServedBy};
 use crate::text::capitalize;
 use crate::transit::RequiredNode;
 
@@ -48,6 +50,9 @@ impl Kek {
             }
         };
         let Some(entry) = self.local_key_for_encrypt(version, caller)? else { return Ok(None) };
+        let span = Span::current();
+        traces::record_key_version(&span, version.number);
+        traces::record_served_by(&span, ServedBy::LocalKey);
 
         let Some(ciphertext) = entry.key.seal(self.name(), &entry.wrapped, plaintext) else {
             return Err(self.not_ready_error("encryption with the local key failed".to_owned()));
@@ -119,10 +124,12 @@ impl Kek {
                 .usable_for_decrypt()
                 .find(|(entry, _)| entry.key.fingerprint == fingerprint);
             if let Some((entry, _)) = cached {
+                traces::record_served_by(&Span::current(), ServedBy::LocalKey);
                 return entry.key.open(ciphertext).ok_or_else(corrupted_error);
             }
         }
 
+        traces::record_served_by(&Span::current(), ServedBy::Vault);
         let wrapped = &ciphertext.wrapped;
         let key_bytes = if purpose == DecryptPurpose::Verify {
             self.decrypt_on_active_node(wrapped, VersionCheck::None, deadline.remaining(), deadline)
@@ -153,8 +160,10 @@ impl Kek {
         let check = version.map_or(VersionCheck::None, VersionCheck::IfReadable);
         let hedge_delay = SELF_TEST_TIMEOUT / 2;
         let deadline = Deadline::after(SELF_TEST_TIMEOUT);
-        let result =
-            self.decrypt_on_active_node(&entry.wrapped, check, hedge_delay, deadline).await;
+        let span = traces::child_span("test local key");
+        traces::record_key_version(&span, entry.wrapped.version());
+        let test = self.decrypt_on_active_node(&entry.wrapped, check, hedge_delay, deadline);
+        let result = traces::traced(span, test).await;
 
         let passed = self.state.lock().local_keys.record_test(entry, &result);
         if passed && version.is_some() && version == self.activate_status_version().ok() {
@@ -203,7 +212,17 @@ impl Kek {
         if verdict.is_some_and(|verdict| verdict != Verdict::Lost) {
             return Ok(());
         }
+        let span = traces::child_span("derive local key");
+        traces::record_key_version(&span, version.number);
+        traces::traced(span, self.derive(version, verdict)).await
+    }
 
+    /// Derives and wraps a local key. `verdict` is that of the local key that it replaces, if any.
+    async fn derive(
+        &self,
+        version: KeyVersion,
+        verdict: Option<Verdict>,
+    ) -> Result<(), KeyringError> {
         // Many objects will depend on the local key, so first check that the Transit key has not
         // been replaced. If Vault's active node is unavailable, `encrypt_and_verify` checks with
         // another Vault node.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future;
 use opentelemetry::KeyValue;
 use tokio::time::{Instant, sleep};
+use tracing::{Instrument as _, Span};
 
 use super::{INITIAL_BACKOFF, Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY, State, TEST_VALUE};
 use crate::clock::{Deadline, backoff, jitter, node_time};
@@ -21,6 +22,7 @@ use crate::keyring::rotation::KeyVersion;
 use crate::secret::Plaintext;
 use crate::task::OwnedTask;
 use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces;
 use crate::transit::{
     KeyMetadata, RequiredNode, TransitCause, TransitError, VaultCiphertext, VaultRefusal,
 };
@@ -58,15 +60,11 @@ impl Kek {
     async fn refresh_loop(self: Arc<Self>) {
         let mut failures = 0;
         loop {
-            self.refresh_progress.send_modify(|progress| progress.started += 1);
-            let (is_authoritative, ()) =
-                future::join(self.update_metadata(), self.test_local_keys()).await;
-            self.refresh_progress.send_modify(|progress| progress.finished = progress.started);
+            let span = self.latest_refresh.start("refresh key");
+            traces::record_key_name(&span, self.name().as_str());
+            let has_succeeded = self.refresh_once().instrument(span).await;
 
-            let are_local_keys_settled = self.update_local_keys().await;
-            self.refresh_progress.send_modify(|progress| progress.local_keys_initialized = true);
-
-            failures = if is_authoritative && are_local_keys_settled { 0 } else { failures + 1 };
+            failures = if has_succeeded { 0 } else { failures + 1 };
             let next_test_delay = self.state.lock().local_keys.next_test_delay();
             let delay =
                 self.next_refresh_delay(failures).min(next_test_delay).max(MIN_REFRESH_INTERVAL);
@@ -75,6 +73,18 @@ impl Kek {
                 () = self.wake_refresh.notified() => sleep(MIN_REFRESH_INTERVAL).await,
             }
         }
+    }
+
+    /// Updates the metadata and the local keys. Returns `false` if that should be retried soon.
+    async fn refresh_once(&self) -> bool {
+        self.refresh_progress.send_modify(|progress| progress.started += 1);
+        let read = self.update_metadata().instrument(traces::child_span("read key"));
+        let (is_authoritative, ()) = future::join(read, self.test_local_keys()).await;
+        self.refresh_progress.send_modify(|progress| progress.finished = progress.started);
+
+        let are_local_keys_settled = self.update_local_keys().await;
+        self.refresh_progress.send_modify(|progress| progress.local_keys_initialized = true);
+        is_authoritative && are_local_keys_settled
     }
 
     /// Returns the delay before the next metadata fetch, given the number of consecutive rounds in
@@ -110,6 +120,9 @@ impl Kek {
 
         let requested_at = Instant::now();
         let (node, result) = self.fetch_metadata(Deadline::after(METADATA_TIMEOUT)).await;
+        if let Err(error) = &result {
+            traces::record_error(&Span::current(), error);
+        }
 
         let refusal = result.as_ref().err().and_then(|error| match node {
             RequiredNode::Active => error.refusal(),

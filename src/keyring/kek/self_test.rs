@@ -15,6 +15,7 @@ use crate::clock::{Deadline, backoff, jitter};
 use crate::keyring::history::Comparison;
 use crate::keyring::{EncryptCaller, KeyringError};
 use crate::secret::Plaintext;
+use crate::telemetry::traces;
 use crate::transit::TransitError;
 use crate::vault::MAX_SELF_TEST_PERIOD;
 
@@ -78,7 +79,10 @@ impl Kek {
         let period = MAX_SELF_TEST_PERIOD.min(grace / 2);
         let mut failures = 0;
         loop {
-            let passed = self.self_test(Deadline::after(SELF_TEST_TIMEOUT)).await.is_ok();
+            let span = traces::work_span("self-test");
+            traces::record_key_name(&span, self.name().as_str());
+            let test = self.self_test(Deadline::after(SELF_TEST_TIMEOUT));
+            let passed = traces::traced(span, test).await.is_ok();
             failures = if passed { 0 } else { failures + 1 };
             self.wait_for_next_self_test(period, failures).await;
         }

@@ -9,7 +9,7 @@ use tonic::body::Body;
 use tower::Service;
 use tracing::{Instrument as _, Span};
 
-use super::grpc_status;
+use super::{Method, grpc_status};
 use crate::telemetry::traces;
 
 /// Creates a span for each sampled call. The spans of requests to Vault become its children.
@@ -38,7 +38,9 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let span = traces::server_span(request.uri().path(), request.headers());
+        let path = request.uri().path();
+        let method = path.strip_prefix('/').filter(|_| Method::from_path(path) != Method::UNKNOWN);
+        let span = traces::server_span(method, request.headers());
         let response = self.inner.call(request).instrument(span.clone());
         let call = CallSpan { span, code: Code::Cancelled, message: String::new() };
         Box::pin(async move {

@@ -18,10 +18,12 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout_at};
 use tower::Service;
+use tracing::Instrument as _;
 
 use super::Authentication;
 use crate::clock::{Deadline, backoff};
 use crate::health::diagnosis::ProblemKind;
+use crate::telemetry::traces;
 use crate::vault::token::Token;
 use crate::vault::{Call, CallError, CallErrorKind, Response};
 
@@ -71,7 +73,8 @@ where
         // Other calls may be waiting for the same lookup, so spawn it as a task that outlives this
         // call.
         let tokens = Arc::clone(&self.tokens);
-        let lookup = tokio::spawn(async move { tokens.revalidate(&token).await });
+        let span = traces::child_span("look up token");
+        let lookup = tokio::spawn(async move { tokens.revalidate(&token).await }.instrument(span));
         timeout_at(deadline.instant(), lookup).await.is_ok()
     }
 

@@ -11,6 +11,7 @@ use tower::ServiceExt as _;
 use super::Lease;
 use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
+use crate::telemetry::traces;
 use crate::vault::auth_method::AuthError;
 use crate::vault::{
     Call, CallError, CallErrorKind, ClusterService, RequiredNode, Response, VaultRefusal, Verb,
@@ -103,8 +104,8 @@ impl Client {
     pub(super) async fn renew(&self, token: &TokenValue, lease: Lease) -> Result<Lease, CallError> {
         let body = format!("{{\"increment\":{}}}", lease.original_ttl.as_secs()).into();
         let path = "/v1/auth/token/renew-self";
-        let response =
-            self.send(self.build_call(Verb::RenewSelf, path, Some(body), Some(token))).await?;
+        let request = self.send(self.build_call(Verb::RenewSelf, path, Some(body), Some(token)));
+        let response = traces::traced(traces::work_span("renew token"), request).await?;
 
         let unchanged = Lease { renewable: false, ..lease };
         let renewed = Lease::parse(&response.body["auth"]).unwrap_or(unchanged);
@@ -130,7 +131,8 @@ impl Client {
         token: &TokenValue,
     ) -> Result<Response, CallError> {
         let call = self.build_call(Verb::LookupSecretId, path, Some(body), Some(token));
-        self.send(Call { node: RequiredNode::Active, ..call }).await
+        let request = self.send(Call { node: RequiredNode::Active, ..call });
+        traces::traced(traces::work_span("look up secret ID"), request).await
     }
 
     /// Whether the policies of `token` allow `call`, or `None` if Vault gave no clear response.

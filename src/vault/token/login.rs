@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{Token, TokenManager};
 use crate::telemetry::metrics::{self, Metric};
+use crate::telemetry::traces;
 use crate::vault::auth_method::{self, AuthError, Credentials, Fingerprint};
 
 /// How often credential files are polled for changes.
@@ -40,25 +41,28 @@ impl Login {
 // === impl TokenManager ===
 
 impl TokenManager {
-    /// Makes one login attempt, and counts it in the metrics.
+    /// Makes one login attempt, and records it in the metrics and traces.
     pub(super) async fn log_in(
         &self,
         credentials: Result<Credentials, AuthError>,
         digest: Digest,
     ) -> Result<Login, AuthError> {
         let started_at = Instant::now();
-        let result = match credentials {
-            Ok(Credentials::Token(token)) => {
-                self.verify_configured_token(token).await.map(|token| (token, None))
+        let attempt = async {
+            match credentials {
+                Ok(Credentials::Token(token)) => {
+                    self.verify_configured_token(token).await.map(|token| (token, None))
+                }
+                Ok(Credentials::Login { path, body }) => {
+                    self.client.log_in(&path, body).await.map(|(value, lease, role)| {
+                        let issued_at = Some(Instant::now());
+                        (Token { value, lease: Some(lease), issued_at, is_accepted: true }, role)
+                    })
+                }
+                Err(error) => Err(error),
             }
-            Ok(Credentials::Login { path, body }) => {
-                self.client.log_in(&path, body).await.map(|(value, lease, role)| {
-                    let issued_at = Some(Instant::now());
-                    (Token { value, lease: Some(lease), issued_at, is_accepted: true }, role)
-                })
-            }
-            Err(error) => Err(error),
         };
+        let result = traces::traced(self.latest_login.start("log in"), attempt).await;
 
         let outcome = match &result {
             Ok(_) => "ok",

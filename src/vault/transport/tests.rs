@@ -156,14 +156,12 @@ async fn after_a_server_error_a_new_connection_is_used() {
 #[tokio::test]
 async fn the_trace_context_is_propagated_to_vault() {
     use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
-    use opentelemetry_sdk::propagation::TraceContextPropagator;
     use opentelemetry_sdk::trace::SdkTracerProvider;
     use tracing_subscriber::layer::SubscriberExt as _;
 
     let without = plain_transport(1).0.build_request(&call()).unwrap();
     assert_eq!(without.headers().get("traceparent"), None);
 
-    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
     let provider = SdkTracerProvider::builder().build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
     let subscriber = tracing_subscriber::registry().with(layer);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
@@ -38,10 +38,14 @@ impl std::error::Error for Hangup {}
 
 impl HttpServer {
     /// Serves HTTP/1.1 and HTTP/2 on a free port of 127.0.0.1.
-    pub(crate) async fn start<H, F>(tls: Option<rustls::ServerConfig>, handler: H) -> Result<Self>
+    pub(crate) async fn start<H, F, B>(
+        tls: Option<rustls::ServerConfig>,
+        handler: H,
+    ) -> Result<Self>
     where
         H: Fn(Request<Bytes>) -> F + Clone + Send + Sync + 'static,
-        F: Future<Output = Result<Response<Full<Bytes>>, Hangup>> + Send + 'static,
+        F: Future<Output = Result<Response<B>, Hangup>> + Send + 'static,
+        B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
@@ -69,10 +73,11 @@ impl HttpServer {
     }
 }
 
-async fn serve<H, F>(stream: TcpStream, acceptor: Option<TlsAcceptor>, handler: H)
+async fn serve<H, F, B>(stream: TcpStream, acceptor: Option<TlsAcceptor>, handler: H)
 where
     H: Fn(Request<Bytes>) -> F + Clone + Send + Sync + 'static,
-    F: Future<Output = Result<Response<Full<Bytes>>, Hangup>> + Send + 'static,
+    F: Future<Output = Result<Response<B>, Hangup>> + Send + 'static,
+    B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
 {
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request: Request<Incoming>| {

@@ -1,10 +1,12 @@
 //! An OTLP trace receiver.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Full;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -13,10 +15,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Any;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-use tokio_stream::wrappers::TcpListenerStream;
+use prost::Message as _;
+use tonic::body::Body;
+use tower::ServiceExt as _;
 
+use crate::http_server::{Hangup, HttpServer};
 use crate::{Error, Result, eventually};
 
 /// A running trace receiver. It stops when dropped.
@@ -24,7 +27,16 @@ use crate::{Error, Result, eventually};
 pub struct Receiver {
     endpoint: String,
     spans: Spans,
-    _server: JoinSet<()>,
+    _server: HttpServer,
+}
+
+/// The only protocol that a [`Receiver`] accepts.
+#[derive(Debug, Clone, Copy)]
+pub enum Protocol {
+    /// OTLP over gRPC.
+    Grpc,
+    /// OTLP over HTTP, with protobuf messages.
+    Http,
 }
 
 /// A received span; attribute values are converted to text.
@@ -42,6 +54,12 @@ pub struct Span {
     pub kind: i32,
     /// The span attributes.
     pub attributes: BTreeMap<String, String>,
+    /// The names of the attributes whose values are integers.
+    pub integer_attributes: Vec<String>,
+    /// The number of events.
+    pub events: usize,
+    /// The time from the start of the span to its end.
+    pub duration: Duration,
     /// The resource attributes, such as `service.name`.
     pub resource: BTreeMap<String, String>,
     /// The span IDs of the links, with their attributes.
@@ -55,21 +73,35 @@ pub struct Span {
 #[derive(Debug, Clone, Default)]
 struct Spans(Arc<Mutex<Vec<Span>>>);
 
+// === impl Protocol ===
+
+impl Protocol {
+    /// The value for `traces.protocol`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Grpc => "grpc",
+            Self::Http => "http/protobuf",
+        }
+    }
+}
+
 // === impl Receiver ===
 
 impl Receiver {
-    /// Listens on a free port.
+    /// Listens for gRPC on a free port, without TLS.
     pub async fn start() -> Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let endpoint = format!("http://{}", listener.local_addr()?);
+        Self::start_with(Protocol::Grpc, None).await
+    }
+
+    /// Listens on a free port.
+    pub async fn start_with(protocol: Protocol, tls: Option<rustls::ServerConfig>) -> Result<Self> {
+        let scheme = if tls.is_some() { "https" } else { "http" };
         let spans = Spans::default();
-        let service = TraceServiceServer::new(spans.clone());
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            let server = tonic::transport::Server::builder().add_service(service);
-            let _ = server.serve_with_incoming(TcpListenerStream::new(listener)).await;
-        });
-        Ok(Self { endpoint, spans, _server: task })
+        let received = spans.clone();
+        let server =
+            HttpServer::start(tls, move |request| received.clone().receive(protocol, request))
+                .await?;
+        Ok(Self { endpoint: format!("{scheme}://{}", server.address()), spans, _server: server })
     }
 
     /// The value for `OTEL_EXPORTER_OTLP_ENDPOINT`.
@@ -106,6 +138,27 @@ impl Receiver {
 // === impl Spans ===
 
 impl Spans {
+    async fn receive(
+        self,
+        protocol: Protocol,
+        request: Request<Bytes>,
+    ) -> Result<Response<Body>, Hangup> {
+        match protocol {
+            Protocol::Grpc => {
+                let Ok(response) =
+                    TraceServiceServer::new(self).oneshot(request.map(Full::new)).await;
+                Ok(response)
+            }
+            Protocol::Http if request.uri().path() == "/v1/traces" => {
+                self.add(
+                    ExportTraceServiceRequest::decode(request.into_body()).map_err(|_| Hangup)?,
+                );
+                Ok(Response::default())
+            }
+            Protocol::Http => Err(Hangup),
+        }
+    }
+
     fn all(&self) -> Vec<Span> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -123,6 +176,11 @@ impl Spans {
                     name: span.name,
                     kind: span.kind,
                     attributes: texts(&span.attributes),
+                    integer_attributes: integer_names(&span.attributes),
+                    events: span.events.len(),
+                    duration: Duration::from_nanos(
+                        span.end_time_unix_nano.saturating_sub(span.start_time_unix_nano),
+                    ),
                     resource: resource.clone(),
                     links: span
                         .links
@@ -155,6 +213,12 @@ impl Span {
     pub fn attribute(&self, name: &str) -> &str {
         self.attributes.get(name).map_or("", String::as_str)
     }
+}
+
+fn integer_names(attributes: &[KeyValue]) -> Vec<String> {
+    let is_integer =
+        |pair: &&KeyValue| matches!(pair.value, Some(AnyValue { value: Some(Any::IntValue(_)) }));
+    attributes.iter().filter(is_integer).map(|pair| pair.key.clone()).collect()
 }
 
 fn texts(attributes: &[KeyValue]) -> BTreeMap<String, String> {

@@ -11,6 +11,7 @@ use rcgen::{
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
 use rustls::{ConfigBuilder, RootCertStore};
 
 use crate::{Context, Result};
@@ -130,6 +131,17 @@ impl Authority {
         let mut config = client_builder(self.roots()?)?.with_client_auth_cert(chain, key)?;
         config.resumption = Resumption::disabled();
         Ok(config)
+    }
+
+    /// A TLS server configuration that requires a client certificate from this authority.
+    pub fn mutual_tls_config(&self) -> Result<rustls::ServerConfig> {
+        let (chain, key) = self.server()?.parse()?;
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(self.roots()?.into(), provider());
+        Ok(rustls::ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier.build()?)
+            .with_single_cert(chain, key)?)
     }
 
     fn roots(&self) -> Result<RootCertStore> {

@@ -73,3 +73,19 @@ async fn calls_succeed_during_a_restart_while_vault_is_down() -> lab::Result {
     proxy.refuse().await?;
     restart_under_load(daemon, &service).await
 }
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn calls_succeed_during_a_restart_while_the_trace_receiver_hangs() -> lab::Result {
+    let (_bao, _proxy, config) = vault().await?;
+    // The kernel accepts connections, but nothing reads from them.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let directory = tempfile::tempdir_in("/tmp")?;
+    let config = config
+        .with("stateDir", json!(directory.path().join("state")))
+        .with("traces", json!({ "endpoint": format!("http://{}", silent.local_addr()?) }));
+    let service = socket_activated(config, directory.path())?;
+    let daemon = service.clone().start().await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    restart_under_load(daemon, &service).await
+}

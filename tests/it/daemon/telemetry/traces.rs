@@ -1,5 +1,8 @@
 //! An OTLP receiver gets one trace for a call of kube-apiserver and its requests to Vault.
 
+mod background;
+mod export;
+
 use std::time::Duration;
 
 use base64::prelude::*;
@@ -7,7 +10,7 @@ use lab::kms::{APISERVER_TIMEOUT, DEFAULT_TIMEOUT};
 use lab::otlp::{Receiver, Span};
 use lab::proto::v2::EncryptRequest;
 use lab::proto::v2::key_management_service_client::KeyManagementServiceClient;
-use lab::{Config, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
+use lab::{Config, Daemon, DaemonBuilder, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 
 use crate::DAEMON;
@@ -20,6 +23,9 @@ const DECRYPT: &str = "v1beta1.KeyManagementService/Decrypt";
 
 const SERVER: i32 = 2;
 const CLIENT: i32 = 3;
+
+/// The status of a failed span.
+const ERROR: i32 = 2;
 
 /// A node with the key `kube`, and a configuration for it.
 async fn vault() -> lab::Result<(DevNode, Config)> {
@@ -35,6 +41,18 @@ async fn vault() -> lab::Result<(DevNode, Config)> {
 /// The setting `traces` for this receiver.
 fn to(receiver: &Receiver) -> serde_json::Value {
     json!({ "endpoint": receiver.endpoint() })
+}
+
+/// A daemon that does not hold its spans back for the default five seconds.
+fn exporting_quickly(config: Config) -> DaemonBuilder {
+    Daemon::builder(DAEMON).config(config).env("OTEL_BSP_SCHEDULE_DELAY", "50")
+}
+
+/// Starts such a daemon, and waits until it is ready.
+async fn start(config: Config) -> lab::Result<Daemon> {
+    let daemon = exporting_quickly(config).start().await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    Ok(daemon)
 }
 
 /// Calls v2 Encrypt within [`TRACE`], and returns the ciphertext.
@@ -62,11 +80,8 @@ async fn encrypt_within(daemon: &Daemon, flags: &str, deadline: Duration) -> lab
 async fn a_trace_leads_from_the_caller_to_vault() -> lab::Result {
     let (bao, config) = vault().await?;
     let receiver = Receiver::start().await?;
-    let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config.with("traces", to(&receiver))).await?;
     encrypt_within(&daemon, "01", DEFAULT_TIMEOUT).await?;
-    // The daemon exports the remaining spans when it stops.
-    assert_eq!(daemon.stop().await?, 0);
 
     let is_call = |span: &Span| span.trace_id == TRACE && span.parent_id == CALLER;
     let call = receiver.wait_for(WAIT_TIMEOUT, is_call).await?;
@@ -77,7 +92,27 @@ async fn a_trace_leads_from_the_caller_to_vault() -> lab::Result {
             && span.attribute("http.response.status_code") == "200"
     };
     let request = receiver.wait_for(WAIT_TIMEOUT, is_request).await?;
+    assert_eq!(call.integer_attributes, ["kms.key.version"]);
+    for name in ["server.port", "vault.attempt", "http.response.status_code"] {
+        assert!(request.integer_attributes.contains(&name.to_owned()), "{name}");
+    }
     reached_vault(&bao, &request).await
+}
+
+#[tokio::test]
+async fn unsampled_calls_and_work_have_no_spans() -> lab::Result {
+    let (_bao, config) = vault().await?;
+    let receiver = Receiver::start().await?;
+    let traces = json!({ "endpoint": receiver.endpoint(), "sampleRatio": 0 });
+    let daemon = start(config.with("traces", traces)).await?;
+    daemon.kms().v1().encrypt(PLAINTEXT).await?;
+    encrypt_within(&daemon, "01", DEFAULT_TIMEOUT).await?;
+
+    receiver.wait_for(WAIT_TIMEOUT, |span| span.parent_id == CALLER).await?;
+    let others: Vec<_> =
+        receiver.spans().into_iter().filter(|span| span.trace_id != TRACE).collect();
+    assert_eq!(others, []);
+    Ok(())
 }
 
 #[tokio::test]
@@ -89,8 +124,7 @@ async fn a_call_and_its_attempts_are_one_trace() -> lab::Result {
     let healthy = FaultProxy::start(bao.authority()).await?;
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[broken.https(), healthy.https()]);
-    let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config.with("traces", to(&receiver))).await?;
     let mut earlier = Vec::new();
     let (cipher, call, attempts) = loop {
         prefer(&broken, &healthy, &daemon).await?;
@@ -100,7 +134,7 @@ async fn a_call_and_its_attempts_are_one_trace() -> lab::Result {
         let call = receiver.wait_for(WAIT_TIMEOUT, |s| s.trace_id == TRACE && is_new(s)).await?;
         let attempts: Vec<_> =
             receiver.trace(TRACE).into_iter().filter(|s| s.parent_id == call.span_id).collect();
-        let is_failed = |span: &Span| span.name.contains("/encrypt/") && span.status == 2;
+        let is_failed = |span: &Span| span.name.contains("/encrypt/") && span.status == ERROR;
         if attempts.iter().any(is_failed) {
             break (cipher, call, attempts);
         }
@@ -112,20 +146,21 @@ async fn a_call_and_its_attempts_are_one_trace() -> lab::Result {
 
     assert_eq!(call.name, "v2.KeyManagementService/Encrypt");
     assert_eq!(call.parent_id, CALLER);
-    assert_eq!(call.attribute("rpc.system"), "grpc");
-    assert_eq!(call.attribute("rpc.grpc.status_code"), "0");
+    assert_eq!(call.attribute("rpc.system.name"), "grpc");
+    assert_eq!(call.attribute("rpc.method"), call.name);
+    assert_eq!(call.attribute("rpc.status_code"), "OK");
     assert_eq!(call.resource["service.name"], "vault-kms-proxy");
 
     // Encrypt at the broken address, then Encrypt and its verification at the healthy one.
     assert!(attempts.iter().all(|span| span.kind == CLIENT), "{attempts:#?}");
     assert!(attempts.iter().all(|span| span.attribute("server.address") == "127.0.0.1"));
-    let failed = attempts.iter().find(|span| span.status == 2).expect("a failed attempt");
+    let failed = attempts.iter().find(|span| span.status == ERROR).expect("a failed attempt");
     assert_eq!(failed.attribute("server.port"), port(&broken.https()));
     assert_eq!(failed.attribute("error.type"), "unreachable");
     assert!(!failed.status_message.is_empty(), "{failed:#?}");
     // The verification may also try the broken address first.
     for name in ["POST /v1/transit/encrypt/kube", "POST /v1/transit/decrypt/kube"] {
-        let span = attempts.iter().find(|span| span.name == name && span.status != 2);
+        let span = attempts.iter().find(|span| span.name == name && span.status != ERROR);
         let span = span.unwrap_or_else(|| panic!("no good {name}: {attempts:#?}"));
         assert_eq!(span.attribute("server.port"), port(&healthy.https()));
         let is_first = span.attribute("vault.attempt") == "1";
@@ -157,8 +192,7 @@ async fn the_uid_of_a_call_is_in_its_span_and_not_in_the_log() -> lab::Result {
     const UID: &str = "7d0c3c0e-52f1-4b5e-9a43-0f6f1c2b8e11";
     let (_bao, config) = vault().await?;
     let receiver = Receiver::start().await?;
-    let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config.with("traces", to(&receiver))).await?;
     let kms = daemon.kms().v2();
     let mut encrypted = kms.encrypt(PLAINTEXT, UID).await?;
     kms.decrypt(&encrypted, "").await?;
@@ -167,18 +201,15 @@ async fn the_uid_of_a_call_is_in_its_span_and_not_in_the_log() -> lab::Result {
     // Only failed calls are logged.
     encrypted.ciphertext = b"not a ciphertext".to_vec();
     kms.decrypt(&encrypted, UID).await.unwrap_err();
-    assert_eq!(daemon.stop().await?, 0);
 
     let calls = eventually("all calls have a span", WAIT_TIMEOUT, || async {
         let mut calls = receiver.spans();
-        calls.retain(|span| ["Encrypt", "Decrypt"].contains(&span.attribute("rpc.method")));
+        calls.retain(|span| ["Encrypt", "Decrypt"].contains(&method(span)));
         Ok((calls.len() == 4).then_some(calls))
     })
     .await?;
-    let mut recorded: Vec<_> = calls
-        .iter()
-        .map(|call| (call.attribute("rpc.method"), call.attributes.get("kms.uid").cloned()))
-        .collect();
+    let mut recorded: Vec<_> =
+        calls.iter().map(|call| (method(call), call.attributes.get("kms.uid").cloned())).collect();
     recorded.sort();
     let expected = [
         ("Decrypt", None),
@@ -199,8 +230,7 @@ async fn batched_calls_link_to_the_span_with_the_request() -> lab::Result {
     let proxy = FaultProxy::start(bao.authority()).await?;
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
-    let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config).await?;
     let kms = daemon.kms();
     // Every call has its own ciphertext, because equal ones would share a batch item.
     let mut ciphertexts = Vec::new();
@@ -254,9 +284,9 @@ async fn a_sampled_call_contains_the_request_of_its_batch() -> lab::Result {
     let (bao, config) = vault().await?;
     let proxy = FaultProxy::start(bao.authority()).await?;
     let receiver = Receiver::start().await?;
-    let config = config.addresses(&[proxy.https()]).with("traces", to(&receiver));
-    let daemon = Daemon::start(DAEMON, config).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    // Sampled background work could be the first item of the batch, and own its request.
+    let traces = json!({ "endpoint": receiver.endpoint(), "sampleRatio": 0 });
+    let daemon = start(config.addresses(&[proxy.https()]).with("traces", traces)).await?;
     proxy.delay(Duration::from_millis(100));
     let calls = (0..20).map(|n| encrypt_with_flags(&daemon, if n == 10 { "01" } else { "00" }));
     for result in futures_util::future::join_all(calls).await {
@@ -265,6 +295,7 @@ async fn a_sampled_call_contains_the_request_of_its_batch() -> lab::Result {
 
     receiver.wait_for(WAIT_TIMEOUT, |span| span.trace_id == TRACE && span.kind == SERVER).await?;
     let trace = receiver.trace(TRACE);
+    assert_eq!(trace.iter().filter(|span| span.kind == SERVER).count(), 1, "{trace:#?}");
     for name in ["POST /v1/transit/encrypt/kube", "POST /v1/transit/decrypt/kube"] {
         assert!(trace.iter().any(|span| span.name == name), "no {name}: {trace:#?}");
     }
@@ -276,15 +307,15 @@ async fn a_failed_call_and_its_attempt_record_the_error() -> lab::Result {
     let (bao, config) = vault().await?;
     bao.create_keys(&["other"]).await?;
     let receiver = Receiver::start().await?;
-    let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config.with("traces", to(&receiver))).await?;
     let foreign = bao.admin().encrypt("other", PLAINTEXT).await?.replacen("vault:", "kube:", 1);
     let error = daemon.kms().v1().decrypt(foreign.as_bytes()).await.unwrap_err();
 
     let call = receiver.wait_for(WAIT_TIMEOUT, |span| span.name == DECRYPT).await?;
-    assert_eq!(call.status, 2, "an error");
+    assert_eq!(call.status, ERROR);
     assert_eq!(call.status_message, error.message());
-    assert_eq!(call.attribute("rpc.grpc.status_code"), (error.code() as i32).to_string());
+    assert_eq!(call.attribute("rpc.status_code"), "INVALID_ARGUMENT");
+    assert_eq!(call.attribute("error.type"), "INVALID_ARGUMENT");
     let spans = receiver.spans();
     let attempt = spans.iter().find(|span| span.parent_id == call.span_id).expect("an attempt");
     assert_eq!(attempt.attribute("http.response.status_code"), "400");
@@ -302,8 +333,7 @@ async fn an_unresponsive_endpoint_is_marked_when_a_hedged_request_wins() -> lab:
     let healthy = FaultProxy::start(bao.authority()).await?;
     let receiver = Receiver::start().await?;
     let config = config.addresses(&[silent.https(), healthy.https()]);
-    let daemon = Daemon::start(DAEMON, config.with("traces", to(&receiver))).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let daemon = start(config.with("traces", to(&receiver))).await?;
     let cipher = daemon.kms().v1().encrypt(PLAINTEXT).await?;
     let mut earlier = Vec::new();
     let call = loop {
@@ -329,7 +359,7 @@ async fn an_unresponsive_endpoint_is_marked_when_a_hedged_request_wins() -> lab:
     };
     let (first, hedge) = (attempt("first").await?, attempt("hedge").await?);
     assert_eq!(first.attribute("server.port"), port(&silent.https()));
-    assert_eq!((first.attribute("error.type"), first.status), ("cancelled", 2));
+    assert_eq!((first.attribute("error.type"), first.status), ("cancelled", ERROR));
     assert_eq!((hedge.attribute("error.type"), hedge.status), ("", 0));
     Ok(())
 }
@@ -435,6 +465,11 @@ const ATTEMPTS: &str = "vault_kms_proxy_vault_request_duration_seconds_count";
 
 fn label(proxy: &FaultProxy) -> String {
     format!(":{}\"", port(&proxy.https()))
+}
+
+/// The method of a call, without its service.
+fn method(call: &Span) -> &str {
+    call.attribute("rpc.method").rsplit('/').next().unwrap_or_default()
 }
 
 fn port(address: &str) -> &str {
