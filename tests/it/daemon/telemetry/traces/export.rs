@@ -271,6 +271,18 @@ async fn the_sampler_of_the_environment_applies_unless_the_file_has_a_ratio() ->
 }
 
 #[tokio::test]
+async fn a_call_that_its_caller_has_not_sampled_has_no_span() -> lab::Result {
+    let receiver = Receiver::start().await?;
+    for traces in [to(&receiver), json!({ "endpoint": receiver.endpoint(), "sampleRatio": 1 })] {
+        let daemon = exporting_quickly(untraced().with("traces", traces)).start().await?;
+        call_with_parent(&daemon, &format!("00-{TRACE}-{CALLER}-00")).await?;
+        expect_span(&daemon, &receiver).await?;
+        assert_eq!(receiver.trace(TRACE), []);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_invalid_traceparent_starts_a_new_trace() -> lab::Result {
     let receiver = Receiver::start().await?;
     let daemon = exporting_quickly(untraced().with("traces", to(&receiver))).start().await?;
