@@ -7,5 +7,6 @@
 
 pub mod component;
 pub mod diagnosis;
+pub(crate) mod etcd_shortage;
 pub mod findings;
 pub(crate) mod scan_report;

@@ -283,17 +283,23 @@ groups:
             reencrypt` on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxystaleobjects
 
-      - alert: VaultKmsProxyEtcdFull
-        expr: vault_kms_proxy_problem{kind="etcd_full"}
+      - alert: VaultKmsProxyReencryptionStopped
+        expr: vault_kms_proxy_problem{kind=~"etcd_full|etcd_quota_unknown|etcd_size_unknown|etcd_not_compacted"}
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: etcd has no room for re-encryption.
+          summary: Re-encryption stopped to protect etcd's quota.
           description: >-
-            {{ $labels.instance }} stopped re-encrypting because etcd is close to its quota. Run
+            {{ $labels.instance }} stopped re-encrypting because
+            {{ if eq $labels.kind "etcd_full" }}the {{ $labels.component }} has too little room. Run
             `etcdctl defrag` on one member at a time, or raise etcd's --quota-backend-bytes.
-          runbook_url: docs/incidents/runbook.md#vaultkmsproxyetcdfull
+            {{- else if eq $labels.kind "etcd_quota_unknown" }}the quota of the {{ $labels.component }} is
+            unknown. Start that member if it is down, or pass the smallest quota of all members with --etcd-quota.
+            {{- else if eq $labels.kind "etcd_size_unknown" }}the size of the {{ $labels.component }} cannot
+            be read. Allow access to etcd's Status method.
+            {{- else }}etcd was not compacted in time. Check kube-apiserver's --etcd-compaction-interval.{{ end }}
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxyreencryptionstopped
 
       # A reload cannot remove a key that was used for decryption in the last ten minutes. The alert
       # waits 15 minutes, so that the operator has time to retry a reload that was rejected for that

@@ -419,8 +419,6 @@ tests:
       - { series: 'vault_kms_proxy_scan_stale_objects{job="off", instance="a"}', values: 0x3700 }
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="b"}', values: 0+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="b"}', values: 1x3700 }
-      - series: 'vault_kms_proxy_problem{job="plain", instance="b", kind="etcd_full", component="encryption"}'
-        values: 1x3700
       # Node c has an older scan, which is ignored.
       - { series: 'vault_kms_proxy_scan_timestamp_seconds{job="plain", instance="c"}', values: -60+60x3700 }
       - { series: 'vault_kms_proxy_scan_stale_objects{job="plain", instance="c"}', values: 7x3700 }
@@ -447,16 +445,50 @@ tests:
               description: >-
                 b could not re-encrypt 1 object(s). To see why, run `vault-kms-proxy reencrypt` on that node.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxystaleobjects
-      - alertname: VaultKmsProxyEtcdFull
-        eval_time: 2h
+
+  - name: a stopped re-encryption is reported with its cause
+    interval: 1m
+    input_series:
+      - series: 'vault_kms_proxy_problem{instance="a", kind="etcd_full", component="etcd member cp2"}'
+        values: 1x10
+      - series: 'vault_kms_proxy_problem{instance="b", kind="etcd_quota_unknown", component="etcd member cp2"}'
+        values: 1x10
+      - series: 'vault_kms_proxy_problem{instance="c", kind="etcd_size_unknown", component="etcd member cp2"}'
+        values: 1x10
+      - series: 'vault_kms_proxy_problem{instance="d", kind="etcd_not_compacted", component="etcd member cp2"}'
+        values: 1x10
+    alert_rule_test:
+      - alertname: VaultKmsProxyReencryptionStopped
+        eval_time: 6m
         exp_alerts:
-          - exp_labels: { job: plain, instance: b, kind: etcd_full, component: encryption, severity: warning }
+          - exp_labels: { instance: a, kind: etcd_full, component: etcd member cp2, severity: warning }
             exp_annotations:
-              summary: etcd has no room for re-encryption.
+              summary: Re-encryption stopped to protect etcd's quota.
               description: >-
-                b stopped re-encrypting because etcd is close to its quota. Run `etcdctl defrag` on
-                one member at a time, or raise etcd's --quota-backend-bytes.
-              runbook_url: docs/incidents/runbook.md#vaultkmsproxyetcdfull
+                a stopped re-encrypting because the etcd member cp2 has too little room. Run
+                `etcdctl defrag` on one member at a time, or raise etcd's --quota-backend-bytes.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyreencryptionstopped
+          - exp_labels: { instance: b, kind: etcd_quota_unknown, component: etcd member cp2, severity: warning }
+            exp_annotations:
+              summary: Re-encryption stopped to protect etcd's quota.
+              description: >-
+                b stopped re-encrypting because the quota of the etcd member cp2 is unknown. Start that
+                member if it is down, or pass the smallest quota of all members with --etcd-quota.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyreencryptionstopped
+          - exp_labels: { instance: c, kind: etcd_size_unknown, component: etcd member cp2, severity: warning }
+            exp_annotations:
+              summary: Re-encryption stopped to protect etcd's quota.
+              description: >-
+                c stopped re-encrypting because the size of the etcd member cp2 cannot be read. Allow
+                access to etcd's Status method.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyreencryptionstopped
+          - exp_labels: { instance: d, kind: etcd_not_compacted, component: etcd member cp2, severity: warning }
+            exp_annotations:
+              summary: Re-encryption stopped to protect etcd's quota.
+              description: >-
+                d stopped re-encrypting because etcd was not compacted in time. Check kube-apiserver's
+                --etcd-compaction-interval.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyreencryptionstopped
 
   # Node a has never completed a scan. The kube-apiserver on node b has lost
   # --encryption-provider-config. The first scan on node c failed, and the next one succeeded.

@@ -180,7 +180,7 @@ impl Check {
             running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
         if self.online {
             check::check_vault(report, &loaded.settings, self.timeout).await;
-            running::check_status(report, &sources, &loaded.settings, &[], reload).await;
+            running::check_status(report, &sources, &loaded.settings, |_| false, reload).await;
         }
         Ok(())
     }

@@ -16,16 +16,14 @@ use crate::commands::control_plane::expected::Storage;
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::resource;
 use crate::commands::reencrypt::engine::Outcome;
-use crate::commands::reencrypt::pass::Failure;
-use crate::commands::reencrypt::{self, LOST_KEY_ADVICE};
+use crate::commands::reencrypt::{self, LOST_KEY_ADVICE, failure};
 use crate::config::settings::Settings;
-use crate::health::scan_report::ETCD_FULL_MESSAGE;
+use crate::health::etcd_shortage::Shortage;
 
-/// The maximum number of failed objects to list, in addition to those whose key is lost.
-const MAX_LISTED_FAILURES: usize = 20;
-
-const UNTESTED_ADVICE: &str =
-    "Some checks could not be made. Fix the problems above, and run this command again.";
+/// The explanation for stale objects that remain although nothing has failed.
+const STALE_OBJECTS_REAPPEAR: &str = "No update failed, but each scan found objects with an old \
+    provider or key. Check that the key and the EncryptionConfiguration have stopped changing, and \
+    that only this cluster's kube-apiservers write to etcd.";
 
 /// Returns a progress reporter that prefixes each message with the elapsed time in seconds.
 pub(super) fn progress_reporter() -> Progress {
@@ -65,6 +63,12 @@ fn print_untested(subjects: &[String]) {
     subjects.iter().for_each(|subject| print_line(format_args!("Not tested: {subject}")));
 }
 
+/// Names the first of the checks that could not be made.
+fn untested_verdict(subjects: &[String]) -> String {
+    let first = subjects.first().map(|subject| subject.trim_end_matches('.')).unwrap_or_default();
+    format!("Could not check {first}. When that is fixed, run this command again.")
+}
+
 /// Returns the verdict for the most urgent drift, if there is any.
 pub(super) fn drift_verdict(drift: &DriftCheck) -> Option<String> {
     explanation::of_drift(drift.found.iter().map(|drift| drift.to_report().kind))
@@ -77,7 +81,7 @@ pub(super) fn print_conclusion(result: &Outcome, drift: &DriftCheck, remark: &st
     let conclusion = match drift_verdict(drift) {
         Some(verdict) => format!("{coverage} {verdict}"),
         None if drift.has_passed() => format!("Done. {coverage}"),
-        None => format!("{coverage} {UNTESTED_ADVICE}"),
+        None => format!("{coverage} {}", untested_verdict(&drift.untested)),
     };
     print_line(format_args!("{conclusion}{remark}"));
     drift_exit_code(drift)
@@ -97,31 +101,13 @@ pub(super) fn print_defragmentation_advice() {
 pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
     print_untested(&result.untested);
     let Some(verification) = &result.verification else {
-        result.problems.iter().for_each(print_line);
-        let (lost, others): (Vec<_>, Vec<_>) = result
-            .failures
-            .iter()
-            .partition(|(_, failure)| matches!(failure, Failure::NotRescued(_)));
-        for (key, failure) in others.iter().take(MAX_LISTED_FAILURES).chain(&lost) {
-            print_line(format_args!("{key}: {failure}"));
-        }
-        if !lost.is_empty() {
-            print_line(LOST_KEY_ADVICE);
-        }
-        if result.is_etcd_full {
-            print_line(ETCD_FULL_MESSAGE);
-        }
-        print_line(format_args!(
-            "Not finished. Objects that still need to be re-encrypted: {}. Fix the problems above, \
-             and run this command again.",
-            HumanCount(result.stale_objects())
-        ));
+        print_obstacles(result);
         return ExitCode::from(EXIT_NEEDS_ATTENTION);
     };
 
     print(verification.details());
     if verification.verdict() == Verdict::Decryptable {
-        print_line(format_args!("Not finished. {UNTESTED_ADVICE}"));
+        print_line(format_args!("Not finished. {}", untested_verdict(&result.untested)));
         return ExitCode::FAILURE;
     }
     if verification.verdict() == Verdict::Undecryptable {
@@ -134,11 +120,43 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
         ));
     } else {
         print_line(
-            "Not finished: could not verify that Vault can decrypt the objects. Run this command \
-             again.",
+            "Not finished: could not verify that Vault can decrypt the objects. To see why, run \
+             `vault-kms-proxy status`. When Vault works, run this command again.",
         );
     }
     Conclusion::from(verification.verdict()).exit_code()
+}
+
+/// Prints each cause of an unfinished re-encryption with its remedy. The last line has the one that
+/// stops the most: a shortage in etcd, then a kube-apiserver, then the failure of some objects.
+fn print_obstacles(result: &Outcome) {
+    failure::list_examples(&result.failures).iter().for_each(print_line);
+    let mut obstacles = Vec::from_iter(result.shortage.as_ref().map(Shortage::describe_stop));
+    obstacles.extend(result.problems.iter().map(|problem| problem.explain()));
+    obstacles.extend(failure::summarize(&result.failures));
+    obstacles.iter().skip(1).for_each(print_line);
+
+    let remaining = result.stale_objects();
+    let untried = remaining.saturating_sub(result.failures.len() as u64);
+    let mut opening = format!(
+        "Not finished. Objects that still need to be re-encrypted: {}.",
+        HumanCount(remaining)
+    );
+    if untried > 0 && !result.failures.is_empty() {
+        opening += &format!(" The last pass skipped {} of them.", HumanCount(untried));
+    }
+    let mut sentences = vec![opening.as_str()];
+    if result.needs_lost_key {
+        sentences.push(LOST_KEY_ADVICE);
+    } else if obstacles.is_empty() {
+        sentences.push(STALE_OBJECTS_REAPPEAR);
+    }
+    sentences.extend(obstacles.first().map(String::as_str));
+    if obstacles.len() > 1 {
+        sentences.push("Also fix the other problems above.");
+    }
+    sentences.push("Then run this command again.");
+    print_line(sentences.join(" "));
 }
 
 /// Prints what a successful re-encryption did not cover, and what the operator should do next.

@@ -33,9 +33,6 @@ use crate::health::component::Component;
 /// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The components whose problems `enable` itself repairs, so [`check_daemon_access`] ignores them.
-const COMPONENTS_REPAIRED_BY_ENABLE: [Component; 2] = [Component::Encryption, Component::Socket];
-
 const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and run again.\n\
      Requires Kubernetes 1.34 or later.\n\
      Exit codes: 0 done; 1 error, or a check could not be made; 2 not finished, or drift\n\
@@ -170,16 +167,20 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
 /// Prints an error from `--apply`, followed by advice to retry. The advice is omitted if another
 /// tool manages the Kubernetes cluster.
 fn report_apply_error(error: &rollout::Error) -> ExitCode {
+    if let rollout::Error::Reencrypt(error) = error {
+        print_error(format_args!(
+            "Not finished: {}. Afterward, run this command on every control plane node.",
+            error.to_string().trim_end_matches('.')
+        ));
+        return results::error_exit_code(error);
+    }
     let code = fail(error);
     if !matches!(error, rollout::Error::Refused(Refusal::Managed(_))) {
         print_error(
             "Not finished. Fix the error, then run this command again on every control plane node.",
         );
     }
-    match error {
-        rollout::Error::Reencrypt(error) => results::error_exit_code(error),
-        _ => code,
-    }
+    code
 }
 
 /// Checks that the daemon's user can log in to Vault and use the configured KEKs. Prints and
@@ -195,12 +196,17 @@ async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
         &mut report,
         sources,
         &loaded.settings,
-        &COMPONENTS_REPAIRED_BY_ENABLE,
+        is_handled_by_enable,
         check::running::Reload::Unknown,
     )
     .await;
     print(format_args!("\n{}\n\n", verdict::of_check(&report)));
     Ok(report)
+}
+
+/// Whether `enable` itself repairs the problems of `component`, or checks them again.
+const fn is_handled_by_enable(component: &Component) -> bool {
+    matches!(component, Component::Encryption | Component::EtcdMember(_) | Component::Socket)
 }
 
 fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
@@ -271,7 +277,9 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         ));
     }
     print_line(format_args!(
-        "Objects to rewrite: up to {}. Estimated time: {} min.",
+        "Objects to rewrite: up to {}. Estimated time: {} min. With large objects or little room \
+         in etcd, the command also waits for compactions, each of which usually takes five to ten \
+         minutes.",
         HumanCount(preview.objects),
         preview.duration.as_secs().div_ceil(60)
     ));

@@ -167,6 +167,9 @@ const fn allows_restart(kind: ProblemKind) -> bool {
             | ProblemKind::StateDirUnusable
             | ProblemKind::ReencryptionIncomplete
             | ProblemKind::EtcdFull
+            | ProblemKind::EtcdQuotaUnknown
+            | ProblemKind::EtcdSizeUnknown
+            | ProblemKind::EtcdNotCompacted
     )
 }
 

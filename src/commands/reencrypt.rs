@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use self::engine::{Engine, Job, Scope};
+use self::failure::Denials;
 use self::permissions::Permissions;
 use crate::clock::{UnixSeconds, node_time};
 use crate::commands::control_plane::daemon_client::{self, DaemonError};
@@ -27,11 +28,13 @@ use crate::commands::control_plane::{
 use crate::commands::encryption_config::{hash, header};
 use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
-use crate::health::scan_report::{Baseline, ETCD_FULL_MESSAGE, ScanReport};
+use crate::health::etcd_shortage::Shortage;
+use crate::health::scan_report::{Baseline, ScanReport};
 use crate::telemetry::logs::human_duration;
 
 pub(crate) mod engine;
-pub(crate) mod pass;
+pub(crate) mod failure;
+mod pass;
 pub(crate) mod permissions;
 mod readiness;
 mod space;
@@ -147,17 +150,17 @@ pub(crate) enum Error {
          kube-apiserver's prefix with --etcd-prefix"
     )]
     OtherPrefix(KeyPrefix),
-    #[error("{0}")]
+    #[error("{0} When all kube-apiservers use the same file, run this command again")]
     FilesDiffer(String),
-    #[error("{0}. When all kube-apiservers use the same file and key, run this command again")]
+    #[error("{0} When all kube-apiservers use the same file and key, run this command again")]
     ServersDisagree(String),
     #[error(
         "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
          key: {0}. Run `vault-kms-proxy status`"
     )]
     UnverifiedKey(String),
-    #[error("{ETCD_FULL_MESSAGE}")]
-    NoRoomForRescue,
+    #[error("{} {LOST_KEY_ADVICE}", .0.describe_stop())]
+    NoRoomForRescue(Shortage),
 }
 
 control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, ExpectationError);
@@ -170,7 +173,8 @@ control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, Expectat
 pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Outcome, Error> {
     let _activity = progress.begin_command();
     let settings = options.settings;
-    let mut run = Run { options, progress, report: ScanReport::read(&settings.state_dir) };
+    let report = ScanReport::read(&settings.state_dir);
+    let mut run = Run { options, progress, denials: &Denials::default(), report };
     let result = match LocalNode::inspect(options.location.file.as_deref(), &settings.socket.path) {
         Ok(node) if lock_status::is_held(&node.file) => {
             return Ok(Outcome::Skipped(SkipReason::RolloutRunning));
@@ -201,6 +205,7 @@ pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Ou
 struct Run<'a> {
     options: &'a Options<'a>,
     progress: &'a Progress,
+    denials: &'a Denials,
     /// The previous run's report, which this run updates.
     report: ScanReport,
 }
@@ -244,7 +249,8 @@ impl Run<'_> {
             settled_key_id: baseline.as_ref().map(|baseline| baseline.key_id.as_str()),
             scope: choose_scope(baseline.as_ref(), node_time()),
         };
-        let engine = Engine { node, settings, limits, progress: self.progress };
+        let engine =
+            Engine { node, settings, limits, progress: self.progress, denials: self.denials };
         let result = Box::pin(self.reencrypt(engine, &mut clients, &job, &file)).await;
 
         // Neither drift nor an unknown fact may cost the objects whose key is lost.
@@ -261,7 +267,8 @@ impl Run<'_> {
     /// Runs [`Engine::rescue`], and reports its error.
     async fn rescue(&mut self, node: &LocalNode) {
         let Options { settings, location, resources, limits, .. } = self.options;
-        let engine = Engine { node, settings, limits, progress: self.progress };
+        let engine =
+            Engine { node, settings, limits, progress: self.progress, denials: self.denials };
         let attempt = async {
             let job = Job { resources, ..Job::default() };
             engine.rescue(&mut Clients::try_new(location, node)?, &job).await
@@ -269,9 +276,9 @@ impl Run<'_> {
         match Box::pin(attempt).await {
             // This does not show that etcd has room, so only a complete run clears that state.
             Ok(()) => {}
-            Err(error @ Error::NoRoomForRescue) => {
-                self.report.is_etcd_full = true;
-                self.progress.report(error);
+            Err(Error::NoRoomForRescue(shortage)) => {
+                self.progress.report(shortage.describe_stop());
+                self.report.shortage = Some(shortage);
             }
             Err(error) => self.progress.report(format_args!(
                 "Warning: cannot check whether objects need a lost key: {error}"
@@ -404,7 +411,7 @@ impl Run<'_> {
             Ok(Outcome::Blocked(drift)) => drift.record(report, now),
             Ok(Outcome::Finished { result, drift, .. }) => {
                 drift.record(report, now);
-                report.is_etcd_full = result.is_etcd_full;
+                report.shortage.clone_from(&result.shortage);
                 let mut scan = result.completed_scan(now);
                 if result.scope != Scope::Everything {
                     // For resources that this scan skipped, carry over the previous result.
@@ -423,7 +430,7 @@ impl Run<'_> {
                     report.baseline = next_baseline(result, previous_baseline, now);
                 }
             }
-            Err(Error::NoRoomForRescue) => report.is_etcd_full = true,
+            Err(Error::NoRoomForRescue(shortage)) => report.shortage = Some(shortage.clone()),
             Err(error) => report.error = Some(error.to_string()),
         }
         self.save_report();
@@ -493,7 +500,11 @@ fn describe_kms_v1_entries(file: &ConfigFile, node: &LocalNode) -> Vec<String> {
     });
     entries
         .map(|entry| {
-            format!("the key of {}, because KMS v1 has no key ID", entry.resources.join(", "))
+            format!(
+                "the key of {}, because KMS v1 has no key ID. To migrate to KMS v2, run \
+                 `vault-kms-proxy enable --resource RESOURCE`",
+                entry.resources.join(", ")
+            )
         })
         .collect()
 }
@@ -535,7 +546,7 @@ impl Error {
     /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
     /// engine tries the rescue before it returns such an error.
     pub(crate) fn needs_attention(&self) -> bool {
-        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue)
+        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue(_))
     }
 }
 
@@ -584,6 +595,7 @@ mod tests {
         let node = LocalNode::without_inspection(None, SOCKET.as_ref());
         let untested =
             describe_kms_v1_entries(&file("secrets: V1 | pods: V2 | nodes: OTHER"), &node);
-        assert_eq!(untested, ["the key of secrets, because KMS v1 has no key ID"]);
+        let subjects: Vec<_> = untested.iter().filter_map(|text| text.split(". ").next()).collect();
+        assert_eq!(subjects, ["the key of secrets, because KMS v1 has no key ID"]);
     }
 }

@@ -14,7 +14,7 @@ use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Ve
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::drift::{ApiFacts, Drift};
 use crate::commands::control_plane::expected::{Expected, Storage};
-use crate::commands::control_plane::inventory::{Inventory, ObjectCount};
+use crate::commands::control_plane::inventory::{Category, Inventory, ObjectCount, RequiredKek};
 use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::resource::is_events;
@@ -22,6 +22,7 @@ use crate::commands::control_plane::{self, Clients, Location};
 use crate::commands::encryption_config::SECRETS;
 use crate::commands::etcd::snapshot::Snapshot;
 use crate::commands::etcd::snapshot::search::UnencryptedCopies;
+use crate::commands::etcd::value::Api;
 use crate::commands::etcd::{EtcdError, KeyPrefix, Revision};
 use crate::text::capitalize;
 
@@ -166,8 +167,12 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
 
     let verification = if options.verify {
         let plugin = Plugin::connect(&options.socket).await?;
+        let is_foreign = |category: &Category| {
+            file.as_ref().is_ok_and(|file| uses_other_plugin(category, file, &options.socket))
+        };
+        let Options { on_undecryptable, progress, .. } = *options;
         Some(
-            dek_verification::verify(&objects, &plugin, options.on_undecryptable, options.progress)
+            dek_verification::verify(&objects, is_foreign, &plugin, on_undecryptable, progress)
                 .await,
         )
     } else {
@@ -207,6 +212,20 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
         verification,
         comparison,
     })
+}
+
+/// Whether kube-apiserver sends the DEKs of `category` to a plugin other than the daemon.
+fn uses_other_plugin(category: &Category, file: &ConfigFile, socket: &Path) -> bool {
+    // Only the daemon names the KEK with KMS v2. A container may see its socket under another path,
+    // and that must not disguise a lost key.
+    let has_own_format =
+        category.api == Some(Api::V2) && matches!(category.kek, RequiredKek::Named(_));
+    let providers = file.config.providers();
+    let readers: Vec<_> =
+        providers.filter(|provider| provider.prefixes().contains(&category.prefix)).collect();
+    !has_own_format
+        && !readers.is_empty()
+        && !readers.iter().any(|provider| is_daemon(provider, socket))
 }
 
 /// Adds the objects in the snapshot at `path` to `objects`. If `only_etcd_key` is set, adds only

@@ -37,6 +37,8 @@ pub enum Component {
     Decrypt,
     /// The encryption of the objects in etcd.
     Encryption,
+    /// The etcd member with this URL.
+    EtcdMember(String),
     /// The daemon as a whole, from the point of view of a command.
     Daemon,
     /// A component of a later release.
@@ -90,6 +92,7 @@ impl fmt::Display for Component {
             Self::Calls => f.write_str("calls"),
             Self::Decrypt => f.write_str("decrypt"),
             Self::Encryption => f.write_str("encryption"),
+            Self::EtcdMember(url) => write!(f, "etcd member {url}"),
             Self::Daemon => f.write_str("running daemon"),
             Self::Unknown { type_name } => f.write_str(type_name),
         }

@@ -113,8 +113,14 @@ pub enum ProblemKind {
     PendingVersionLost,
     /// The hourly scan has failed, or has left objects that need to be re-encrypted.
     ReencryptionIncomplete,
-    /// Re-encryption has stopped because of etcd's quota.
+    /// Re-encryption has stopped because an etcd member has too little room.
     EtcdFull,
+    /// Re-encryption has stopped because of the quota that it had to assume for an etcd member.
+    EtcdQuotaUnknown,
+    /// Re-encryption has stopped because of the size that it had to assume for etcd.
+    EtcdSizeUnknown,
+    /// Re-encryption has stopped because etcd was not compacted in time.
+    EtcdNotCompacted,
     Reloading,
     /// Only the message describes the problem. Also used for the kinds of a later release.
     #[serde(other)]

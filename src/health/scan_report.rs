@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::component::Component;
 use super::diagnosis::{DriftKind, ProblemKind};
+use super::etcd_shortage::Shortage;
 use super::findings::{Finding, Level};
 use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
@@ -37,11 +38,6 @@ const SCAN_OVERDUE_AFTER: Duration = Duration::from_secs(2 * 3_600);
 const OVERDUE_ADVICE: &str = "Without it, drift goes unnoticed, and objects are not re-encrypted \
     after a key rotation. See `systemctl status vault-kms-proxy-reencrypt.timer`.";
 
-/// The explanation of [`ScanReport::is_etcd_full`].
-pub(crate) const ETCD_FULL_MESSAGE: &str = "Re-encryption stopped because etcd is close to its \
-    quota. Run `etcdctl defrag` on one member at a time. If that does not help, check that \
-    etcd is being compacted, and delete unused objects or raise etcd's --quota-backend-bytes.";
-
 /// The contents of `scan.json`. The default value means that no scan is expected on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -55,8 +51,8 @@ pub(crate) struct ScanReport {
     pub(crate) drift: Vec<ReportedDrift>,
     /// Why the last run failed.
     pub(crate) error: Option<String>,
-    /// Whether the last re-encryption stopped because etcd had no room.
-    pub(crate) is_etcd_full: bool,
+    /// Set if the last re-encryption stopped to protect etcd's quota.
+    pub(crate) shortage: Option<Shortage>,
     /// The most recent scan that completed.
     pub(crate) last_scan: Option<CompletedScan>,
     /// Allows the next run to skip the full scan. Set only if the last scan was clean.
@@ -178,13 +174,9 @@ impl ScanReport {
     /// Returns the finding for `status` and `/readyz`, or `None` if there is nothing to report.
     pub(crate) fn finding(&self, now: UnixSeconds) -> Option<Finding> {
         let drift = self.current_drift(now);
-        let mut kinds: BTreeSet<_> =
-            drift.iter().map(|drift| ProblemKind::Drift(drift.kind)).collect();
+        let kinds: BTreeSet<_> = drift.iter().map(|drift| ProblemKind::Drift(drift.kind)).collect();
         let mut sentences: Vec<_> = drift.into_iter().map(|drift| drift.message).collect();
-        if self.is_etcd_full {
-            kinds.insert(ProblemKind::EtcdFull);
-            sentences.push(ETCD_FULL_MESSAGE.to_owned());
-        }
+        sentences.extend(self.shortage.as_ref().map(Shortage::describe_stop));
         let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
         if sentences.is_empty() && stale_objects > 0 {
             sentences.push(format!(
@@ -216,10 +208,14 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
-        let most_urgent = kinds.pop_first().unwrap_or(ProblemKind::ReencryptionIncomplete);
+        let mut problems = kinds
+            .into_iter()
+            .map(|kind| kind.of(Component::Encryption))
+            .chain(self.shortage.as_ref().map(Shortage::diagnosis));
+        let incomplete = ProblemKind::ReencryptionIncomplete.of(Component::Encryption);
         let finding = Finding::new(Component::Encryption, level, sentences.join(" "))
-            .with_kind(most_urgent)
-            .with_further_problems(kinds.into_iter().map(|kind| kind.of(Component::Encryption)));
+            .with_diagnosis(problems.next().unwrap_or(incomplete))
+            .with_further_problems(problems);
         Some(finding)
     }
 }

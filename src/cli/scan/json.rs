@@ -55,6 +55,7 @@ pub(super) struct Verification<'a> {
 pub(super) struct VerifiedVersion<'a> {
     pub(super) key: Option<&'a str>,
     pub(super) key_version: Option<u32>,
+    pub(super) other_provider: Option<&'a str>,
     pub(super) undecryptable: Option<&'a str>,
     pub(super) not_tested: Option<&'a str>,
     pub(super) undecryptable_objects: Vec<&'a String>,
@@ -161,6 +162,7 @@ fn verified_version(result: &KeyVersionResult) -> VerifiedVersion<'_> {
     VerifiedVersion {
         key: result.kek.as_deref(),
         key_version: result.version,
+        other_provider: result.other_provider.as_deref(),
         undecryptable: result.undecryptable.as_deref(),
         not_tested: result.inconclusive.as_deref(),
         undecryptable_objects: result.undecryptable_objects.values().flatten().collect(),

@@ -1,7 +1,7 @@
 //! The verdict of `scan`: how the Secrets are stored, the most urgent problem, and the next step.
 //! It is a pure function of the JSON fields.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::HumanCount;
 
@@ -28,9 +28,9 @@ pub(super) fn of_scan(scan: &Fields<'_>) -> String {
     sentences.extend(describe_old_copies(scan));
     if undecryptable.is_none() {
         sentences.extend((!scan.warnings.is_empty()).then(|| KEY_NOT_CONFIGURED.to_owned()));
-        match most_urgent_problem(scan) {
-            Some(problem) => sentences.push(problem),
-            None => sentences.extend(describe_success(scan)),
+        match [describe_other_providers(scan), most_urgent_problem(scan)] {
+            [None, None] => sentences.extend(describe_success(scan)),
+            problems => sentences.extend(problems.into_iter().flatten()),
         }
     }
     sentences.join(" ")
@@ -104,8 +104,10 @@ fn most_urgent_problem(scan: &Fields<'_>) -> Option<String> {
 
 fn describe_undecryptable(scan: &Fields<'_>) -> Option<String> {
     let versions = scan.verification.as_ref()?.key_versions.iter();
-    let failed: Vec<_> =
-        versions.filter(|version| version.undecryptable.is_some()).map(label).collect();
+    let failed: Vec<_> = versions
+        .filter(|version| version.undecryptable.is_some() && version.other_provider.is_none())
+        .map(label)
+        .collect();
     if failed.is_empty() {
         return None;
     }
@@ -118,6 +120,21 @@ fn describe_undecryptable(scan: &Fields<'_>) -> Option<String> {
         None => format!("{DO_NOT_RESTART} Add the missing key to keyNames, and reload the daemon."),
     };
     Some(format!("Objects that use {} cannot be decrypted. {advice}", failed.join(" or ")))
+}
+
+/// Describes the objects of other KMS plugins that the daemon has failed to decrypt.
+fn describe_other_providers(scan: &Fields<'_>) -> Option<String> {
+    let versions = scan.verification.as_ref()?.key_versions.iter();
+    let failed = versions.filter(|version| version.undecryptable.is_some());
+    let providers: BTreeSet<_> = failed.filter_map(|version| version.other_provider).collect();
+    (!providers.is_empty()).then(|| {
+        format!(
+            "This daemon cannot decrypt the objects of the provider `{}`, which uses another KMS \
+             plugin. That plugin was not tested, so check that it and its key still work before \
+             you restart kube-apiserver or restore a backup.",
+            Vec::from_iter(providers).join("` or `")
+        )
+    })
 }
 
 fn describe_unmet(scan: &Fields<'_>, requirement: &Requirement<'_>) -> String {
@@ -248,7 +265,8 @@ fn describe_verified(scan: &Fields<'_>, versions: &[VerifiedVersion<'_>]) -> Vec
         (None, Some(_)) => "This backup",
         (None, None) => "Every object",
     };
-    let needed: Vec<_> = versions.iter().map(label).collect();
+    let mut needed: Vec<_> = versions.iter().map(label).collect();
+    needed.dedup();
     let mut sentences = vec![if needed.is_empty() {
         "No Transit key is needed.".to_owned()
     } else {

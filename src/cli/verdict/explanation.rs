@@ -194,11 +194,29 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Run `vault-kms-proxy scan --verify`. If it succeeds, retire that version, as the \
              details describe.",
         ),
-        ProblemKind::ReencryptionIncomplete | ProblemKind::EtcdFull => (
+        ProblemKind::ReencryptionIncomplete => (
             "The last re-encryption did not finish, so some objects may be unencrypted or use an \
              old key."
                 .to_owned(),
             "To see why, run `vault-kms-proxy reencrypt`.",
+        ),
+        ProblemKind::EtcdFull => (
+            format!("Re-encryption stopped because the {component} has too little room."),
+            "Make room as the details describe, and run `vault-kms-proxy reencrypt`.",
+        ),
+        ProblemKind::EtcdQuotaUnknown => (
+            format!("Re-encryption stopped because the quota of the {component} is unknown."),
+            "Start that member if it is down, or pass the smallest quota of all members to \
+             `vault-kms-proxy reencrypt` with --etcd-quota.",
+        ),
+        ProblemKind::EtcdSizeUnknown => (
+            format!("Re-encryption stopped because the size of the {component} cannot be read."),
+            "Allow access to etcd's Status method, and run `vault-kms-proxy reencrypt`.",
+        ),
+        ProblemKind::EtcdNotCompacted => (
+            "Re-encryption stopped because etcd was not compacted in time.".to_owned(),
+            "Check kube-apiserver's --etcd-compaction-interval, and run `vault-kms-proxy \
+             reencrypt`.",
         ),
         ProblemKind::Reloading => (
             "The daemon is reloading its configuration.".to_owned(),

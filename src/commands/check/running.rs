@@ -68,15 +68,15 @@ pub(crate) async fn compare(
 
 /// Reports the running daemon's problems and warnings. These include key versions that are missing
 /// from Vault, which only the daemon can detect because it records the versions that it has seen.
-/// The problems of the `ignored_components` are skipped, and those that the `reload` should end
-/// are only warnings.
+/// The problems of a component that `is_ignored` are skipped, and those that the `reload` should
+/// end are only warnings.
 ///
 /// Reports nothing if no daemon listens, or if it uses a different configuration file.
 pub(crate) async fn check_status(
     report: &mut Report,
     sources: &Sources,
     settings: &Settings,
-    ignored_components: &[Component],
+    is_ignored: fn(&Component) -> bool,
     reload: Reload,
 ) {
     let Some(url) = daemon_client::admin_url(settings) else { return };
@@ -96,9 +96,7 @@ pub(crate) async fn check_status(
     };
     if daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref()) {
         report.heading(format_args!("running daemon (pid {})", status.pid));
-        status
-            .problems
-            .retain(|problem| !ignored_components.contains(&problem.diagnosis.component));
+        status.problems.retain(|problem| !is_ignored(&problem.diagnosis.component));
         if status.problems.is_empty() {
             report.ok("no problems reported");
         }

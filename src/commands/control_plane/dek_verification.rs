@@ -52,6 +52,9 @@ pub(crate) struct KeyVersionResult {
     /// The name of the KEK. `None` if the ciphertexts do not record the name.
     pub(crate) kek: Option<String>,
     pub(crate) version: Option<u32>,
+    /// The name of the objects' provider, if it belongs to another KMS plugin. That plugin may be
+    /// able to decrypt what the daemon cannot.
+    pub(crate) other_provider: Option<String>,
     /// The number of objects of each resource.
     objects: BTreeMap<String, u64>,
     /// The number of DEKs that were tested.
@@ -73,9 +76,11 @@ struct Dek<'a> {
     etcd_keys: &'a [String],
 }
 
-/// Sends the DEKs in `inventory` to the daemon, which asks Vault to decrypt them.
+/// Sends the DEKs in `inventory` to the daemon, which asks Vault to decrypt them. A category that
+/// `uses_other_plugin` is tested too, but gets its own result.
 pub(crate) async fn verify(
     inventory: &Inventory,
+    uses_other_plugin: impl Fn(&Category) -> bool,
     plugin: &Plugin,
     on_undecryptable: OnUndecryptable,
     progress: &Progress,
@@ -87,12 +92,17 @@ pub(crate) async fn verify(
             RequiredKek::Unnamed | RequiredKek::Unknown => None,
             RequiredKek::None => continue,
         };
-        versions.entry((kek, category.version)).or_default().push((category, count));
+        let other_provider = uses_other_plugin(category).then(|| category.provider.clone());
+        versions
+            .entry((kek, category.version, other_provider))
+            .or_default()
+            .push((category, count));
     }
 
     let mut results = Vec::new();
-    for ((kek, version), categories) in versions {
-        let mut result = KeyVersionResult { kek, version, ..KeyVersionResult::default() };
+    for ((kek, version, other_provider), categories) in versions {
+        let mut result =
+            KeyVersionResult { kek, version, other_provider, ..KeyVersionResult::default() };
         let mut deks = Vec::new();
         for (category, count) in categories {
             *result.objects.entry(category.resource.clone()).or_default() += count.objects;
@@ -168,8 +178,10 @@ impl Verification {
         for version in &self.0 {
             for ((provider, reason), etcd_keys) in &version.undecryptable_objects {
                 let key = version.key_label();
+                let owner =
+                    if version.other_provider.is_some() { " of another KMS plugin" } else { "" };
                 text += &format!(
-                    "\nUndecryptable objects ({key}, provider {provider}). {}\n",
+                    "\nUndecryptable objects ({key}, provider {provider}{owner}). {}\n",
                     capitalize(reason)
                 );
                 text.extend(etcd_keys.iter().map(|etcd_key| format!("  {etcd_key}\n")));
@@ -188,6 +200,10 @@ impl Verification {
                 .map(|(name, count)| format!("{name}: {}", HumanCount(*count)))
                 .collect();
             let result = match (&version.undecryptable, &version.inconclusive) {
+                (Some(reason), _) if version.other_provider.is_some() => format!(
+                    "belongs to another KMS plugin, and this daemon cannot decrypt it. {}",
+                    capitalize(reason)
+                ),
                 (Some(reason), _) => format!("cannot be decrypted. {}", capitalize(reason)),
                 (None, Some(reason)) => format!("could not be tested. {}", capitalize(reason)),
                 (None, None) if version.tested == 1 => "Vault decrypted the only DEK".to_owned(),

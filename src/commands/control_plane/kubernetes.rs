@@ -109,8 +109,28 @@ struct Body<'a> {
 pub(crate) struct ApiError {
     /// The HTTP status. `None` if there was no usable response.
     pub(crate) status: Option<StatusCode>,
-    is_tls_error: bool,
+    pub(crate) reason: Reason,
     message: String,
+}
+
+/// Why a request has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reason {
+    /// There was no usable response.
+    NoResponse,
+    Tls,
+    /// kube-apiserver responded with 429 until the request timed out.
+    Throttled,
+    Unauthenticated,
+    /// RBAC or another authorizer has denied the request.
+    Unauthorized,
+    /// An admission webhook or policy could not evaluate the object.
+    AdmissionFailed,
+    /// An admission policy or webhook has rejected the object.
+    AdmissionDenied,
+    /// The object's namespace does not exist.
+    NamespaceMissing,
+    Other,
 }
 
 // === impl Kubernetes ===
@@ -357,6 +377,7 @@ impl Client {
         accept: &str,
         body: Option<Body<'_>>,
     ) -> Result<T, ApiError> {
+        let mut is_throttled = false;
         let exchange = async {
             let mut delay = RETRY_DELAY;
             loop {
@@ -364,10 +385,18 @@ impl Client {
                 if status != StatusCode::TOO_MANY_REQUESTS {
                     return parse_response(status, &response);
                 }
+                is_throttled = true;
                 back_off(&mut delay).await;
             }
         };
-        with_timeout(REQUEST_TIMEOUT, exchange).await
+        match timeout(REQUEST_TIMEOUT, exchange).await {
+            Ok(result) => result,
+            Err(_) if is_throttled => {
+                let error = ApiError::timed_out(REQUEST_TIMEOUT).context("429 Too Many Requests");
+                Err(ApiError { reason: Reason::Throttled, ..error })
+            }
+            Err(_) => Err(ApiError::timed_out(REQUEST_TIMEOUT)),
+        }
     }
 
     async fn send_once(
@@ -401,8 +430,7 @@ async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
-    let timed_out = |_| ApiError::no_response(format!("timed out after {} s", limit.as_secs()));
-    timeout(limit, request).await.map_err(timed_out)?
+    timeout(limit, request).await.map_err(|_| ApiError::timed_out(limit))?
 }
 
 /// Returns the JSON body of a successful response, or an error with the message from
@@ -442,7 +470,7 @@ impl ApiError {
 
     /// kube-apiserver reports a failed decryption, a failed webhook and a slow etcd as an internal
     /// error. Only the message distinguishes them.
-    fn may_be_decryption_failure(&self) -> bool {
+    pub(crate) fn may_be_decryption_failure(&self) -> bool {
         let other_causes = ["failed calling webhook", "etcdserver: "];
         self.is_server_error()
             && self.status != Some(StatusCode::GATEWAY_TIMEOUT)
@@ -455,16 +483,47 @@ impl ApiError {
     }
 
     pub(super) fn no_response(message: String) -> Self {
-        Self { status: None, is_tls_error: false, message }
+        Self { status: None, reason: Reason::NoResponse, message }
+    }
+
+    fn timed_out(limit: Duration) -> Self {
+        Self::no_response(format!("timed out after {} s", limit.as_secs()))
     }
 
     fn from_status(status: StatusCode, message: &str) -> Self {
-        Self { status: Some(status), is_tls_error: false, message: format!("{status}: {message}") }
+        Self {
+            status: Some(status),
+            reason: Reason::of_response(status, message),
+            message: format!("{status}: {message}"),
+        }
     }
 
     /// Whether the error shows that a server is running at the address.
     pub(super) fn has_reached_server(&self) -> bool {
-        self.status.is_some() || self.is_tls_error
+        self.status.is_some() || self.reason == Reason::Tls
+    }
+}
+
+// === impl Reason ===
+
+impl Reason {
+    /// A policy or a webhook chooses the status of its denial, so only the words that
+    /// kube-apiserver puts in front of its message identify it.
+    fn of_response(status: StatusCode, message: &str) -> Self {
+        let is_from_webhook = message.contains("\" denied the request");
+        let is_from_policy = message.contains(" denied request: ");
+        match status.as_u16() {
+            // For example, a kube-apiserver that has just started lacks the policy's parameters.
+            _ if message.contains(" denied request: failed to configure ") => Self::AdmissionFailed,
+            400..500 if is_from_webhook || is_from_policy => Self::AdmissionDenied,
+            _ if is_from_webhook || message.contains("failed calling webhook") => {
+                Self::AdmissionFailed
+            }
+            401 => Self::Unauthenticated,
+            403 if message.contains(" is forbidden: User ") => Self::Unauthorized,
+            404 if message.starts_with("namespaces \"") => Self::NamespaceMissing,
+            _ => Self::Other,
+        }
     }
 }
 
@@ -497,6 +556,32 @@ mod tests {
         ] {
             let error = ApiError::from_status(StatusCode::from_u16(status).unwrap(), message);
             assert_eq!(error.may_be_decryption_failure(), expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn the_status_alone_does_not_identify_a_denial_by_admission() {
+        let webhook = r#"admission webhook "a.example" denied the request: no owner"#;
+        let policy = "secrets \"a\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' \
+                      denied request: no owner";
+        let rbac = r#"secrets "a" is forbidden: User "u" cannot patch resource "secrets""#;
+        for (status, message, reason) in [
+            (400, webhook, Reason::AdmissionDenied),
+            (403, webhook, Reason::AdmissionDenied),
+            (403, policy, Reason::AdmissionDenied),
+            (500, webhook, Reason::AdmissionFailed),
+            (
+                422,
+                &policy.replace("no owner", "failed to configure binding"),
+                Reason::AdmissionFailed,
+            ),
+            (401, "Unauthorized", Reason::Unauthenticated),
+            (403, rbac, Reason::Unauthorized),
+            (404, r#"secrets "a" not found"#, Reason::Other),
+            (422, r#"Secret "a" is invalid: data: Forbidden"#, Reason::Other),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            assert_eq!(Reason::of_response(status, message), reason, "{status}: {message}");
         }
     }
 

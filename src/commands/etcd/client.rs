@@ -244,7 +244,8 @@ impl Etcd {
     /// configured, the others are discovered through its member list.
     ///
     /// # Errors
-    /// Returns [`EtcdError::Unhealthy`] for the first member that fails the check.
+    /// Returns [`EtcdError::Learner`] or [`EtcdError::Unhealthy`] for the first member that fails
+    /// the check.
     pub async fn check_health(&self) -> Result<(), EtcdError> {
         let mut members = self.members.clone();
         if let [only] = &self.members[..] {
@@ -255,7 +256,10 @@ impl Etcd {
         }
         for member in &mut members {
             let request = self.probe();
-            member.send(request).await.map_err(|error| unhealthy(&member.url, &error))?;
+            member.send(request).await.map_err(|error| match error {
+                EtcdError::Learner(_) => error,
+                _ => unhealthy(&member.url, &error),
+            })?;
         }
         Ok(())
     }
@@ -324,6 +328,7 @@ impl Etcd {
                             request.limit = (request.limit / 4).max(1);
                         }
                     }
+                    Err(error @ EtcdError::Learner(_)) => failures.push(error.to_string()),
                     Err(error) => return Err(error),
                 }
             }

@@ -14,8 +14,8 @@ use crate::tls::{self, TlsError};
 pub enum EtcdError {
     #[error("cannot use the etcd certificates: {0}")]
     Tls(#[from] TlsError),
-    /// The request may succeed on another member, or later. This is the only error on which the
-    /// client fails over.
+    /// The request may succeed on another member, or later. The client fails over only on this
+    /// error and on [`Self::Learner`].
     #[error("no etcd member is available: {0}")]
     Unavailable(String),
     #[error(
@@ -58,6 +58,12 @@ pub enum EtcdError {
          address, list all members with --endpoints"
     )]
     Unhealthy { member: String, cause: String },
+    /// The member with this URL has no vote, and serves no consistent reads.
+    #[error(
+        "the etcd member {0} is a learner. If its node is joining the cluster, wait until that has \
+         finished. Otherwise, run `etcdctl member promote` or `etcdctl member remove` for it"
+    )]
+    Learner(String),
 }
 
 /// Converts the gRPC status from `member` to an [`EtcdError`].
@@ -68,6 +74,8 @@ pub(super) fn classify_status(member: &str, status: &Status) -> EtcdError {
         return EtcdError::Unavailable(explain_connection(status));
     }
     match status.code() {
+        // The code of this error depends on the version of etcd.
+        _ if text.contains("not supported for learner") => EtcdError::Learner(member.to_owned()),
         Code::OutOfRange if text.contains("compacted") => EtcdError::Compacted,
         // A response can exceed the size limit of this gRPC client (first case) or of the etcd
         // server (second case).

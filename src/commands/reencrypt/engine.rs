@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::pass::{Failure, Pass, Reencrypter};
+use super::failure::{self, Denials, Failure};
+use super::pass::{Pass, Reencrypter};
 use super::permissions::Permissions;
 use super::readiness::{self, AcceptedFiles, Cause, Problem};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
@@ -26,6 +27,7 @@ use crate::commands::control_plane::resource::is_events;
 use crate::commands::control_plane::{Clients, scan};
 use crate::commands::encryption_config::hash;
 use crate::config::settings::Settings;
+use crate::health::etcd_shortage::Shortage;
 use crate::health::scan_report::CompletedScan;
 
 /// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
@@ -47,6 +49,7 @@ pub(crate) struct Engine<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) limits: &'a Limits,
     pub(crate) progress: &'a Progress,
+    pub(crate) denials: &'a Denials,
 }
 
 /// What to re-encrypt, along with what earlier runs have established.
@@ -92,8 +95,10 @@ pub(crate) struct Outcome {
     pub(crate) problems: Vec<Problem>,
     /// Maps the etcd key of each object that was not re-encrypted to the reason.
     pub(crate) failures: BTreeMap<String, Failure>,
-    /// Whether re-encryption stopped because etcd had no room.
-    pub(crate) is_etcd_full: bool,
+    /// Set if re-encryption stopped to protect etcd's quota.
+    pub(crate) shortage: Option<Shortage>,
+    /// Whether objects remain whose key Vault has lost.
+    pub(crate) needs_lost_key: bool,
     /// What could not be checked, each with the reason.
     pub(crate) untested: Vec<String>,
     /// Whether the run encrypted objects that were stored unencrypted.
@@ -246,14 +251,14 @@ impl<'a> Run<'a> {
                 pass = Pass::default();
             } else if passes == MAX_PASSES {
                 self.engine.progress.report(format_args!("Stopping after {MAX_PASSES} passes"));
-            } else if !pass.is_etcd_full {
+            } else if pass.shortage.is_none() {
                 passes += 1;
                 pass = self.build_reencrypter(&observation)?.run(&stale).await?;
                 // A pass finds nothing to write if another node has been faster.
                 let was_overtaken = stale_count > 0
                     && stale_count != stale_before_last_pass
                     && pass.failures.is_empty()
-                    && !pass.is_etcd_full;
+                    && pass.shortage.is_none();
                 stale_before_last_pass = stale_count;
                 if pass.reencrypted > 0 || was_overtaken {
                     self.waiting_since = None;
@@ -291,8 +296,10 @@ impl<'a> Run<'a> {
                 scope,
                 verification,
                 problems: observation.problems,
+                needs_lost_key: pass.is_rescue_unfinished
+                    || pass.failures.values().any(|failure| failure.is_key_lost),
                 failures: pass.failures,
-                is_etcd_full: pass.is_etcd_full,
+                shortage: pass.shortage,
                 untested,
                 found_unencrypted,
                 stopped_nodes: stopped.map(|absent| absent.name).collect(),
@@ -447,7 +454,7 @@ impl<'a> Run<'a> {
                 self.scan(&observation.expected, Scope::ListedResources, false).await?;
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
             let pass = self.build_reencrypter(&observation)?.rescue(&stale).await?;
-            if pass.failures.is_empty() && !pass.is_etcd_full {
+            if pass.failures.is_empty() && pass.shortage.is_none() {
                 return Ok(());
             }
             if passes < MAX_PASSES && observation.problems.iter().any(Problem::is_catching_up) {
@@ -463,8 +470,11 @@ impl<'a> Run<'a> {
             for (key, failure) in &pass.failures {
                 progress.report(format_args!("{key}: {failure}"));
             }
+            for line in failure::summarize(&pass.failures) {
+                progress.report(line);
+            }
             progress.report(LOST_KEY_ADVICE);
-            return if pass.is_etcd_full { Err(Error::NoRoomForRescue) } else { Ok(()) };
+            return pass.shortage.map_or(Ok(()), |shortage| Err(Error::NoRoomForRescue(shortage)));
         }
     }
 
@@ -530,12 +540,13 @@ impl<'a> Run<'a> {
         for server in responding {
             servers.push((server.name.clone(), self.clients.kubernetes.client(&server.address)?));
         }
-        let Engine { node, settings, limits, progress } = self.engine;
+        let Engine { node, settings, limits, progress, denials } = self.engine;
         Ok(Reencrypter {
             node,
             settings,
             limits,
             progress,
+            denials: Some(denials),
             etcd: &self.clients.etcd,
             discovery: &self.discovery,
             expected: &observation.expected,
@@ -556,8 +567,13 @@ impl<'a> Run<'a> {
             expected.includes(&category.resource) && expected.writes_with_daemon(&category.resource)
         });
         let progress = self.engine.progress;
-        let verification =
-            dek_verification::verify(&verifiable, &plugin, OnUndecryptable::SkipVersion, progress);
+        let verification = dek_verification::verify(
+            &verifiable,
+            |_| false,
+            &plugin,
+            OnUndecryptable::SkipVersion,
+            progress,
+        );
         Ok(verification.await)
     }
 
@@ -628,10 +644,11 @@ impl<'a> Run<'a> {
 
 /// Builds the error for `problems` that did not clear in time.
 fn error_for_unresolved(problems: &[Problem]) -> Error {
+    let explanations: Vec<_> = problems.iter().map(Problem::explain).collect();
     if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
-        Error::FilesDiffer(join_problems(problems))
+        Error::FilesDiffer(explanations.join(" "))
     } else {
-        Error::ServersDisagree(join_problems(problems))
+        Error::ServersDisagree(explanations.join(" "))
     }
 }
 
@@ -662,6 +679,15 @@ impl Outcome {
                 .verification
                 .as_ref()
                 .is_some_and(|result| result.verdict() == Verdict::Decryptable)
+    }
+
+    /// Whether an incomplete run could end differently if the same command repeated it right away.
+    pub(crate) fn is_worth_a_retry(&self) -> bool {
+        // The engine has already spent `--wait` on either of these.
+        let has_waited = self.shortage.is_some() || !self.problems.is_empty();
+        let has_only_denials =
+            !self.failures.is_empty() && self.failures.values().all(Failure::is_denial);
+        !has_waited && (self.needs_lost_key || !has_only_denials)
     }
 
     /// Returns the number of stale objects in the final scan.

@@ -18,7 +18,8 @@ use futures_util::{StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
-use super::permissions::{BackwardMove, Permissions};
+use super::failure::{Cause, Denials, Failure};
+use super::permissions::Permissions;
 use super::space::{self, ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
@@ -26,18 +27,20 @@ use crate::commands::control_plane::dek_verification::{self, Verdict};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, Inventory};
-use crate::commands::control_plane::kubernetes::{ApiError, Client, PatchType};
+use crate::commands::control_plane::kubernetes::{Client, PatchType};
 use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::scan::Pages;
 use crate::commands::control_plane::{drift, resource};
 use crate::commands::encryption_config::SECRETS;
-use crate::commands::etcd::{DatabaseSize, Databases, Entry, Etcd, EtcdError};
+use crate::commands::etcd::{DatabaseSize, Databases, Entry, Etcd};
 use crate::config::settings::Settings;
+use crate::health::etcd_shortage::{self, Shortage};
 
 /// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
 /// policy or webhook of one namespace cannot keep all later ones on an old key. After this many
-/// failed namespaces in a row, it skips the rest of the resource.
+/// failed namespaces in a row, it skips the rest of the resource. The denials that [`Denials`]
+/// tolerates do not count.
 const MAX_CONSECUTIVE_FAILURES: u32 = 8;
 
 /// A rescue saves the objects below this size in bytes first, because etcd may have no room for the
@@ -57,6 +60,8 @@ pub(super) struct Reencrypter<'a> {
     pub(super) settings: &'a Settings,
     pub(super) limits: &'a Limits,
     pub(super) progress: &'a Progress,
+    /// `None` if denials by admission count like any other failure.
+    pub(super) denials: Option<&'a Denials>,
     pub(super) etcd: &'a Etcd,
     pub(super) discovery: &'a Discovery,
     pub(super) expected: &'a Expected,
@@ -74,8 +79,10 @@ pub(super) struct Pass {
     pub(super) reencrypted: u64,
     /// The objects that could not be re-encrypted, by etcd key.
     pub(super) failures: BTreeMap<String, Failure>,
-    /// Whether the pass stopped because etcd had no room.
-    pub(super) is_etcd_full: bool,
+    /// Set if the pass stopped to protect etcd's quota.
+    pub(super) shortage: Option<Shortage>,
+    /// Whether that happened before all objects whose key is lost were tried.
+    pub(super) is_rescue_unfinished: bool,
     /// The kube-apiservers to skip for the rest of the pass, as a map from address to failure.
     unusable_servers: BTreeMap<String, Failure>,
     /// The number of objects that have failed since the last success, by [`Target::collection`].
@@ -94,35 +101,9 @@ struct ResourceState {
     reencrypted: u64,
     /// The value of [`Self::reencrypted`] in the last progress message.
     reported: u64,
-    /// The number of namespaces that have failed since the last success. Denied writes do not
-    /// count, because they fail quickly.
+    /// The number of namespaces that have failed since the last success. Client errors (4xx) do not
+    /// count, because they are quick.
     failed_namespaces: u32,
-}
-
-/// Why an object was not re-encrypted.
-#[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    #[error(transparent)]
-    Backward(#[from] BackwardMove),
-    #[error(
-        "kube-apiserver does not serve the API version in which the object is stored; if it is a \
-         custom resource, set `served: true` for that version, and check that its definition is \
-         established"
-    )]
-    NoApi,
-    #[error(
-        "no responding kube-apiserver has loaded this node's EncryptionConfiguration. If the file \
-         has changed, restore the one that kube-apiserver has loaded, or pass a copy with --file"
-    )]
-    NoServer,
-    #[error("kube-apiserver on {0} did not store the object with the current provider and key")]
-    StillStale(String),
-    #[error("kube-apiserver on {node}: {error}")]
-    Rejected { node: String, error: ApiError },
-    #[error("{0}")]
-    Etcd(String),
-    #[error("Vault cannot decrypt the object, and it was not recovered from a cache: {0}")]
-    NotRescued(Box<Failure>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +136,8 @@ impl Reencrypter<'_> {
     pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
         let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
         self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
-        if self.pass.borrow().is_etcd_full {
+        if self.pass.borrow().shortage.is_some() {
+            self.pass.borrow_mut().is_rescue_unfinished = true;
             self.progress.report(LOST_KEY_ADVICE);
         }
 
@@ -166,7 +148,8 @@ impl Reencrypter<'_> {
     }
 
     /// Re-encrypts only those `stale` objects whose key is lost or unreachable.
-    pub(super) async fn rescue(self, stale: &Inventory) -> Result<Pass, Error> {
+    pub(super) async fn rescue(mut self, stale: &Inventory) -> Result<Pass, Error> {
+        self.denials = None;
         let OldKeys { lost, untested } = self.test_old_keys(stale).await?;
         self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
 
@@ -330,9 +313,14 @@ impl Reencrypter<'_> {
         self.progress.report(format_args!("{verb} {resource}: {}", HumanCount(state.reencrypted)));
     }
 
+    /// The record of denials, unless this is a rescue, which tries every kube-apiserver each time.
+    fn denials(&self, mode: Mode) -> Option<&Denials> {
+        self.denials.filter(|_| mode == Mode::Routine)
+    }
+
     fn must_stop(&self) -> bool {
         let pass = self.pass.borrow();
-        pass.is_etcd_full || pass.resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES
+        pass.shortage.is_some() || pass.resource.failed_namespaces >= MAX_CONSECUTIVE_FAILURES
     }
 
     /// Finds the API of an object, provided that the object may be rewritten.
@@ -346,10 +334,13 @@ impl Reencrypter<'_> {
         let mut permissions = self.permissions;
         permissions.older_version |= mode == Mode::Rescue;
         permissions.check(category, self.expected, &self.settings.keyring.keks)?;
+        if let Some(denial) = self.denials(mode).and_then(|denials| denials.get(entry)) {
+            return Err(denial);
+        }
 
         let name = &entry.key[self.directory(resource).len()..];
-        let api = self.discovery.api(resource).ok_or(Failure::NoApi)?;
-        let path = api.object_path(&String::from_utf8_lossy(name)).ok_or(Failure::NoApi)?;
+        let api = self.discovery.api(resource).ok_or(Cause::NoApi)?;
+        let path = api.object_path(&String::from_utf8_lossy(name)).ok_or(Cause::NoApi)?;
         Ok(Target { entry, resource, path, patch_type: api.patch_type })
     }
 
@@ -384,10 +375,12 @@ impl Reencrypter<'_> {
             .checked_div(self.limits.rate)
             .unwrap_or_default();
         let reencrypt = async |target: &Target<'_>| {
-            let (result, ()) = tokio::join!(self.reencrypt(target), sleep(min_duration));
+            let (result, ()) = tokio::join!(self.reencrypt(target, mode), sleep(min_duration));
             activity.advance(1);
+            let is_tolerated = result.as_ref().is_err_and(Failure::is_denial)
+                && self.denials(mode).is_some_and(Denials::tolerates_another);
             // A rescue tries every object, because a cache may have only some of them.
-            if mode == Mode::Routine {
+            if mode == Mode::Routine && !is_tolerated {
                 let failures = self.pass.borrow_mut().count_consecutive(target, &result);
                 if failures == MAX_CONSECUTIVE_FAILURES {
                     self.progress.report(format_args!(
@@ -409,25 +402,29 @@ impl Reencrypter<'_> {
     }
 
     /// Records a failure, and reports it immediately if it is the first.
-    fn record_failure(&self, entry: &Entry, cause: Failure, mode: Mode) {
+    fn record_failure(&self, entry: &Entry, mut failure: Failure, mode: Mode) {
         let key = entry.key_lossy();
         let failures = &mut self.pass.borrow_mut().failures;
         if failures.is_empty() {
-            self.progress.report(format_args!("Failed to re-encrypt {key}: {cause}"));
+            self.progress.report(format_args!("Failed to re-encrypt {key}: {failure}"));
         }
-        let failure = match mode {
-            Mode::Routine => cause,
-            Mode::Rescue => Failure::NotRescued(Box::new(cause)),
-        };
+        if mode == Mode::Rescue {
+            failure.mark_key_as_lost();
+        }
+        if failure.is_denial()
+            && let Some(denials) = self.denials(mode)
+        {
+            denials.insert(entry, failure.clone());
+        }
         failures.insert(key, failure);
     }
 
     /// Asks kube-apiserver to write an object, then checks the result in etcd. If one
     /// kube-apiserver fails, tries the next: after Vault loses a key version, only some
     /// kube-apiservers might still have the object in their cache.
-    async fn reencrypt(&self, target: &Target<'_>) -> Result<(), Failure> {
+    async fn reencrypt(&self, target: &Target<'_>, mode: Mode) -> Result<(), Failure> {
         let mut revision = target.entry.mod_revision;
-        let mut failure = Failure::NoServer;
+        let mut failure = Failure::from(Cause::NoServer);
         for (node, client) in &self.servers {
             if let Some(earlier_failure) = self.pass.borrow().unusable_servers.get(&client.address)
             {
@@ -455,9 +452,13 @@ impl Reencrypter<'_> {
             // for every object, so skip the server for the rest of the pass.
             let is_object_specific = result.as_ref().is_err_and(|error| error.status.is_some());
             failure = match result {
-                Ok(()) => Failure::StillStale(node.clone()),
-                Err(error) => Failure::Rejected { node: node.clone(), error },
+                Ok(()) => Cause::StillStale(node.clone()).into(),
+                Err(error) => Failure::of_request(node, error),
             };
+            // All kube-apiservers have the same policies and webhooks.
+            if failure.is_denial() && self.denials(mode).is_some() {
+                break;
+            }
             if !is_object_specific {
                 self.pass
                     .borrow_mut()
@@ -480,25 +481,23 @@ impl Reencrypter<'_> {
     /// them may be written. Returns 0 and ends the pass if the wait times out.
     async fn wait_for_space(&self, targets: &[Target<'_>], mode: Mode) -> Result<usize, Error> {
         let sizes: Vec<_> = targets.iter().map(|target| target.entry.value.len() as u64).collect();
-        let reserve = if mode == Mode::Rescue { Reserve::RESCUE } else { Reserve::ROUTINE };
         // A compaction can take exactly as long as the default `--wait`, so add a margin.
         let timeout = self.limits.wait.mul_f32(1.1);
         let start = Instant::now();
         let mut next_report = start;
         let mut activity = None;
         loop {
-            let databases = self.database_sizes(mode).await?;
-            let count = self.count_objects_that_fit(&sizes, reserve, &databases).await?;
-            if count > 0 {
-                return Ok(count);
-            }
+            let shortage = match self.find_room(&sizes, mode).await? {
+                Ok(count) => return Ok(count),
+                Err(shortage) => shortage,
+            };
             if start.elapsed() >= timeout {
-                self.pass.borrow_mut().is_etcd_full = true;
+                self.pass.borrow_mut().shortage = Some(shortage);
                 return Ok(0);
             }
-            let message = "Waiting for a compaction: etcd is close to its quota";
+            let message = shortage.describe_wait();
             if self.progress.has_status_line() {
-                activity.get_or_insert_with(|| self.progress.begin(message));
+                activity.get_or_insert_with(|| self.progress.begin(&message)).describe(message);
             } else if Instant::now() >= next_report {
                 next_report += REPORT_INTERVAL;
                 self.progress.report(message);
@@ -507,37 +506,32 @@ impl Reencrypter<'_> {
         }
     }
 
-    async fn count_objects_that_fit(
-        &self,
-        sizes: &[u64],
-        reserve: Reserve,
-        databases: &[DatabaseSize],
-    ) -> Result<usize, Error> {
-        let count_with = |uncompacted: &Uncompacted| {
-            let counts = databases
-                .iter()
-                .map(|database| reserve.count_objects_that_fit(sizes, *database, uncompacted));
-            counts.min().unwrap_or(sizes.len())
-        };
+    /// Measures etcd, and returns the result of [`Reserve::find_room`].
+    async fn find_room(&self, sizes: &[u64], mode: Mode) -> Result<Result<usize, Shortage>, Error> {
+        let reserve = if mode == Mode::Rescue { Reserve::RESCUE } else { Reserve::ROUTINE };
+        let databases = self.database_sizes(mode).await?;
         let mut uncompacted = std::mem::take(&mut self.pass.borrow_mut().uncompacted);
-        if count_with(&uncompacted) == 0 {
+        if reserve.find_room(sizes, &databases, &uncompacted).is_err() {
             uncompacted.remove_compacted(&mut self.etcd.clone()).await?;
         }
-        let count = count_with(&uncompacted);
+        let mut room = reserve.find_room(sizes, &databases, &uncompacted);
         self.pass.borrow_mut().uncompacted = uncompacted;
-        Ok(count)
+        if self.pass.borrow().reported_sizes.is_empty()
+            && let Err(shortage) = &mut room
+        {
+            shortage.cause = etcd_shortage::Cause::SizeUnknown;
+        }
+        Ok(room)
     }
 
-    /// Returns the databases whose quota limits the next batch.
-    async fn database_sizes(&self, mode: Mode) -> Result<Vec<DatabaseSize>, Error> {
+    /// Returns the databases whose quota limits the next batch, each with its member's URL.
+    async fn database_sizes(&self, mode: Mode) -> Result<Vec<(String, DatabaseSize)>, Error> {
         let quota_option = self.limits.etcd_quota;
         if quota_option == Some(0) || self.etcd.clone().header().await?.is_kine {
             return Ok(Vec::new());
         }
         let mut databases = match self.etcd.databases().await {
-            Err(_) if mode == Mode::Rescue => {
-                return Ok(self.estimate_sizes());
-            }
+            Err(_) if mode == Mode::Rescue => return Ok(self.estimate_sizes()),
             result => result?,
         };
         for (member, database) in &mut databases.reported {
@@ -549,16 +543,15 @@ impl Reencrypter<'_> {
         }
         self.pass.borrow_mut().reported_sizes.extend(databases.reported.clone());
 
-        let mut sizes: Vec<_> = databases.reported.values().copied().collect();
-        for quota in self.assume_quotas(&databases, mode) {
-            sizes.push(space::largest(&sizes, quota));
-        }
-        Ok(sizes)
+        let known: Vec<_> = databases.reported.values().copied().collect();
+        let quotas = self.assume_quotas(&databases, mode).into_iter();
+        let assumed = quotas.map(|(member, quota)| (member, space::largest(&known, quota)));
+        Ok(databases.reported.into_iter().chain(assumed).collect())
     }
 
     /// Warns about the members whose size is unknown, and returns the quotas to assume for them. A
     /// rescue ignores these members, because a wrong assumption must not stop it.
-    fn assume_quotas(&self, databases: &Databases, mode: Mode) -> Vec<Option<u64>> {
+    fn assume_quotas(&self, databases: &Databases, mode: Mode) -> Vec<(String, Option<u64>)> {
         let quota_option = self.limits.etcd_quota;
         let earlier = self.pass.borrow().reported_sizes.clone();
         let unreported = databases.unreported.iter().map(|(member, cause)| {
@@ -582,17 +575,17 @@ impl Reencrypter<'_> {
                 Some(_) => self.warn_once(member, &estimate),
                 None => self.warn_about_assumed_quota(member, &estimate),
             }
-            quotas.push(quota);
+            quotas.push((member.to_owned(), quota));
         }
         if mode == Mode::Routine && databases.list_error.is_some() {
-            quotas.extend(earlier.values().map(|database| database.quota));
+            quotas.extend(earlier.into_iter().map(|(member, database)| (member, database.quota)));
         }
         quotas
     }
 
     /// Stands in for sizes that cannot be read, because that must not stop a rescue.
-    fn estimate_sizes(&self) -> Vec<DatabaseSize> {
-        let mut earlier: Vec<_> = self.pass.borrow().reported_sizes.values().copied().collect();
+    fn estimate_sizes(&self) -> Vec<(String, DatabaseSize)> {
+        let mut earlier = self.pass.borrow().reported_sizes.clone();
         if earlier.is_empty() {
             let quota = self.limits.etcd_quota.unwrap_or(DEFAULT_QUOTA);
             let warning = format!(
@@ -602,10 +595,11 @@ impl Reencrypter<'_> {
             );
             self.warn_once(&self.etcd.member_urls(), &warning);
             let in_use = quota / 100 * ASSUMED_PERCENT_IN_USE;
-            earlier.push(DatabaseSize { file: in_use, in_use, quota: Some(quota) });
+            let assumed = DatabaseSize { file: in_use, in_use, quota: Some(quota) };
+            earlier.insert(self.etcd.member_urls(), assumed);
         }
         let uncompacted = &self.pass.borrow().uncompacted;
-        earlier.into_iter().map(|database| uncompacted.added_to(database)).collect()
+        earlier.into_iter().map(|(member, size)| (member, uncompacted.added_to(size))).collect()
     }
 
     fn warn_about_assumed_quota(&self, member: &str, reason: &str) {
@@ -642,7 +636,7 @@ impl Pass {
         };
         let failures = self.consecutive_failures.entry(target.collection().to_owned()).or_default();
         *failures += 1;
-        if *failures == 1 && !failure.is_denial() {
+        if *failures == 1 && !failure.is_client_error() {
             self.resource.failed_namespaces += 1;
         }
         *failures
@@ -659,20 +653,5 @@ impl Target<'_> {
     /// The URL path of the objects with the same resource and namespace.
     fn collection(&self) -> &str {
         self.path.rsplit_once('/').map_or(&self.path, |(collection, _)| collection)
-    }
-}
-
-// === impl Failure ===
-
-impl Failure {
-    fn is_denial(&self) -> bool {
-        let Self::Rejected { error, .. } = self else { return false };
-        error.status.is_some_and(|status| status.is_client_error())
-    }
-}
-
-impl From<EtcdError> for Failure {
-    fn from(error: EtcdError) -> Self {
-        Self::Etcd(error.to_string())
     }
 }

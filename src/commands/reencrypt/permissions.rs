@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::failure::Cause;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::control_plane::resource;
@@ -17,22 +18,6 @@ pub(crate) struct Permissions<'a> {
     pub(crate) older_version: bool,
 }
 
-/// A move that the [`Permissions`] do not allow.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BackwardMove {
-    #[error(
-        "the EncryptionConfiguration would store the object unencrypted. If that is intended, run \
-         `vault-kms-proxy disable` for its resource. Otherwise, run `vault-kms-proxy enable`"
-    )]
-    Decryption,
-    #[error(
-        "the daemon encrypts with key version v{current}, which is older than the object's \
-         v{stored}. Wait until `vault-kms-proxy status` shows v{stored}. To return to v{current} \
-         deliberately, run `vault-kms-proxy reencrypt --allow-older-version`"
-    )]
-    OlderVersion { stored: u32, current: u32 },
-}
-
 impl Permissions<'_> {
     /// Checks that the objects in `category` may be stored as `expected`. `keks` is the daemon's
     /// `keyNames` setting.
@@ -41,12 +26,12 @@ impl Permissions<'_> {
         category: &Category,
         expected: &Expected,
         keks: &[Arc<KekSettings>],
-    ) -> Result<(), BackwardMove> {
+    ) -> Result<(), Cause> {
         let mut decryptable = self.decrypt.iter().flat_map(|name| resource::stored_names(name));
         if expected.writes_unencrypted(&category.resource)
             && !decryptable.any(|name| name == category.resource)
         {
-            return Err(BackwardMove::Decryption);
+            return Err(Cause::Decryption);
         }
         if !self.older_version
             && expected.writes_with_daemon(&category.resource)
@@ -54,7 +39,7 @@ impl Permissions<'_> {
             && let Some(stored) = category.version.filter(|stored| *stored > current)
             && is_same_transit_key(&category.kek, current_kek, keks)
         {
-            return Err(BackwardMove::OlderVersion { stored, current });
+            return Err(Cause::OlderVersion { stored, current });
         }
         Ok(())
     }
@@ -85,11 +70,7 @@ mod tests {
     use crate::commands::scan::keys::tests::keys;
 
     /// Checks a Secret with this ciphertext, while the daemon encrypts with version 2 of `kube`.
-    fn check(
-        permissions: Permissions<'_>,
-        entries: &str,
-        ciphertext: &str,
-    ) -> Result<(), BackwardMove> {
+    fn check(permissions: Permissions<'_>, entries: &str, ciphertext: &str) -> Result<(), Cause> {
         let category = Category::classify("secrets".into(), &v1("vault-v1", ciphertext), &[]);
         let settings = keys("[kube, other, { name: alias, transitKey: kube }]").settings;
         permissions.check(&category, &expected(entries, &[]), &settings.keyring.keks)
@@ -97,7 +78,7 @@ mod tests {
 
     #[test]
     fn only_the_disabled_resources_are_decrypted() {
-        for (resource, result) in [("secrets", Ok(())), ("pods", Err(BackwardMove::Decryption))] {
+        for (resource, result) in [("secrets", Ok(())), ("pods", Err(Cause::Decryption))] {
             let permissions = Permissions { decrypt: &[resource.to_owned()], older_version: true };
             assert_eq!(check(permissions, "secrets: PLAIN, V1", "kube:v1:AA"), result);
         }
@@ -110,7 +91,7 @@ mod tests {
             assert_eq!(check(Permissions::default(), entries, ciphertext), Ok(()));
         }
         for ciphertext in ["kube:v3:AA", "alias:v3:AA"] {
-            let refusal = BackwardMove::OlderVersion { stored: 3, current: 2 };
+            let refusal = Cause::OlderVersion { stored: 3, current: 2 };
             assert_eq!(check(Permissions::default(), entries, ciphertext), Err(refusal));
             let requested = Permissions { older_version: true, ..Permissions::default() };
             assert_eq!(check(requested, entries, ciphertext), Ok(()));

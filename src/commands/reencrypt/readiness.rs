@@ -82,6 +82,25 @@ fn find_cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) ->
 // === impl Problem ===
 
 impl Problem {
+    /// Describes a problem that has not ended in time, and its remedy.
+    pub(crate) fn explain(&self) -> String {
+        let remedy = match self.cause {
+            Cause::NoFile | Cause::DifferentFile => {
+                "For the repair, run `vault-kms-proxy scan` on that node."
+            }
+            Cause::FileNotLoadedYet => {
+                "Check that both nodes have the same file, and allow a minute for the reload."
+            }
+            Cause::OldKey(_) => "It asks its daemon for the current key once a minute.",
+            Cause::NotReady(_) => "Find the cause in its log, and wait until it is ready.",
+            Cause::Unresponsive(_) => {
+                "It could still write with an old key. Make it reachable from this node or, if it \
+                 was stopped, wait three minutes."
+            }
+        };
+        format!("{self}. {remedy}")
+    }
+
     /// Whether re-encryption must wait, because the server's EncryptionConfiguration or key ID
     /// differs from this node's. Such a server might be unable to read the re-encrypted objects. If
     /// this returns `false`, re-encryption proceeds, but the run cannot report success while the

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use crate::commands::etcd::{DatabaseSize, Entry, Etcd, EtcdError, Revision};
+use crate::health::etcd_shortage::{Cause, Shortage};
 
 /// The default of etcd's `--quota-backend-bytes`.
 pub(super) const DEFAULT_QUOTA: u64 = 2 << 30;
@@ -98,7 +99,7 @@ impl Reserve {
 
     /// Returns how many objects from the start of `sizes` can be written to a member whose database
     /// has this size. All sizes are in bytes.
-    pub(super) fn count_objects_that_fit(
+    fn count_objects_that_fit(
         self,
         sizes: &[u64],
         database: DatabaseSize,
@@ -123,6 +124,50 @@ impl Reserve {
             in_use <= limit(self.unused_percent) && file <= limit(self.growth_percent)
         };
         sizes.iter().take(max_batch_len(database)).take_while(fits).count()
+    }
+
+    /// Returns how many objects from the start of `sizes` can be written to all of the `databases`,
+    /// each of which comes with its member's URL.
+    ///
+    /// # Errors
+    /// Returns the most serious shortage if not even the first object can be written.
+    pub(super) fn find_room(
+        self,
+        sizes: &[u64],
+        databases: &[(String, DatabaseSize)],
+        uncompacted: &Uncompacted,
+    ) -> Result<usize, Shortage> {
+        let mut count = sizes.len();
+        let mut shortages = Vec::new();
+        for (member, database) in databases {
+            match self.count_objects_that_fit(sizes, *database, uncompacted) {
+                0 => shortages.push(Shortage {
+                    member: member.clone(),
+                    cause: self.explain_shortage(sizes, *database, uncompacted),
+                }),
+                fitting => count = count.min(fitting),
+            }
+        }
+        shortages.into_iter().min_by_key(|shortage| shortage.cause).map_or(Ok(count), Err)
+    }
+
+    /// Explains why no object fits. This chooses only the message, and never permits a write.
+    fn explain_shortage(
+        self,
+        sizes: &[u64],
+        database: DatabaseSize,
+        uncompacted: &Uncompacted,
+    ) -> Cause {
+        let DatabaseSize { file, in_use, quota } = database;
+        let old_revisions = uncompacted.0.values().map(|size| self.bytes_written(*size)).sum();
+        let compacted = DatabaseSize { in_use: in_use.saturating_sub(old_revisions), ..database };
+        if self.count_objects_that_fit(sizes, compacted, &Uncompacted::default()) > 0 {
+            return Cause::NotCompacted;
+        }
+        match quota {
+            Some(quota) => Cause::Full { file, in_use, quota },
+            None => Cause::QuotaUnknown { assumed: DEFAULT_QUOTA },
+        }
     }
 }
 
@@ -190,6 +235,37 @@ mod tests {
             Reserve::ROUTINE.count_objects_that_fit(&[100; 500], database, &Uncompacted::default())
         };
         assert_eq!([MIB, 50 * MIB, 94 * MIB].map(count_at), [16, 8, 1]);
+    }
+
+    /// Returns what stops a write of 250 kB to the members `a` and `b`, which have these `quotas`,
+    /// after `written` objects of that size. `in_use` and the quotas are in MiB.
+    fn shortage(in_use: u64, quotas: [Option<u64>; 2], written: i64) -> (String, Cause) {
+        let [a, b] = quotas.map(|quota| DatabaseSize {
+            file: in_use * MIB,
+            in_use: in_use * MIB,
+            quota: quota.map(|quota| quota * MIB),
+        });
+        let databases = [("a".to_owned(), a), ("b".to_owned(), b)];
+        let uncompacted = Uncompacted((0..written).map(|n| (Revision(n), 250_000)).collect());
+        let found = Reserve::ROUTINE.find_room(&[250_000], &databases, &uncompacted).unwrap_err();
+        (found.member, found.cause)
+    }
+
+    #[test]
+    fn a_database_that_awaits_a_compaction_is_not_full() {
+        assert_eq!(shortage(538, [Some(2_048), None], 1_050).1, Cause::NotCompacted);
+    }
+
+    #[test]
+    fn an_assumed_quota_is_not_reported_as_a_full_database() {
+        let unknown = Cause::QuotaUnknown { assumed: DEFAULT_QUOTA };
+        assert_eq!(shortage(1_621, [Some(8_192), None], 0), ("b".to_owned(), unknown));
+    }
+
+    #[test]
+    fn a_full_member_is_named_before_one_with_an_unknown_quota() {
+        let full = Cause::Full { file: 1_621 * MIB, in_use: 1_621 * MIB, quota: 2_048 * MIB };
+        assert_eq!(shortage(1_621, [None, Some(2_048)], 0), ("b".to_owned(), full));
     }
 
     #[test]

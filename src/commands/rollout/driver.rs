@@ -160,9 +160,7 @@ async fn take_steps(
                     }
                 }
                 Ok(ReencryptionOutcome::Incomplete(result)) => {
-                    // The engine has already spent `--wait` on either of these.
-                    let has_waited = result.is_etcd_full || !result.problems.is_empty();
-                    if has_waited || !budget.allows_retry() {
+                    if !result.is_worth_a_retry() || !budget.allows_retry() {
                         executor.save_scan_report(Some(&result)).await;
                         return Ok(Outcome::Incomplete(result));
                     }

@@ -20,6 +20,7 @@ use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::kubernetes::KUBEADM_CONFIG;
 use crate::commands::control_plane::{self, daemon_client};
 use crate::commands::reencrypt::engine::{self, Engine, Job, Scope};
+use crate::commands::reencrypt::failure::Denials;
 use crate::commands::reencrypt::permissions::Permissions;
 use crate::health::scan_report::ScanReport;
 
@@ -36,6 +37,7 @@ pub(super) struct Executor<'a> {
     found_unencrypted: bool,
     /// Whether this run permanently removed the `identity` provider.
     removed_identity: bool,
+    denials: Denials,
 }
 
 /// How an attempt to re-encrypt the objects ended.
@@ -57,6 +59,7 @@ impl<'a> Executor<'a> {
             has_changed_file: false,
             found_unencrypted: false,
             removed_identity: false,
+            denials: Denials::default(),
         }
     }
 
@@ -208,6 +211,7 @@ impl<'a> Executor<'a> {
             settings,
             limits,
             progress: self.observer.progress,
+            denials: &self.denials,
         };
         let result = engine.run(&mut self.observer.clients, &job).await?;
 
@@ -271,7 +275,7 @@ impl<'a> Executor<'a> {
             drift.record(&mut report, now);
             if let Some(result) = result {
                 report.last_scan = Some(result.completed_scan(now));
-                report.is_etcd_full = result.is_etcd_full;
+                report.shortage.clone_from(&result.shortage);
             }
         }
 

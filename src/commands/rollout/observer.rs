@@ -361,6 +361,7 @@ impl<'a> Observer<'a> {
             let plugin = Plugin::connect(&self.node.socket).await?;
             let verification = dek_verification::verify(
                 &daemon_objects,
+                |_| false,
                 &plugin,
                 OnUndecryptable::SkipVersion,
                 self.progress,

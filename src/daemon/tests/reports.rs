@@ -45,11 +45,13 @@ async fn only_configured_components_keep_their_metrics() {
 async fn each_problem_in_the_scan_report_has_a_series() {
     let node = Node::start().await;
     let drift = ["files_differ", "half_enabled"].map(|kind| json!({ "kind": kind, "message": "" }));
-    let report = json!({ "expectedSince": node_time(), "drift": drift, "isEtcdFull": true });
+    let shortage = json!({ "member": "cp2:2379", "cause": { "quotaUnknown": { "assumed": 1 } } });
+    let report = json!({ "expectedSince": node_time(), "drift": drift, "shortage": shortage });
     node.setup.write("scan.json", &report.to_string());
     node.shared.scan_reader.refresh().await;
     let labels = |kind| format!(r#"{{component="encryption",kind="{kind}"}}"#);
-    assert_eq!(problem_labels(&node), ["etcd_full", "files_differ", "half_enabled"].map(labels));
+    let member = r#"{component="etcd member cp2:2379",kind="etcd_quota_unknown"}"#.to_owned();
+    assert_eq!(problem_labels(&node), [labels("files_differ"), labels("half_enabled"), member]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ use tokio::process::Command;
 use crate::DAEMON;
 use crate::support::Run as _;
 
+mod admission;
 mod audit;
 mod content;
 mod discovery;
@@ -50,6 +51,13 @@ async fn run(command: &mut Command) -> lab::Result<(i32, String)> {
     Ok(command.run().await?.code_and_text())
 }
 
+/// Checks that the last line of a command's output has all of these `phrases`.
+#[track_caller]
+fn assert_last_line(text: &str, phrases: &[&str]) {
+    let last_line = text.lines().last().unwrap_or_default();
+    assert!(phrases.iter().all(|phrase| last_line.contains(phrase)), "{phrases:?}: {text}");
+}
+
 /// Runs the command, which must leave no object with an old key version.
 async fn reencrypt_all(bed: &Testbed) -> lab::Result {
     let (code, text) = run(&mut reencrypt(bed)).await?;
@@ -79,7 +87,6 @@ async fn no_object_needs_the_old_version_afterwards() -> lab::Result {
         a_killed_run_can_be_started_again(&bed).await?;
         no_change_by_other_clients_is_lost(&bed).await?;
         a_rejected_object_is_listed(&bed).await?;
-        a_secret_without_a_namespace_is_reported(&bed).await?;
         reencrypt_waits_for_a_new_key_version(&bed).await
     })
     .await
@@ -182,22 +189,6 @@ async fn add_policy(
     let bindings = format!("{api}/validatingadmissionpolicybindings");
     bed.kubernetes.call(0, "POST", &bindings, &binding).await?;
     Ok(format!("{bindings}/refuse"))
-}
-
-/// Somebody has removed the namespace from etcd.
-async fn a_secret_without_a_namespace_is_reported(bed: &Testbed) -> lab::Result {
-    let namespace = json!({ "kind": "Namespace", "metadata": { "name": "gone" } });
-    bed.kubernetes.call(0, "POST", "/api/v1/namespaces", &namespace).await?;
-    let secret = json!({ "kind": "Secret", "metadata": { "name": "orphan" } });
-    let path = "/api/v1/namespaces/gone/secrets";
-    bed.kubernetes.call(0, "POST", path, &secret).await?;
-    bed.etcd.client().delete("/registry/namespaces/gone").await?;
-    rotate(bed).await?;
-    let (code, text) = run(&mut reencrypt(bed)).await?;
-    assert!(code == 2 && text.contains("secrets/gone/orphan: "), "{text}");
-    assert!(text.contains("namespaces \"gone\" not found"), "{text}");
-    bed.kubernetes.call(0, "DELETE", &format!("{path}/orphan"), &Value::Null).await?;
-    reencrypt_all(bed).await
 }
 
 /// A policy denies every change of a Secret and of the first ConfigMap.

@@ -6,7 +6,7 @@ use lab::{
 use serde_json::{Value, json};
 
 use crate::DAEMON;
-use crate::support::{Run as _, cli};
+use crate::support::{Run as _, cli, transcript};
 
 /// Runs `status`. Returns its exit code and its output.
 async fn status(arguments: &[&str]) -> lab::Result<(i32, String)> {
@@ -34,6 +34,24 @@ async fn healthy_daemon() -> lab::Result<(DevNode, Daemon)> {
 fn without_vault(admin: &str) -> Config {
     let config = Config::new().keys(&["kube"]).addresses(&["https://127.0.0.1:1"]).token("none");
     config.with("admin", json!({ "listen": admin }))
+}
+
+#[tokio::test]
+async fn the_verdict_names_the_etcd_member_whose_quota_is_unknown() -> lab::Result {
+    let (_bao, daemon) = healthy_daemon().await?;
+    let url = daemon.admin_url().await?;
+    let cause = json!({ "quotaUnknown": { "assumed": 2_u64 << 30 } });
+    let report = json!({ "shortage": { "member": "https://cp3:2379", "cause": cause } });
+    std::fs::write(daemon.directory().join("state/scan.json"), report.to_string())?;
+
+    let verdict = eventually("status reports a problem", WAIT_TIMEOUT, || async {
+        let (code, text) = status(&["--running", &url]).await?;
+        Ok((code == 2).then(|| transcript::verdict("status", &text)))
+    })
+    .await?;
+    assert!(verdict.contains("quota of the etcd member https://cp3:2379 is unknown"), "{verdict}");
+    assert!(verdict.ends_with("with --etcd-quota."), "{verdict}");
+    Ok(())
 }
 
 #[tokio::test]

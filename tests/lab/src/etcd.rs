@@ -25,6 +25,7 @@ pub struct Etcd {
     flags: Vec<String>,
     client: EtcdClient,
     endpoint: String,
+    peer_url: String,
     /// The URL that serves `/metrics`.
     http_endpoint: String,
     tls: Option<Tls>,
@@ -98,7 +99,7 @@ impl Etcd {
         let peers: Vec<_> = options.iter().map(peer_url).collect::<Result<_>>()?;
         let mut members = Vec::new();
         for (index, options) in options.iter().enumerate() {
-            members.push(Self::spawn(*options, index, &peers).await?);
+            members.push(Self::spawn(*options, index, &peers, "new").await?);
         }
         for member in &members {
             member.wait_until_up().await?;
@@ -106,8 +107,25 @@ impl Etcd {
         Ok(members)
     }
 
+    /// Adds a learner to a cluster in which this is the only member.
+    pub async fn add_learner(&self, options: EtcdOptions) -> Result<Self> {
+        let peers = [self.peer_url.clone(), format!("http://127.0.0.1:{}", free_port()?)];
+        self.client.add_learner(&peers[1]).await?;
+        let learner = Self::spawn(options, 1, &peers, "existing").await?;
+        eventually("the learner responds", WAIT_TIMEOUT, || async {
+            learner.client.status().await.map(Some)
+        })
+        .await?;
+        Ok(learner)
+    }
+
     /// Starts the member whose peer URL is `peers[index]`, without waiting for it.
-    async fn spawn(options: EtcdOptions, index: usize, peers: &[String]) -> Result<Self> {
+    async fn spawn(
+        options: EtcdOptions,
+        index: usize,
+        peers: &[String],
+        cluster_state: &str,
+    ) -> Result<Self> {
         let EtcdOptions { version_3_6, tls: with_tls, quota, separate_http_port, short_log } =
             options;
         let find_program = if version_3_6 { install::etcd_3_6 } else { install::etcd };
@@ -128,6 +146,7 @@ impl Etcd {
             format!("--listen-peer-urls={}", peers[index]),
             format!("--initial-advertise-peer-urls={}", peers[index]),
             format!("--initial-cluster={}", cluster.join(",")),
+            format!("--initial-cluster-state={cluster_state}"),
             format!("--quota-backend-bytes={quota}"),
             // The JSON gateway would present the server certificate as a client certificate, which
             // fails.
@@ -150,7 +169,18 @@ impl Etcd {
         }
         let process = spawn_process(&program, &flags, directory.path())?;
         let client = EtcdClient::new(channel(&endpoint, tls.as_ref())?);
-        Ok(Self { process, program, flags, client, endpoint, http_endpoint, tls, directory })
+        let peer_url = peers[index].clone();
+        Ok(Self {
+            process,
+            program,
+            flags,
+            client,
+            endpoint,
+            peer_url,
+            http_endpoint,
+            tls,
+            directory,
+        })
     }
 
     /// Kills the member if it is running, starts it again, and waits until it serves reads.

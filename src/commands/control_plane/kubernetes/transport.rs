@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt as _};
 
-use super::ApiError;
+use super::{ApiError, Reason};
 use crate::commands::control_plane::kubeconfig::Kubeconfig;
 use crate::error_chain::{find_cause, root_cause};
 use crate::tls;
@@ -117,6 +117,6 @@ impl Transport {
             Tls::AlertReceived(_) => format!("it aborted the TLS handshake ({cause})"),
             other => tls::explain(other),
         };
-        ApiError { status: None, is_tls_error: true, message }
+        ApiError { status: None, reason: Reason::Tls, message }
     }
 }

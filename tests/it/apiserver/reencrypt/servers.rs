@@ -6,7 +6,9 @@ use lab::{Testbed, WAIT_TIMEOUT, encryption_config, eventually};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{OBJECTS, SECRETS, all, reencrypt, reencrypt_all, rotate, run, start};
+use super::{
+    OBJECTS, SECRETS, all, assert_last_line, reencrypt, reencrypt_all, rotate, run, start,
+};
 use crate::DAEMON;
 
 /// Gives one kube-apiserver another EncryptionConfiguration than the others.
@@ -81,7 +83,8 @@ async fn reencrypt_waits_for_a_frozen_kube_apiserver() -> lab::Result {
         rotate(&bed).await?;
         bed.kubernetes.signal(1, lab::Signal::STOP)?;
         let (code, text) = run(reencrypt(&bed).arg("--wait=3s")).await?;
-        assert!(code == 2 && text.contains("on node-1 is not responding"), "{text}");
+        assert_eq!(code, 2, "{text}");
+        assert_last_line(&text, &["on node-1 is not responding", "wait three minutes"]);
 
         // After three minutes, it has no key that it could use.
         expire_lease(&bed, "node-1").await?;

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::drift::expect_reported;
 use super::keys::reencrypt_on_kubeadm_node;
-use super::{SECRETS, reencrypt, rotate, run};
+use super::{SECRETS, assert_last_line, reencrypt, rotate, run};
 use crate::DAEMON;
 use crate::support::problem_kinds;
 
@@ -17,7 +17,7 @@ async fn create_secret(bed: &Testbed, name: &str, bytes: usize) -> lab::Result {
 }
 
 /// Leaves the only readable copy of each Secret in kube-apiserver's cache.
-async fn lose_first_version(bed: &Testbed) -> lab::Result {
+pub(super) async fn lose_first_version(bed: &Testbed) -> lab::Result {
     bed.rotate().await?;
     bed.bao.admin().set_min_decryption_version("kube", 2).await?;
     bed.kubernetes.reload_encryption_config().await
@@ -79,31 +79,33 @@ async fn room_is_left_for_other_clients_and_for_the_compaction() -> lab::Result 
         let flags = ["--etcd-compaction-interval=0"];
         let bed = Testbed::start_with_flags(etcd, DAEMON, 1, "secrets: V2, PLAIN", &flags).await?;
         fill_and_rotate(&bed).await?;
-        let run_until_etcd_is_full = async || {
+        let run_until_it_stops = async || {
             let remaining = bed.outdated().await?.len();
             let (code, text) = run(reencrypt(&bed).arg("--wait=1s")).await?;
             let status = bed.etcd.client().status().await?;
             assert_eq!(status.errors, Vec::<String>::new());
-            assert!(code == 2 && text.contains("--quota-backend-bytes"), "{text}");
+            assert!(code == 2 && !text.contains("quota"), "{text}");
+            assert!(text.contains("of etcd, which usually takes five to ten minutes"), "{text}");
+            assert_last_line(&text, &["has not compacted", "--etcd-compaction-interval"]);
             assert!(bed.outdated().await?.len() < remaining, "no progress: {text}");
             Ok::<_, lab::Error>(status.db_size_in_use)
         };
 
-        let used = run_until_etcd_is_full().await?;
+        let used = run_until_it_stops().await?;
         assert!(used as u64 <= QUOTA / 5 * 4, "{used}");
-        expect_reported(&bed, &[], "etcd is close to its quota. Run `etcdctl defrag`").await?;
-        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
+        expect_reported(&bed, &[], "etcd was not compacted in time").await?;
+        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_not_compacted"));
 
         // Drift stops this run before it measures etcd, so the alert must continue.
         let has_flags = false;
         let (code, text) = run(&mut reencrypt_on_kubeadm_node(&bed, has_flags)).await?;
         assert_eq!(code, 2, "{text}");
-        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
+        assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_not_compacted"));
 
         // A rescue may use the reserve.
         bed.bao.admin().set_min_decryption_version("kube", 2).await?;
         bed.kubernetes.reload_encryption_config().await?;
-        let used = run_until_etcd_is_full().await?;
+        let used = run_until_it_stops().await?;
 
         let client = bed.etcd.client();
         client.compact(client.revision().await?).await?;
@@ -135,7 +137,7 @@ async fn a_rescue_saves_what_fits_and_reports_the_rest_despite_drift() -> lab::R
         assert_eq!(outdated, ["/registry/secrets/default/large"], "{text}");
         assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
         assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
-        expect_reported(&bed, &["manifest_lost_flags"], "etcd is close to its quota").await?;
+        expect_reported(&bed, &["manifest_lost_flags"], "has too little room").await?;
 
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert_eq!(code, 0, "{text}");
@@ -164,7 +166,8 @@ async fn a_rescue_is_limited_even_if_the_size_of_etcd_is_unknown() -> lab::Resul
         assert!(text.contains("cannot read the size of etcd's database"), "{text}");
         assert_eq!(bed.etcd.client().status().await?.errors, Vec::<String>::new());
         assert!(text.contains("Re-encrypted secrets: "), "{text}");
-        assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
+        assert_eq!(code, 2, "{text}");
+        assert_last_line(&text, &["Do not restart kube-apiserver", "etcd's Status method"]);
         Ok(())
     })
     .await
@@ -187,7 +190,9 @@ async fn the_fullest_member_limits_reencryption() -> lab::Result {
         let fullest = others[0].client().status().await?;
         assert_eq!(fullest.errors, Vec::<String>::new());
         assert!(fullest.db_size_in_use as u64 <= QUOTA / 5 * 4, "{fullest:?}");
-        assert!(code == 2 && text.contains("etcd is close to its quota"), "{text}");
+        assert!(code == 2 && text.contains("etcd has not compacted"), "{text}");
+        let member = format!("component=\"etcd member {}\"", others[0].endpoint());
+        assert!(bed.daemon.metrics().await?.contains(&member));
         assert!(text.contains("Re-encrypted secrets: ") && !text.contains("Warning"), "{text}");
 
         others[0].kill();

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use lab::{Testbed, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 
-use super::{SECRETS, reencrypt, rotate, run};
+use super::{SECRETS, assert_last_line, reencrypt, rotate, run};
 use crate::DAEMON;
 
 /// The number of requests that kube-apiserver has rejected because of a webhook.
@@ -101,6 +101,7 @@ async fn a_webhook_that_hangs_in_every_namespace_stops_the_pass() -> lab::Result
         let calls = count_rejections(&bed).await? - before;
         assert!((8..=15).contains(&calls), "{calls} calls: {text}");
         assert!(code == 2 && text.contains("Stopped re-encrypting secrets"), "{text}");
+        assert_last_line(&text, &["hanging.example.com", "Repair that webhook"]);
         Ok(())
     })
     .await

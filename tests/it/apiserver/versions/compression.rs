@@ -144,7 +144,7 @@ async fn objects_that_are_no_longer_compressed_do_not_fill_etcd() -> lab::Result
 
         let (code, text) = reencrypt(&bed).arg("--wait=1s").run().await?.code_and_text();
         assert_eq!(bed.etcd.client().status().await?.errors, Vec::<String>::new());
-        assert!(code == 2 && text.contains("--quota-backend-bytes"), "{text}");
+        assert!(code == 2 && text.contains("Re-encryption stopped because"), "{text}");
         assert!(bed.outdated().await?.len() < outdated, "no progress: {text}");
         create_secret(&bed, "small", b"etcd still accepts writes").await.map(drop)
     })

@@ -2,12 +2,14 @@
 
 use tonic::transport::Channel;
 
+use crate::proto::etcd::cluster_client::ClusterClient;
 use crate::proto::etcd::kv_client::KvClient;
 use crate::proto::etcd::maintenance_client::MaintenanceClient;
 use crate::proto::etcd::request_op::Request;
 use crate::proto::etcd::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, StatusRequest, StatusResponse, TxnRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, KeyValue, MemberAddRequest,
+    MemberPromoteRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, StatusRequest,
+    StatusResponse, TxnRequest,
 };
 use crate::{Context, Result};
 
@@ -104,6 +106,20 @@ impl EtcdClient {
     pub async fn defragment(&self) -> Result {
         let mut client = MaintenanceClient::new(self.0.clone());
         client.defragment(DefragmentRequest {}).await.context("etcd's Defragment")?;
+        Ok(())
+    }
+
+    pub(super) async fn add_learner(&self, peer_url: &str) -> Result {
+        let request = MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
+        ClusterClient::new(self.0.clone()).member_add(request).await.context("etcd's MemberAdd")?;
+        Ok(())
+    }
+
+    /// Makes `learner` a voting member. This fails until it has caught up with the leader.
+    pub async fn promote(&self, learner: &Self) -> Result {
+        let id = learner.status().await?.header.context("no header")?.member_id;
+        let mut client = ClusterClient::new(self.0.clone());
+        client.member_promote(MemberPromoteRequest { id }).await.context("etcd's MemberPromote")?;
         Ok(())
     }
 

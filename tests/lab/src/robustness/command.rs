@@ -21,9 +21,9 @@ pub(super) const REDACTED: &str = "<a secret>";
 /// The timeout for a command. It exceeds the three minutes that `enable` allows for a restart.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(420);
 
-/// etcd is compacted whenever a command prints this. Compacting at a short, fixed interval would keep
-/// a careless command from filling etcd on a slow machine, and would abort its scans.
-const WAITING_FOR_SPACE: &str = "Waiting for a compaction";
+/// etcd is compacted whenever a command prints one of these. Compacting at a short, fixed interval
+/// would keep a careless command from filling etcd on a slow machine, and would abort its scans.
+const WAITING_FOR_SPACE: [&str; 2] = ["Waiting for a compaction", "Waiting for room in etcd"];
 
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
@@ -174,7 +174,9 @@ impl Run {
                 }
             }
             let texts = processes.iter().map(|(.., process)| process.output());
-            let waits: usize = texts.map(|text| text.matches(WAITING_FOR_SPACE).count()).sum();
+            let waits: usize = texts
+                .flat_map(|text| WAITING_FOR_SPACE.map(|message| text.matches(message).count()))
+                .sum();
             if waits > compactions {
                 compactions = waits;
                 site.compact().await?;
