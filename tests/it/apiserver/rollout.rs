@@ -99,7 +99,7 @@ async fn encryption_is_turned_on_and_off_without_a_failed_request() -> lab::Resu
         assert!(text.contains("identity") && text.contains("aescbc") && !text.contains("kms.sock"));
         let metrics = bed.daemon.metrics().await?;
         assert!(!metrics.contains("\nvault_kms_proxy_scan_"), "{metrics}");
-        assert!(!problem_kinds(&metrics).contains("etcd_full"), "{metrics}");
+        assert!(!problem_kinds(&metrics).iter().any(|kind| kind.starts_with("etcd_")), "{metrics}");
         assert!(drift_kinds(&metrics).is_empty(), "{metrics}");
         Ok(())
     })

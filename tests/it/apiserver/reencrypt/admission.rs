@@ -111,8 +111,10 @@ async fn a_secret_can_be_reencrypted_once_its_namespace_exists_again() -> lab::R
         let namespace = json!({ "metadata": { "name": "gone" } });
         kubernetes.call(0, "POST", "/api/v1/namespaces", &namespace).await?;
         let path = "/api/v1/namespaces/gone";
-        let secret = json!({ "metadata": { "name": "orphan" } });
-        kubernetes.call(0, "POST", &format!("{path}/secrets"), &secret).await?;
+        for name in ["orphan", "unwanted"] {
+            let secret = json!({ "metadata": { "name": name } });
+            kubernetes.call(0, "POST", &format!("{path}/secrets"), &secret).await?;
+        }
         let mut terminating = kubernetes.call(0, "DELETE", path, &Value::Null).await?;
         terminating["spec"]["finalizers"] = json!([]);
         kubernetes.call(0, "PUT", &format!("{path}/finalize"), &terminating).await?;
@@ -121,6 +123,10 @@ async fn a_secret_can_be_reencrypted_once_its_namespace_exists_again() -> lab::R
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert!(code == 2 && text.contains("secrets/gone/orphan: "), "{text}");
         assert_last_line(&text, &["namespaces \"gone\" not found", "kubectl create namespace"]);
+
+        // The runbook also offers to delete such an object.
+        kubernetes.call(0, "DELETE", &format!("{path}/secrets/unwanted"), &Value::Null).await?;
+        assert_eq!(count_outdated_secrets(&bed).await?, 1);
 
         kubernetes.call(0, "POST", "/api/v1/namespaces", &namespace).await?;
         let (code, text) = run(&mut reencrypt(&bed)).await?;

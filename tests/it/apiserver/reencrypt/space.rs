@@ -138,10 +138,15 @@ async fn a_rescue_saves_what_fits_and_reports_the_rest_despite_drift() -> lab::R
         assert!(code == 2 && text.contains("Do not restart kube-apiserver"), "{text}");
         assert!(problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
         expect_reported(&bed, &["manifest_lost_flags"], "has too little room").await?;
+        assert!(
+            text.contains("`etcdctl defrag`") && text.contains("--quota-backend-bytes"),
+            "{text}"
+        );
 
         let (code, text) = run(&mut reencrypt(&bed)).await?;
         assert_eq!(code, 0, "{text}");
-        assert!(!problem_kinds(&bed.daemon.metrics().await?).contains("etcd_full"));
+        let kinds = problem_kinds(&bed.daemon.metrics().await?);
+        assert!(!kinds.iter().any(|kind| kind.starts_with("etcd_")), "{kinds:?}");
         Ok(())
     })
     .await
