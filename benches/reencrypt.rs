@@ -153,6 +153,10 @@ async fn measure_resource_usage(command: &std::process::Command) -> Result<Strin
 
 /// Prints how long kubectl and `reencrypt` take to re-encrypt all Secrets.
 async fn measure_rotations(testbed: &Testbed, kubectl: &Path, secret_count: usize) -> Result {
+    // The first run of `reencrypt` reads all of etcd, and later runs reuse that result. Keep it out
+    // of the measurements, so that their order does not matter.
+    run_to_success(reencrypt_command(testbed)).await?;
+
     println!(
         "\n{:<32}{:>14}{:>16}{:>20}",
         "After a key rotation", "seconds", "Secrets/s", "ratio to kubectl"
@@ -186,6 +190,11 @@ async fn rotate_and_measure(
     testbed: &Testbed,
     reencryption: impl Future<Output = Result>,
 ) -> Result<Duration> {
+    // Otherwise, each method would find etcd larger than the previous method did.
+    let etcd = testbed.etcd.client();
+    etcd.compact(etcd.revision().await?).await?;
+    etcd.defragment().await?;
+
     testbed.rotate().await?;
     // Without this reload of the EncryptionConfiguration, the result would include up to a minute
     // of waiting for kube-apiserver to detect the new key version.

@@ -10,9 +10,9 @@
 //! # Terms
 //!
 //! - A *target* is a server under test, together with the protocol that is used to call it. The
-//!   direct target sends one request per call to the active OpenBao node, over persistent HTTP/1.1
-//!   connections with TLS. Targets take turns in short time slices, so that noise affects them
-//!   equally.
+//!   direct target sends one request per call. All targets log in with the same AppRole, and use
+//!   only the active OpenBao node, over persistent HTTP/1.1 connections with TLS. Targets take
+//!   turns in short time slices, so that noise affects them equally.
 //! - An *object* is a 32-byte plaintext and its ciphertext. It represents the data encryption key
 //!   (DEK) of one Kubernetes object.
 //! - A *caller* is a task in the load generator (this program) that makes one call at a time. Each
@@ -40,6 +40,7 @@ use clap::Parser as _;
 use lab::otlp::Receiver;
 use lab::{Cluster, Config, Context, Daemon, Result, WAIT_TIMEOUT, fail};
 use serde_json::json;
+use tokio::runtime::Handle;
 
 mod chart;
 mod measure;
@@ -74,7 +75,7 @@ const PROTECTED: &str = "Daemon with outage protection";
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let options = Options::parse();
-    lab::require_openbao("standbys that encrypt")?;
+    lab::require_openbao("the tables and the chart name it")?;
     raise_open_file_limit();
     let binary = match &options.daemon {
         Some(binary) => binary.clone(),
@@ -102,6 +103,8 @@ async fn main() -> Result {
 struct Bench {
     unprotected: Daemon,
     protected: Daemon,
+    /// The configuration of `unprotected`. Every other target differs from it in one respect.
+    config: Config,
     cluster: Cluster,
 }
 
@@ -111,11 +114,15 @@ impl Bench {
     async fn start(binary: &Path) -> Result<Self> {
         let cluster = Cluster::builder().audit(false).start().await?;
         cluster.create_keys(&[KEY_NAME]).await?;
-        let unprotected_config = cluster.config(&[KEY_NAME]).await?;
-        let protected_config = cluster.config_with_outage_protection(&[KEY_NAME]).await?;
+        // With more addresses, a daemon could use a standby, which the direct target never does.
+        let active = [cluster.leader().await?.address()];
+        let protected =
+            cluster.config_with_outage_protection(&[KEY_NAME]).await?.addresses(&active);
+        let config = protected.clone().without("outage");
         Ok(Self {
-            unprotected: start_daemon(binary, unprotected_config).await?,
-            protected: start_daemon(binary, protected_config).await?,
+            unprotected: start_daemon(binary, config.clone()).await?,
+            protected: start_daemon(binary, protected).await?,
+            config,
             cluster,
         })
     }
@@ -123,7 +130,7 @@ impl Bench {
     /// Measures throughput and latency for each method and number of callers.
     async fn run_load(&self, options: &Options) -> Result {
         let targets = [
-            Target::direct(DIRECT, &self.cluster, OBJECTS).await?,
+            Target::direct(DIRECT, &self.cluster, &self.config, OBJECTS).await?,
             Target::v2(UNPROTECTED, &self.unprotected, OBJECTS).await?,
             Target::v2(PROTECTED, &self.protected, OBJECTS).await?,
         ];
@@ -153,7 +160,7 @@ impl Bench {
     /// Measures how long listers take to decrypt every KMS v1 object.
     async fn run_restart(&self, objects: usize) -> Result {
         let targets = [
-            Target::direct(DIRECT, &self.cluster, objects).await?,
+            Target::direct(DIRECT, &self.cluster, &self.config, objects).await?,
             Target::v1(UNPROTECTED, &self.unprotected, objects).await?,
             Target::v1(PROTECTED, &self.protected, objects).await?,
         ];
@@ -167,10 +174,23 @@ impl Bench {
 
     /// Measures the cost of tracing every call.
     async fn run_traces(&self, binary: &Path, seconds: u32) -> Result {
-        let receiver = Receiver::start().await?;
+        let receiver_runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let result = self.compare_tracing(binary, seconds, receiver_runtime.handle()).await;
+        receiver_runtime.shutdown_background();
+        result
+    }
+
+    async fn compare_tracing(
+        &self,
+        binary: &Path,
+        seconds: u32,
+        receiver_runtime: &Handle,
+    ) -> Result {
+        // On the load generator's only thread, the receiver would delay the callers.
+        let receiver = receiver_runtime.spawn(Receiver::start()).await??;
         let traces = json!({ "endpoint": receiver.endpoint(), "sampleRatio": 1.0 });
-        let config = self.cluster.config(&[KEY_NAME]).await?.with("traces", traces);
-        let traced = start_daemon(binary, config).await?;
+        let traced = start_daemon(binary, self.config.clone().with("traces", traces)).await?;
         let targets = [
             Target::v2("Tracing disabled", &self.unprotected, OBJECTS).await?,
             Target::v2("Every call traced", &traced, OBJECTS).await?,
@@ -181,6 +201,9 @@ impl Bench {
         report::print_heading();
         let results = measure_interleaved(&targets, Method::Decrypt, 1, seconds, &meter).await?;
         report::print_rows(Method::Decrypt, 1, &targets, &results);
+
+        // A daemon that exports nothing would make tracing look cheap.
+        receiver.wait_for(WAIT_TIMEOUT, |span| span.name.ends_with("/Decrypt")).await?;
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use lab::kms::{APISERVER_TIMEOUT, V1, V2};
 use lab::proto::v2;
-use lab::{Cluster, Daemon, Error, Result};
-use serde_json::json;
+use lab::{Cluster, Config, Context, Daemon, Error, Result};
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 /// The name of the Transit key, both in OpenBao and in the daemon's configuration.
@@ -79,6 +79,19 @@ fn plaintext(number: usize) -> [u8; 32] {
     plaintext
 }
 
+/// Logs in with the AppRole in `config`, and returns the token.
+///
+/// OpenBao evaluates a token's policies for every request, so a token from any other role would
+/// make the comparison unfair. The `default` policy alone can halve the throughput.
+async fn log_in(cluster: &Cluster, config: &Config) -> Result<String> {
+    let setting = |name| config.get(name).and_then(Value::as_str).context(format!("no {name}"));
+    let secret_id = std::fs::read_to_string(setting("secretIDFile")?)?;
+    let credentials = json!({ "role_id": setting("roleID")?, "secret_id": secret_id });
+    let response = cluster.admin().with_token("").write("auth/approle/login", credentials).await?;
+    let token = response["auth"]["client_token"].as_str().context("the login returned no token")?;
+    Ok(token.to_owned())
+}
+
 // === impl Method ===
 
 impl Method {
@@ -88,25 +101,27 @@ impl Method {
 // === impl Target ===
 
 impl Target {
-    /// Returns a target that calls the active OpenBao node.
+    /// Returns a target that calls OpenBao with the address and the AppRole of a daemon's `config`.
     pub(crate) async fn direct(
         name: &'static str,
         cluster: &Cluster,
+        config: &Config,
         objects: usize,
     ) -> Result<Self> {
         // Ignore the error, which only means that a crypto provider is already installed.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
-        // Use the daemon's policy. A root token would make the comparison unfair, because OpenBao
-        // does only half as much work per request for a root token.
-        let admin = cluster.admin();
-        admin.write_policy("direct", &lab::policy_for(&[KEY_NAME])).await?;
-        let token = admin.create_token(json!({ "policies": ["direct"] })).await?;
+        let address = config.get("addr").and_then(|addresses| addresses[0].as_str());
+        let token = log_in(cluster, config).await?;
 
         let ca = reqwest::Certificate::from_pem(cluster.ca().pem().as_bytes())?;
         let client = DirectClient {
-            http: reqwest::Client::builder().tls_certs_only([ca]).http1_only().build()?,
-            address: cluster.leader().await?.address().into(),
+            http: reqwest::Client::builder()
+                .tls_certs_only([ca])
+                .http1_only()
+                .no_proxy()
+                .build()?,
+            address: address.context("the configuration has no address")?.into(),
             token: token.into(),
         };
         Self::new(name, Client::Direct(client), objects).await
