@@ -120,13 +120,13 @@ async fn oversized_headers_are_rejected() {
 
 #[tokio::test]
 async fn a_client_with_incomplete_headers_is_disconnected() {
-    let admin = Admin::start_with_timeouts(Duration::from_millis(100), CONNECTION_TIMEOUT).await;
+    // Only the header timeout can close the connection before `read_to_end` gives up.
+    let hour = Duration::from_secs(3_600);
+    let admin = Admin::start_with_timeouts(Duration::from_millis(100), hour).await;
     let mut stream = TcpStream::connect(admin.address).await.unwrap();
     stream.write_all(b"GET /livez HT").await.unwrap();
-    let started = tokio::time::Instant::now();
     let response = read_to_end(&mut stream).await;
     assert!(!response.contains("200"), "{response}");
-    assert!(started.elapsed() < CONNECTION_TIMEOUT / 2, "the header timeout had no effect");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use lab::{Config, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
+use lab::{Config, Context as _, Daemon, DevNode, FaultProxy, WAIT_TIMEOUT, eventually};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -14,7 +14,15 @@ use crate::DAEMON;
 
 const SLOW: Duration = Duration::from_millis(600);
 
+/// A grace period or a call's deadline that is much longer than [`WAIT_TIMEOUT`]. If the daemon
+/// waits for it, the test fails.
+const ENDLESS: Duration = Duration::from_secs(600);
+
 type CallInFlight = JoinHandle<Result<Vec<u8>, Status>>;
+
+fn with_endless_grace(config: Config) -> Config {
+    config.with("shutdownGrace", format!("{}s", ENDLESS.as_secs()))
+}
 
 /// Vault, a fault proxy in front of it, and a configuration that uses the proxy.
 async fn vault() -> lab::Result<(DevNode, FaultProxy, Config)> {
@@ -22,7 +30,7 @@ async fn vault() -> lab::Result<(DevNode, FaultProxy, Config)> {
     bao.create_keys(&["kube"]).await?;
     let proxy = FaultProxy::start(bao.authority()).await?;
     let config = bao.config(&["kube"]).await?.addresses(&[proxy.https()]);
-    Ok((bao, proxy, config))
+    Ok((bao, proxy, with_endless_grace(config)))
 }
 
 /// Starts an Encrypt, and waits until it is in flight.
@@ -51,7 +59,6 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
 
         proxy.delay(SLOW);
         let call = call_in_flight(&daemon, WAIT_TIMEOUT).await?;
-        let signalled = Instant::now();
         if signal == "SIGTERM" {
             daemon.terminate()?
         } else {
@@ -68,13 +75,9 @@ async fn a_call_in_flight_finishes_and_new_ones_are_refused() -> lab::Result {
         assert!(daemon.kms().v1().version().await.is_err());
 
         assert!(call.await??.starts_with(b"kube:v1:"), "{signal}: the call was cut");
-        let code = daemon.wait(WAIT_TIMEOUT).await?;
-        println!("{signal}: the call finished, exit code {code} after {:.1?}", signalled.elapsed());
+        let code =
+            daemon.wait(WAIT_TIMEOUT).await.context("an idle connection delayed the exit")?;
         assert_eq!(code, 0, "{}", daemon.log());
-        assert!(
-            signalled.elapsed() < Duration::from_secs(5),
-            "an idle connection delayed the exit"
-        );
         assert!(daemon.log().contains(&format!("signal=\"{signal}\"")), "{}", daemon.log());
 
         assert!(!socket.exists(), "the socket file is left behind");
@@ -88,7 +91,7 @@ async fn a_hanging_call_is_canceled_after_the_grace_period() -> lab::Result {
     let daemon = Daemon::start(DAEMON, config.with("shutdownGrace", "1s")).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
     proxy.blackhole();
-    let call = call_in_flight(&daemon, Duration::from_secs(60)).await?;
+    let call = call_in_flight(&daemon, ENDLESS).await?;
 
     let signalled = Instant::now();
     daemon.terminate()?;
@@ -97,11 +100,8 @@ async fn a_hanging_call_is_canceled_after_the_grace_period() -> lab::Result {
     println!("a call that does not end: exit code {code} after {elapsed:.1?}");
     assert_eq!(code, 0, "{}", daemon.log());
     assert!(elapsed >= Duration::from_secs(1), "it did not wait for the grace");
-    // The deadline of the call is one minute.
-    assert!(elapsed < Duration::from_secs(20), "it waited for more than the grace");
-    assert!(
-        daemon.log().contains("Canceled the calls that were still in flight after shutdownGrace")
-    );
+    let ended = daemon.wait_for_log("still in flight after shutdownGrace", WAIT_TIMEOUT).await?;
+    assert!(ended.contains("grace=1s"), "{ended}");
     let cut = call.await?.unwrap_err();
     assert_ne!(cut.code(), Code::Ok);
     assert!(!daemon.socket().exists());
@@ -113,10 +113,8 @@ async fn a_daemon_that_waits_for_vault_stops_at_once() -> lab::Result {
     let (_bao, proxy, config) = vault().await?;
     proxy.blackhole();
     let daemon = Daemon::start(DAEMON, &config).await?;
-    let signalled = Instant::now();
+    // Vault never responds, so a daemon that waits for a login would use all of its grace period.
     assert_eq!(daemon.stop().await?, 0);
-    // The limit is half of `shutdownGrace`. A daemon that waits for Vault would take all of it.
-    assert!(signalled.elapsed() < Duration::from_secs(5), "it took {:?}", signalled.elapsed());
     Ok(())
 }
 
@@ -125,7 +123,7 @@ fn without_vault() -> lab::Result<Config> {
     let closed = format!("https://127.0.0.1:{}", lab::free_port()?);
     let config = Config::new().keys(&["kube"]).addresses(&[closed]).token("s.nobody");
     let admin = json!({ "listen": "127.0.0.1:0" });
-    Ok(config.with("admin", admin).with("shutdownGrace", "60s"))
+    Ok(with_endless_grace(config.with("admin", admin)))
 }
 
 #[tokio::test]
@@ -133,9 +131,9 @@ async fn a_daemon_that_waits_for_the_socket_stops_at_once() -> lab::Result {
     let first = Daemon::start(DAEMON, without_vault()?).await?;
     let second = Daemon::builder(DAEMON).config(without_vault()?).socket(first.socket()).spawn()?;
     second.wait_for_log("Waiting for another process", WAIT_TIMEOUT).await?;
-    let signalled = Instant::now();
-    assert_eq!(second.stop().await?, 0);
-    assert!(signalled.elapsed() < Duration::from_secs(5), "it took {:?}", signalled.elapsed());
+    // A daemon that waits until it gives up on the socket exits with 1.
+    assert_eq!(second.stop().await?, 0, "{}", second.log());
+    assert!(second.log().contains("Stopped before the socket was bound"), "{}", second.log());
     assert_eq!(first.kms().v1().version().await?.version, "v1beta1", "the first daemon continues");
     Ok(())
 }
@@ -145,7 +143,7 @@ async fn a_second_signal_cancels_the_calls_in_flight() -> lab::Result {
     let daemon = Daemon::start(DAEMON, without_vault()?).await?;
     // Until this log line, calls fail at once.
     daemon.wait_for_log("The configuration is in effect", WAIT_TIMEOUT).await?;
-    let kms = daemon.kms().timeout(Duration::from_secs(60));
+    let kms = daemon.kms().timeout(ENDLESS);
     let call =
         tokio::spawn(async move { kms.v1().decrypt(b"kube:v1:AAECAwQFBgcICQoLDA0ODw==").await });
     eventually("the call is in flight", WAIT_TIMEOUT, || async {
@@ -155,10 +153,9 @@ async fn a_second_signal_cancels_the_calls_in_flight() -> lab::Result {
     .await?;
     daemon.terminate()?;
     daemon.wait_for_log("waiting for in-flight calls to finish", WAIT_TIMEOUT).await?;
-    let signalled = Instant::now();
     daemon.interrupt()?;
     assert_eq!(daemon.wait(WAIT_TIMEOUT).await?, 0);
-    assert!(signalled.elapsed() < Duration::from_secs(5), "it took {:?}", signalled.elapsed());
+    assert!(daemon.log().contains("Received a second stop signal"), "{}", daemon.log());
     assert!(call.await?.is_err());
     Ok(())
 }

@@ -257,14 +257,15 @@ async fn batched_calls_link_to_the_span_with_the_request() -> lab::Result {
     assert!((1..=4).contains(&batches.len()), "{batches:#?}");
     let mut linked = 0;
     for batch in batches {
-        let links =
-            spans.iter().flat_map(|span| &span.links).filter(|(id, _)| *id == batch.span_id);
-        let links: Vec<_> = links.map(|(_, attributes)| attributes).collect();
-        assert_eq!(batch.attribute("vault.batch.size"), links.len().to_string());
-        for link in &links {
-            let waited: u64 = link["vault.batch.wait_ms"].parse()?;
-            assert!(waited < 10_000, "{waited}");
+        let mut links = Vec::new();
+        for span in &spans {
+            for (_, link) in span.links.iter().filter(|(id, _)| *id == batch.span_id) {
+                let waited = Duration::from_millis(link["vault.batch.wait_ms"].parse()?);
+                assert!(waited <= span.duration, "the wait is longer than its call: {span:#?}");
+                links.push(link);
+            }
         }
+        assert_eq!(batch.attribute("vault.batch.size"), links.len().to_string());
         linked += links.len();
         let call = spans.iter().find(|span| span.span_id == batch.parent_id).expect("a call");
         assert_eq!(call.name, DECRYPT);
