@@ -9,6 +9,7 @@ const STARTER_CONFIG: &str = include_str!("../../../config/vault-plugin.yaml");
 const REFERENCE_CONFIG: &str = include_str!("../../../config/reference.yaml");
 const MULTI_CLUSTER_CONFIG: &str = include_str!("../../../config/several-clusters.yaml");
 const DOCUMENTATION: &str = include_str!("../../../docs/reference/configuration.md");
+const README: &str = include_str!("../../../README.md");
 
 /// Creates a test case from an example file. The role ID is replaced, because the one in the
 /// examples causes a warning.
@@ -53,6 +54,19 @@ fn documented_rows() -> BTreeMap<&'static str, &'static str> {
 #[test]
 fn the_starter_config_is_valid_without_warnings() {
     assert_eq!(Case::yaml(STARTER_CONFIG).warnings(), Vec::<String>::new());
+}
+
+#[test]
+fn the_config_in_the_readme_is_valid_without_warnings() {
+    let text = README.split("```").find_map(|block| block.strip_prefix("yaml\n")).unwrap();
+    let case = Case::yaml(text);
+    assert_eq!(case.warnings(), Vec::<String>::new());
+
+    let settings = case.accepted().settings;
+    assert_eq!(settings.keyring.keks.len(), 2);
+    assert_eq!(settings.clusters[0].addresses.len(), 3);
+    assert!(settings.clusters[0].tls.ca_file.is_some());
+    assert!(settings.traces.is_some());
 }
 
 #[test]

@@ -1,43 +1,63 @@
-//! The demo: encrypts a Secret in etcd, rotates the key, and restarts kube-apiserver while every
-//! Vault node is down. Each result is checked before it is printed.
+//! The demo: encrypts a Secret in etcd, fails over between Vault nodes and shows the trace, moves
+//! to a second key with two reloads, and restarts kube-apiserver while every Vault node is down.
+//! Each result is checked before it is printed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 use serde_json::json;
 
 use crate::apiserver::v2::EncryptedObject;
 use crate::{
-    Cluster, Context, Daemon, Node, Result, WAIT_TIMEOUT, eventually, fail, free_port, install,
+    Cluster, Config, Context, Daemon, Node, Result, WAIT_TIMEOUT, eventually, fail, free_port,
+    install,
 };
 
 mod control_plane;
+mod failover;
+mod key_migration;
 mod mode;
 mod output;
+mod waterfall;
 
 pub use self::mode::Mode;
 
 use self::control_plane::{ControlPlane, Real, Simulated, etcd_key};
-use self::output::{Color, print_heading, print_note, print_result, print_value};
+use self::output::{Color, print_heading, print_note, print_result, print_value, print_wait};
 
 const MOUNT: &str = "kms";
+
+/// The Transit key with which the demo begins.
 const KEY: &str = "prod-1";
+
+/// The Transit key to which the demo moves.
+const NEW_KEY: &str = "prod-1-b";
 
 /// The prefix of every value that the provider `vault-v2` has encrypted.
 const ENCRYPTED_PREFIX: &str = "k8s:enc:kms:v2:vault-v2:";
 
 /// A Secret with the single entry `password`.
 #[derive(Debug, Clone, Copy)]
-struct Secret {
-    name: &'static str,
-    password: &'static str,
+struct Secret<'a> {
+    name: &'a str,
+    password: &'a str,
 }
 
 /// The Secret that is created before encryption is enabled.
-const DATABASE: Secret = Secret { name: "db", password: "correct-horse-battery" };
+const DATABASE: Secret<'_> = Secret { name: "db", password: "correct-horse-battery" };
 
 /// The Secret that is created while Vault is down.
-const CACHE: Secret = Secret { name: "cache", password: "written-without-vault" };
+const CACHE: Secret<'_> = Secret { name: "cache", password: "written-without-vault" };
+
+/// The servers that are real in every [`Mode`].
+struct Servers {
+    daemon: Daemon,
+    /// The configuration with which the daemon started.
+    config: Config,
+    /// The daemon's program.
+    binary: PathBuf,
+    vault: Cluster,
+}
 
 /// Runs the demo with the daemon at `binary`, and prints each step.
 ///
@@ -46,17 +66,16 @@ const CACHE: Secret = Secret { name: "cache", password: "written-without-vault" 
 pub async fn run(binary: &Path, mode: &Mode) -> Result {
     mode.print_notice();
 
-    print_heading("[1/5] Start Vault, vault-kms-proxy and the control plane");
-    let vault = start_vault().await?;
-    let daemon = start_daemon(binary, &vault).await?;
+    print_heading("[1/7] Start Vault, vault-kms-proxy and the control plane");
+    let servers = Servers::start(binary).await?;
     match mode {
         Mode::Real { kube_apiserver } => {
-            let control_plane = Real::start(kube_apiserver, &daemon).await?;
-            Box::pin(Demo { vault: &vault, daemon: &daemon, control_plane }.run()).await?;
+            let control_plane = Real::start(kube_apiserver, &servers.daemon).await?;
+            Box::pin(run_steps(&servers, &control_plane)).await?;
         }
         Mode::Simulated { .. } => {
-            let control_plane = Simulated::start(&daemon);
-            Box::pin(Demo { vault: &vault, daemon: &daemon, control_plane }.run()).await?;
+            let control_plane = Simulated::start(&servers.daemon);
+            Box::pin(run_steps(&servers, &control_plane)).await?;
         }
     }
 
@@ -69,149 +88,139 @@ pub async fn run(binary: &Path, mode: &Mode) -> Result {
     Ok(())
 }
 
+async fn run_steps(servers: &Servers, control_plane: &impl ControlPlane) -> Result {
+    create_unencrypted_secret(control_plane).await?;
+    enable_encryption(control_plane).await?;
+    failover::run(servers).await?;
+    key_migration::run(servers, control_plane).await?;
+    restart_without_vault(servers, control_plane).await
+}
+
+// === impl Servers ===
+
+impl Servers {
+    async fn start(binary: &Path) -> Result<Self> {
+        let vault = start_vault().await?;
+        // The commands read the daemon's admin port from the configuration, so it must not be 0.
+        let admin = json!({ "listen": format!("127.0.0.1:{}", free_port()?) });
+        let config = vault
+            .config_with_outage_protection(&[KEY, NEW_KEY])
+            .await?
+            .keys(&[KEY])
+            .without("rotation")
+            .with("transitPath", MOUNT)
+            .with("admin", admin);
+
+        let daemon = Daemon::start(binary, &config).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
+        daemon.wait_readyz(&format!("outage protection {KEY}: ready"), WAIT_TIMEOUT).await?;
+        print_result(&format!(
+            "{}: outage protection is ready, with a local key derived from {KEY}",
+            install::version(binary)?
+        ));
+        Ok(Self { daemon, config, binary: binary.to_owned(), vault })
+    }
+
+    /// Waits until the verdict of `vault-kms-proxy status` begins with `phrase`, and returns the
+    /// whole report.
+    async fn wait_for_verdict(&self, phrase: &str) -> Result<String> {
+        eventually(&format!("`status` reports {phrase:?}"), WAIT_TIMEOUT, || async {
+            let output = self.daemon.command("status").output().await?;
+            let report = String::from_utf8(output.stdout)?;
+            if !report.starts_with(phrase) {
+                fail!("its report is:\n{report}");
+            }
+            Ok(Some(report))
+        })
+        .await
+    }
+}
+
 async fn start_vault() -> Result<Cluster> {
+    print_wait("three Vault nodes to form a cluster");
     let vault = Cluster::start().await?.with_transit_mount(MOUNT);
     vault.create_keys(&[KEY]).await?;
     let server = install::version(vault.node(0).program())?;
-    let nodes = vault.nodes().len();
+    let names: Vec<_> = vault.nodes().iter().map(Node::name).collect();
     print_result(&format!(
-        "{server}: {nodes} nodes, with the Transit key {KEY} in the mount {MOUNT}"
+        "{server}: the nodes {}, with the Transit key {KEY} in the mount {MOUNT}",
+        names.join(", ")
     ));
     Ok(vault)
 }
 
-async fn start_daemon(binary: &Path, vault: &Cluster) -> Result<Daemon> {
-    // The commands read the daemon's admin port from the configuration, so it must not be 0.
-    let admin = json!({ "listen": format!("127.0.0.1:{}", free_port()?) });
-    let config = vault.config_with_outage_protection(&[KEY]).await?;
-    let config = config.with("transitPath", MOUNT).with("admin", admin);
-    let daemon = Daemon::start(binary, config).await?;
-    daemon.wait_ready(WAIT_TIMEOUT).await?;
-    daemon.wait_readyz(&format!("outage protection {KEY}: ready"), WAIT_TIMEOUT).await?;
-    print_result(&format!("{}: outage protection is ready", install::version(binary)?));
-    Ok(daemon)
+async fn create_unencrypted_secret(control_plane: &impl ControlPlane) -> Result {
+    print_heading("[2/7] Create a Secret, and look at it in etcd");
+    control_plane.create(DATABASE).await?;
+    let stored = control_plane.stored(DATABASE).await?;
+    if !contains(&stored, DATABASE.password) {
+        fail!("the unencrypted Secret does not contain its password");
+    }
+    print_value(&etcd_key(DATABASE), &stored, DATABASE.password, Color::Red);
+    print_result("Anyone who can read etcd or a backup of it can read the password");
+    Ok(())
 }
 
-/// The running servers.
-struct Demo<'a, C> {
-    vault: &'a Cluster,
-    daemon: &'a Daemon,
-    control_plane: C,
+async fn enable_encryption(control_plane: &impl ControlPlane) -> Result {
+    print_heading("[3/7] Enable encryption at rest, and look at the same Secret");
+    control_plane.enable_encryption().await?;
+    print_result("kube-apiserver restarted with the KMS v2 provider vault-v2");
+    control_plane.reencrypt().await?;
+    let stored = control_plane.stored(DATABASE).await?;
+    let key_id = check_encrypted(&stored, DATABASE, KEY)?;
+    check_readable(control_plane, DATABASE).await?;
+    print_value(&etcd_key(DATABASE), &stored, ENCRYPTED_PREFIX, Color::Green);
+    print_result(&format!("The Secret is encrypted with the key {key_id}"));
+    print_note("    Its old revision remains until etcd is compacted and defragmented.");
+    Ok(())
 }
 
-// === impl Demo ===
+async fn restart_without_vault(servers: &Servers, control_plane: &impl ControlPlane) -> Result {
+    print_heading("[7/7] Kill every Vault node, restart kube-apiserver, and read the Secret");
+    kill_vault(&servers.vault).await?;
 
-impl<C: ControlPlane> Demo<'_, C> {
-    async fn run(mut self) -> Result {
-        self.create_unencrypted_secret().await?;
-        self.enable_encryption().await?;
-        self.rotate_key().await?;
-        self.restart_without_vault().await
-    }
+    control_plane.restart().await?;
+    print_result("kube-apiserver restarted with empty caches, and is ready");
+    check_readable(control_plane, DATABASE).await?;
+    let password = output::paint(DATABASE.password, Color::Green);
+    print_result(&format!("Read the Secret {}: password={password}", DATABASE.name));
 
-    async fn create_unencrypted_secret(&mut self) -> Result {
-        print_heading("[2/5] Create a Secret, and look at it in etcd");
-        self.control_plane.create(DATABASE).await?;
-        let stored = self.control_plane.stored(DATABASE).await?;
-        if !contains(&stored, DATABASE.password) {
-            fail!("the unencrypted Secret does not contain its password");
-        }
-        print_value(&etcd_key(DATABASE), &stored, DATABASE.password, Color::Red);
-        print_result("Anyone who can read etcd or a backup of it can read the password");
-        Ok(())
-    }
+    control_plane.create(CACHE).await?;
+    let key_id = check_encrypted(&control_plane.stored(CACHE).await?, CACHE, NEW_KEY)?;
+    check_readable(control_plane, CACHE).await?;
+    print_result(&format!("Created the Secret {}, encrypted with the key {key_id}", CACHE.name));
 
-    async fn enable_encryption(&mut self) -> Result {
-        print_heading("[3/5] Enable encryption at rest, and look at the same Secret");
-        self.control_plane.enable_encryption().await?;
-        print_result("kube-apiserver restarted with the KMS v2 provider vault-v2");
-        self.control_plane.reencrypt().await?;
-        let stored = self.control_plane.stored(DATABASE).await?;
-        let key_id = check_encrypted(&stored, DATABASE, 1)?;
-        self.check_readable(DATABASE).await?;
-        print_value(&etcd_key(DATABASE), &stored, ENCRYPTED_PREFIX, Color::Green);
-        print_result(&format!("The Secret is encrypted with the key {key_id}"));
-        print_note("    Its old revision remains until etcd is compacted and defragmented.");
-        Ok(())
-    }
-
-    async fn rotate_key(&mut self) -> Result {
-        print_heading("[4/5] Rotate the key");
-        let kms = self.daemon.kms().v2();
-        let old_key_id = kms.status().await?.key_id;
-        let version = self.vault.rotate(KEY).await?;
-        kms.wait_key_id_change(&old_key_id, WAIT_TIMEOUT).await?;
-        print_result(&format!("Vault created version {version}, and the daemon switched to it"));
-        self.control_plane.restart().await?;
-        print_result("kube-apiserver restarted (otherwise, it takes up to a minute to switch)");
-        self.control_plane.reencrypt().await?;
-        let stored = self.control_plane.stored(DATABASE).await?;
-        let key_id = check_encrypted(&stored, DATABASE, version)?;
-        self.check_readable(DATABASE).await?;
-        print_result(&format!("The Secret in etcd is now encrypted with the key {key_id}"));
-        Ok(())
-    }
-
-    async fn restart_without_vault(&mut self) -> Result {
-        print_heading("[5/5] Kill every Vault node, restart kube-apiserver, and read the Secret");
-        let version = self.vault.admin().key(KEY).await?.latest_version;
-        self.kill_vault().await?;
-
-        self.control_plane.restart().await?;
-        print_result("kube-apiserver restarted with empty caches, and is ready");
-        self.check_readable(DATABASE).await?;
-        let password = output::paint(DATABASE.password, Color::Green);
-        print_result(&format!("Read the Secret {}: password={password}", DATABASE.name));
-
-        self.control_plane.create(CACHE).await?;
-        let key_id = check_encrypted(&self.control_plane.stored(CACHE).await?, CACHE, version)?;
-        self.check_readable(CACHE).await?;
-        print_result(&format!(
-            "Created the Secret {}, encrypted with the key {key_id}",
-            CACHE.name
-        ));
-        self.check_outage_is_reported().await
-    }
-
-    async fn kill_vault(&self) -> Result {
-        let nodes = self.vault.nodes();
-        nodes.iter().for_each(Node::kill);
-        for node in nodes {
-            if node.status().await.is_ok() {
-                fail!("the Vault node at {} still responds", node.address());
-            }
-        }
-        print_result(&format!("All {} Vault nodes were killed, and none responds", nodes.len()));
-        Ok(())
-    }
-
-    async fn check_outage_is_reported(&self) -> Result {
-        let report = eventually("`status` reports the outage", WAIT_TIMEOUT, || async {
-            let output = self.daemon.command("status").output().await?;
-            let report = String::from_utf8(output.stdout)?;
-            Ok(report.starts_with("Vault does not respond. This node keeps").then_some(report))
-        })
-        .await?;
-        print_result("`vault-kms-proxy status` reports the outage:");
-        for line in report.lines().take_while(|line| !line.is_empty()) {
-            println!("    {line}");
-        }
-        Ok(())
-    }
-
-    /// Checks that kube-apiserver returns the original password of `secret`.
-    async fn check_readable(&mut self, secret: Secret) -> Result {
-        let password = self.control_plane.read_password(secret).await?;
-        if password != secret.password.as_bytes() {
-            fail!("kube-apiserver returned a wrong password for the Secret {}", secret.name);
-        }
-        Ok(())
-    }
+    let report = servers.wait_for_verdict("Vault does not respond. This node keeps").await?;
+    print_result("`vault-kms-proxy status` reports the outage:");
+    let verdict: Vec<_> = report.lines().take_while(|line| !line.is_empty()).collect();
+    print_note(&format!("    {}", verdict.join(" ")));
+    Ok(())
 }
 
-/// Checks that `stored`, the value of `secret` in etcd, is encrypted with this version of the
-/// Transit key. Returns the key ID that is stored in the value.
-fn check_encrypted(stored: &[u8], secret: Secret, version: u32) -> Result<String> {
+async fn kill_vault(vault: &Cluster) -> Result {
+    let nodes = vault.nodes();
+    nodes.iter().for_each(Node::kill);
+    for node in nodes {
+        if node.status().await.is_ok() {
+            fail!("the Vault node at {} still responds", node.address());
+        }
+    }
+    print_result(&format!("All {} Vault nodes were killed, and none responds", nodes.len()));
+    Ok(())
+}
+
+/// Checks that kube-apiserver returns the original password of `secret`.
+async fn check_readable(control_plane: &impl ControlPlane, secret: Secret<'_>) -> Result {
+    let password = control_plane.read_password(secret).await?;
+    if password != secret.password.as_bytes() {
+        fail!("kube-apiserver returned a wrong password for the Secret {}", secret.name);
+    }
+    Ok(())
+}
+
+/// Checks that `stored`, the value of `secret` in etcd, is encrypted with the Transit key `key`.
+/// Returns the key ID that is stored in the value.
+fn check_encrypted(stored: &[u8], secret: Secret<'_>, key: &str) -> Result<String> {
     let name = secret.name;
     if contains(stored, secret.password) {
         fail!("the password of the Secret {name} is readable in etcd");
@@ -220,8 +229,8 @@ fn check_encrypted(stored: &[u8], secret: Secret, version: u32) -> Result<String
     let object =
         object.context(format!("the Secret {name} lacks the prefix {ENCRYPTED_PREFIX}"))?;
     let key_id = EncryptedObject::decode(object)?.key_id;
-    if !key_id.starts_with(&format!("{KEY}:v{version}:")) {
-        fail!("the Secret {name} is encrypted with {key_id}, not with version {version} of {KEY}");
+    if !key_id.starts_with(&format!("{key}:")) {
+        fail!("the Secret {name} is encrypted with {key_id}, not with the key {key}");
     }
     Ok(key_id)
 }

@@ -23,7 +23,7 @@ struct Arguments {
 
 const AFTER_HELP: &str = "\
 Examples:
-  cargo run --bin lab -- demo       encrypt a Secret, rotate the key, and survive a Vault outage
+  cargo run --bin lab -- demo       show encryption, failover, traces, a key migration and an outage
   cargo run --bin lab -- chaos      inject faults under load and measure their effect
   cargo run --bin lab -- sequences  search for ways to lose objects, with random faults
   cargo run --bin lab -- robustness search for ways in which the operator commands do harm
@@ -43,8 +43,8 @@ Otherwise, `install` builds it with Go, into ~/.cache/vault-kms-proxy.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Encrypts a Secret in etcd, rotates the key, kills every Vault node, restarts kube-apiserver,
-    /// and reads the Secret.
+    /// Encrypts a Secret in etcd, fails over to another Vault node and shows the trace, moves to a
+    /// second key with two reloads, and restarts kube-apiserver without Vault.
     ///
     /// Runs three nodes of the same server as the tests. `lab --help` explains which one that is.
     ///
@@ -52,8 +52,8 @@ enum Command {
     /// and apt-get can download them into target/lab within a minute. Otherwise, it simulates both
     /// and reports that. Does not require root.
     ///
-    /// Takes about a minute after the build. The exit code is 0 if every step had the expected
-    /// result.
+    /// Takes about a minute after the build and the downloads. The exit code is 0 if every step
+    /// had the expected result.
     Demo {
         /// Simulate kube-apiserver and etcd, even if the real servers are available.
         #[arg(long)]

@@ -106,7 +106,7 @@ impl Node {
     pub async fn start(&self) -> Result {
         self.start_sealed().await?;
         let key = self.unseal_key().clone();
-        if self.status().await? == 503 && !key.is_empty() {
+        if self.wait_for_response().await? == 503 && !key.is_empty() {
             self.unseal().await?;
         }
         Ok(())
@@ -250,6 +250,12 @@ impl Node {
     /// The status code of `sys/health`: 200 active, 429 standby, 503 sealed, 501 uninitialized.
     pub async fn status(&self) -> Result<u16> {
         Ok(self.health().await?.status)
+    }
+
+    /// Like [`Node::status`], but waits for a node that is slow to respond.
+    pub(crate) async fn wait_for_response(&self) -> Result<u16> {
+        let what = format!("{} responds", self.name);
+        eventually(&what, WAIT_TIMEOUT, || async { self.status().await.map(Some) }).await
     }
 
     /// The response from `sys/health`.

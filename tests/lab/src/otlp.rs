@@ -58,6 +58,8 @@ pub struct Span {
     pub integer_attributes: Vec<String>,
     /// The number of events.
     pub events: usize,
+    /// When the span started, as the time since the Unix epoch.
+    pub start: Duration,
     /// The time from the start of the span to its end.
     pub duration: Duration,
     /// The resource attributes, such as `service.name`.
@@ -178,6 +180,7 @@ impl Spans {
                     attributes: texts(&span.attributes),
                     integer_attributes: integer_names(&span.attributes),
                     events: span.events.len(),
+                    start: Duration::from_nanos(span.start_time_unix_nano),
                     duration: Duration::from_nanos(
                         span.end_time_unix_nano.saturating_sub(span.start_time_unix_nano),
                     ),

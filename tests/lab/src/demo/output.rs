@@ -15,6 +15,7 @@ pub(super) enum Color {
     Green = 32,
     Yellow = 33,
     Cyan = 36,
+    Gray = 90,
 }
 
 /// Colors `text`, if the output is a terminal and `NO_COLOR` is not set.
@@ -46,9 +47,18 @@ pub(super) fn print_result(text: &str) {
     println!("  {} {text}", paint("✓", Color::Green));
 }
 
-/// Prints a command and the last line of its output.
-pub(super) fn print_command(command: &str, output: &str) {
-    println!("  {}", paint(&format!("$ {command}"), Color::Cyan));
+/// Announces a wait that can take more than a moment.
+pub(super) fn print_wait(what: &str) {
+    println!("  {}", paint(&format!("Waiting for {what} ..."), Color::Gray));
+}
+
+/// Prints a command that the demo runs, or a setting that it changes.
+pub(super) fn print_action(text: &str) {
+    println!("  {}", paint(text, Color::Cyan));
+}
+
+/// Prints the last line of a command's output.
+pub(super) fn print_last_line(output: &str) {
     print_note(&format!("    […] {}", output.lines().last().unwrap_or_default()));
 }
 
