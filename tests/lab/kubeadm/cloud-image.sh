@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Turns the machine on which it runs into a cloud image. The next boot runs /root/user-data with cloud-init, whose files
-# must already be in /usr.
+# Runs on a machine, and configures it like a cloud image: at the next boot, cloud-init applies /root/user-data.
+# cloud-init must already be installed in /usr.
 set -euo pipefail
 
 mkdir -p /etc/cloud
@@ -18,8 +18,8 @@ install -D -m 0600 /root/user-data /var/lib/cloud/seed/nocloud/user-data
 echo "instance-id: $(hostname)" >/var/lib/cloud/seed/nocloud/meta-data
 systemctl --quiet enable cloud-init-local cloud-init cloud-config cloud-final
 
-# These machines fail kubeadm's preflight checks, and have no images for its add-ons. The image makes up for that, so that
-# the user data can stay as it is.
+# The machines fail kubeadm's preflight checks, and lack the images for its add-ons. This wrapper skips both, so that
+# the tests can use the user data unmodified.
 echo 'KUBELET_EXTRA_ARGS="--cgroup-driver=cgroupfs --fail-cgroupv1=false"' >/etc/default/kubelet
 cat >/usr/local/sbin/kubeadm <<'END'
 #!/bin/sh

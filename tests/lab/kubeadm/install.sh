@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Makes the folder PROGRAMS of node.sh: what a control-plane node of kubeadm has in addition to Debian.
+# Prepares the directory PROGRAMS for node.sh. It holds the files that a kubeadm control plane node needs in addition
+# to Debian.
 #
 #   install.sh PROGRAMS KUBERNETES ETCD
 #
-# PROGRAMS already has those of Debian's packages containerd, runc and busybox-static. The others are folders with the
-# programs of a Kubernetes release, and with etcd and etcdctl.
+# PROGRAMS must already contain the unpacked Debian packages containerd, runc and busybox-static. KUBERNETES is a
+# directory with the binaries of a Kubernetes release, and ETCD is a directory with etcd and etcdctl.
 set -euo pipefail
 programs=$1 kubernetes=$2 etcd=$3
 cd "$programs"
 
-# The one image of all containers. Each container has its program in `command`, except for `pause`.
+# All containers share one image. Its entrypoint serves as `pause`, and every other container sets `command`.
 mkdir -p image/layer/{bin,lib64,tmp,etc,usr/bin}
 cp bin/busybox "$kubernetes"/kube-{apiserver,controller-manager,scheduler} "$etcd"/{etcd,etcdctl} image/layer/bin
 cp --dereference /lib64/ld-linux-x86-64.so.2 image/layer/lib64
@@ -27,15 +28,15 @@ echo "[{\"Config\": \"config.json\", \"RepoTags\": [$tags], \"Layers\": [\"layer
 mkdir -p usr/share/kubeadm
 tar --create --directory image --file usr/share/kubeadm/image.tar manifest.json config.json layer.tar
 
-# Without the capability CAP_SYS_RESOURCE, runc fails where kubelet asks for protection from the OOM killer.
+# Set restrict_oom_score_adj, because without CAP_SYS_RESOURCE, runc fails when kubelet lowers an OOM score.
 mkdir -p etc/containerd etc/cni/net.d
 usr/bin/containerd config default |
     sed "s|sandbox_image = .*|sandbox_image = \"$(grep /pause: <<<"$names")\"|; s|restrict_oom_score_adj = .*|restrict_oom_score_adj = true|" \
         >etc/containerd/config.toml
-# Without a network for pods, a node is never Ready. No pod here uses it.
+# A node becomes Ready only if it has a CNI configuration. No pod in the tests uses this network.
 echo '{"cniVersion": "0.4.0", "name": "none", "plugins": [{"type": "none"}]}' >etc/cni/net.d/none.conflist
 
-# Like the unit and the drop-in in the packages of Kubernetes.
+# This unit is equivalent to the unit and the drop-in from the kubelet and kubeadm packages.
 units=usr/lib/systemd/system
 mkdir -p $units/multi-user.target.wants
 cat >$units/kubelet.service <<'END'

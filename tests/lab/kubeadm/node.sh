@@ -1,39 +1,40 @@
 #!/usr/bin/env bash
-# Boots a machine: makes its file system, and becomes its PID 1, systemd. `Machine` in ../src/machine.rs runs it.
+# Boots a machine: creates its root file system, and runs systemd as its PID 1. `Machine` in ../src/machine.rs runs
+# this script.
 #
 #   node.sh NAME ADDRESS DISK PROGRAMS
 #
-# The machine sees /usr, /etc and /var of this one, with PROGRAMS above them, and writes its changes to DISK. It can change
-# nothing else: it has its own processes, network, host name and cgroups.
+# The machine's /usr, /etc and /var are overlays of the host's directories and PROGRAMS, and their changes are stored in
+# DISK. The machine cannot change the host, because it has its own processes, network, host name and cgroups.
 set -euo pipefail
 name=$1 address=$2 disk=$3 programs=$4
 
 if [ $$ != 1 ]; then
-    # A cgroup below that of this process, so that its limits also hold for the machine.
+    # Create the machine's cgroup below the current one, so that the current limits also apply to the machine.
     while IFS=: read -r _ controllers path; do
         case $controllers in
             '') cgroup=/sys/fs/cgroup/unified && [ -d $cgroup ] || cgroup=/sys/fs/cgroup ;;
             *) cgroup=/sys/fs/cgroup/${controllers#name=} ;;
         esac
         cgroup=${cgroup}${path%/}
-        for old in "$cgroup"/kms-lab-*; do # of machines that have ended
+        for old in "$cgroup"/kms-lab-*; do # Remove the cgroups of machines that have stopped.
             [ -e "/proc/${old##*-}" ] || find "$old" -depth -type d -exec rmdir {} + 2>/dev/null || true
         done
         cgroup=$cgroup/kms-lab-$$
-        mkdir -p "$cgroup" # a machine that has ended may have had the same process ID
+        mkdir -p "$cgroup" # A stopped machine may have had the same process ID.
         if [ "$controllers" = cpuset ]; then
             cat "$cgroup/../cpuset.cpus" >"$cgroup/cpuset.cpus"
             cat "$cgroup/../cpuset.mems" >"$cgroup/cpuset.mems"
         fi
         echo $$ >"$cgroup/cgroup.procs"
-    done <<<"$(cat /proc/self/cgroup)" # read at once, because each move changes the file
+    done <<<"$(cat /proc/self/cgroup)" # Read the whole file first, because each move changes it.
     exec 9</proc/self/ns/net
     exec unshare --net --mount --uts --ipc --pid --cgroup --fork --kill-child "$0" "$@"
 fi
 
 hostname "$name"
 ip link set lo up
-# After a power cut, the kernel takes its time to remove the old cable.
+# After a power failure, the kernel may not have removed the previous veth pair yet.
 nsenter --net=/proc/self/fd/9 ip link delete "$name" 2>/dev/null || true
 ip link add eth0 type veth peer name "$name" netns /proc/self/fd/9
 nsenter --net=/proc/self/fd/9 ip link set "$name" master lan up
@@ -56,15 +57,17 @@ for directory in usr etc var; do
     mount -t overlay -o "lowerdir=$lower,upperdir=$disk/upper/$directory,workdir=$disk/work/$directory" "$directory" "$root/$directory"
 done
 if [ "$is_new" ]; then
-    rm -rf "$root"/etc/systemd/system/* "$root"/etc/{fstab,resolv.conf} # what this machine starts, mounts and asks
+    # Do not inherit the host's services, mounts and DNS servers.
+    rm -rf "$root"/etc/systemd/system/* "$root"/etc/{fstab,resolv.conf}
     touch "$root/etc/resolv.conf"
-    rm -f "$root/var/lib/man-db/auto-update" # otherwise, each apt takes half a minute to index the man pages
-    rm -rf "$root"/var/lib/apt/lists/* # otherwise, each apt reads them all
+    # Otherwise, each run of apt reads all package lists, and takes half a minute to index the man pages.
+    rm -f "$root/var/lib/man-db/auto-update"
+    rm -rf "$root"/var/lib/apt/lists/*
     tr -d - </proc/sys/kernel/random/uuid >"$root/etc/machine-id"
     echo "$name" >"$root/etc/hostname"
     { echo '127.0.0.1 localhost' && cat "$disk/hosts"; } >"$root/etc/hosts"
 fi
-# The layers of containers cannot be on an overlay.
+# containerd uses overlayfs for its snapshots, so they cannot be stored on another overlay.
 mkdir -p "$disk"/{containerd,home,opt} "$root/var/lib/containerd" "$root/root"
 mount --bind "$disk/containerd" "$root/var/lib/containerd"
 mount --bind "$disk/home" "$root/root"
@@ -83,8 +86,8 @@ mount -t tmpfs shm "$root/dev/shm"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 
-# The kernel's settings are read-only, except for those of the machine's own network. kubelet wants some values, and sets
-# them where they differ, so it finds them in files.
+# Make the sysctls read-only, except those of the machine's network namespace. kubelet tries to set a few sysctls
+# unless they already have the values that it requires, so mount files with those values over them.
 mount -t proc proc "$root/proc"
 mount --bind "$root/proc/sys/net" "$root/old"
 mount --bind "$root/proc/sys" "$root/proc/sys"
@@ -116,5 +119,5 @@ fi
 cd "$root"
 pivot_root . old
 umount -l old
-mount --make-rshared / # systemd needs it for credentials, and kubelet for volumes
+mount --make-rshared / # systemd needs shared mounts for credentials, and kubelet needs them for volumes.
 exec env -i container=lab PATH=/usr/sbin:/usr/bin /lib/systemd/systemd

@@ -218,8 +218,9 @@ async fn restore_in_place(first: &Machine, second: &Machine) -> lab::Result {
     }
     run_on_each(nodes, &step("vault-kms-proxy scan")?).await?;
     run_on_each(nodes, &step("mkdir")?).await?;
+    let prints_nothing = format!("[ -z \"$(exec 2>&1; set +e; {})\" ]", step("pgrep")?);
     for node in nodes {
-        wait_for(node, &format!("! {}", step("pgrep")?)).await?;
+        wait_for(node, &prints_nothing).await?;
     }
     run_on_each(nodes, &step("mv /var/lib/etcd")?).await?;
 
