@@ -1,13 +1,16 @@
 //! Configuration errors and warnings.
 //!
-//! Each one gives a location, a description of the problem, and a fix. None of them ever includes a
-//! secret.
+//! Each one gives a location, a description of the problem, and a fix. None of them quotes the
+//! value of a setting that takes a secret, or text that a syntax error may have split off from one.
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::text::shorten;
+
+/// Stands in for a key that may be a secret.
+pub(super) const HIDDEN: &str = "[hidden]";
 
 /// The path of a setting is truncated after this many characters.
 const MAX_KEY_PATH_CHARS: usize = 200;
@@ -113,9 +116,9 @@ fn printable_key_path(path: &str) -> String {
     let is_valid = |c: &char| c.is_alphanumeric() || "._-[]".contains(*c);
     let valid_chars = path.chars().take_while(is_valid).count();
     let valid_path = shorten(path.to_owned(), valid_chars);
-    let parts = valid_path.split('.').map(|part| {
-        if looks_like_credential(part.trim_end_matches('…')) { "[hidden]" } else { part }
-    });
+    let parts = valid_path
+        .split('.')
+        .map(|part| if looks_like_credential(part.trim_end_matches('…')) { HIDDEN } else { part });
     shorten(parts.collect::<Vec<_>>().join("."), MAX_KEY_PATH_CHARS)
 }
 

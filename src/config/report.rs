@@ -79,7 +79,7 @@ pub(super) enum FileStatus {
 pub(super) enum FileKind {
     /// Not a secret.
     Public,
-    /// The private key of a certificate.
+    /// The private key of a certificate, or the state key.
     PrivateKey,
     /// A secret that is read at each login. The file may not exist yet.
     LoginSecret,
@@ -152,10 +152,12 @@ impl Report<'_> {
         message: impl Into<String>,
         advice: impl Into<String>,
     ) {
-        match self.format {
-            FileFormat::Native => self.error(path, message, advice),
-            FileFormat::Oracle => self.warn(path, message, advice),
-        }
+        self.add_tolerable(Problem::error(path, self.locations.find(path), message, advice));
+    }
+
+    /// Like [`Self::error_if_native_format`], for an `error` that already has its location.
+    pub(super) fn add_tolerable(&mut self, error: Problem) {
+        self.problems.push(Problem { is_error: self.format == FileFormat::Native, ..error });
     }
 
     /// Reports that the whole file cannot be used. Always returns `None`.
@@ -168,22 +170,32 @@ impl Report<'_> {
         None
     }
 
-    /// Reads an absolute file system path.
-    pub(super) fn read_path(&mut self, field: &Field<'_>) -> PathBuf {
+    /// Reads an absolute file system path. The Oracle plugin's format also allows a relative path,
+    /// which must exist unless the file is public.
+    pub(super) fn read_path(&mut self, field: &Field<'_>, kind: FileKind) -> PathBuf {
         let path = PathBuf::from(field.as_str());
-        if !path.is_absolute() {
-            // Do not quote the value, because the operator may have entered the secret itself
-            // instead of the path to its file.
-            let message = "this is a relative path, or not a path at all";
-            let advice = "use an absolute path, starting with `/`";
-            self.error_if_native_format(&field.path, message, advice);
+        if path.is_absolute() {
+            return path;
+        }
+
+        // Do not quote the value, because the operator may have entered the secret itself instead
+        // of the path to its file. An accepted value appears in later errors and in `/configz`.
+        let message = "this is a relative path, or not a path at all";
+        let advice = "use an absolute path, starting with `/`";
+        match self.inspect.map(|inspect| inspect(&path)) {
+            Some(FileStatus::Missing | FileStatus::Unreadable(_)) if kind != FileKind::Public => {
+                let message =
+                    format!("{message}, and no such file is readable in the working directory");
+                self.error(&field.path, message, advice);
+            }
+            _ => self.error_if_native_format(&field.path, message, advice),
         }
         path
     }
 
     /// Reads the path of a file, and checks that the file can be used.
     pub(super) fn read_file_path(&mut self, field: &Field<'_>, kind: FileKind) -> PathBuf {
-        let path = self.read_path(field);
+        let path = self.read_path(field, kind);
         // Do not inspect a relative path. `read_path` has already reported it, and the value may
         // really be a secret, which the messages below would reveal.
         let Some(inspect) = self.inspect.filter(|_| path.is_absolute()) else { return path };

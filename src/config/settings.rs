@@ -97,7 +97,7 @@ pub(super) fn read(
 fn read_state_dir(report: &mut Report<'_>, root: &Field<'_>) -> PathBuf {
     // Do not check the default directory, because the daemon also works without it.
     let Some(field) = root.get("stateDir") else { return DEFAULT_STATE_DIR.into() };
-    let path = report.read_path(&field);
+    let path = report.read_path(&field, FileKind::Public);
     if let Some(FileStatus::Directory { mode }) = report.inspect.map(|inspect| inspect(&path)) {
         report.check_world_access(&field.path, &path, mode, FileKind::Public);
     }

@@ -9,6 +9,7 @@
 //!   endpoints, as JSON.
 //!
 //! `/configz` and `/statusz` are served only to loopback clients, regardless of the listen address.
+//! So are the configuration's errors in `/readyz`, because they can quote the file.
 //!
 //! Connection count, connection lifetime and request size are all limited, so that admin requests
 //! cannot slow down calls from kube-apiserver. Each connection serves one request.
@@ -35,6 +36,8 @@ use super::gauges;
 use super::shared::SharedState;
 use super::snapshot::Snapshot;
 use crate::clock::Deadline;
+use crate::health::component::Component;
+use crate::health::findings::{Finding, Level};
 use crate::telemetry::metrics::render;
 
 /// The maximum number of concurrent connections. At the limit, a new connection evicts the oldest
@@ -174,7 +177,7 @@ fn router(shared: Arc<SharedState>, origin: ClientOrigin) -> Router {
     let mut router = Router::<Arc<SharedState>>::new()
         .route("/livez", get(livez))
         .route("/healthz", get(livez)) // OpenShift's liveness probe for a Vault KMS plugin
-        .route("/readyz", get(readyz))
+        .route("/readyz", get(move |shared| readyz(shared, origin)))
         .route("/metrics", get(metrics));
     if origin == ClientOrigin::Loopback {
         router = router.route("/configz", get(configz)).route("/statusz", get(statusz));
@@ -197,8 +200,21 @@ async fn livez() -> impl IntoResponse {
     (TEXT_HEADERS, "ok\n")
 }
 
-async fn readyz(State(shared): State<Arc<SharedState>>) -> Response {
-    readiness_response(&shared.health())
+async fn readyz(State(shared): State<Arc<SharedState>>, origin: ClientOrigin) -> Response {
+    let mut health = shared.health();
+    if origin == ClientOrigin::Remote {
+        health.findings.iter_mut().for_each(hide_configuration_error);
+    }
+    readiness_response(&health)
+}
+
+/// If `finding` reports an error in the configuration, replaces its text with the problem's kind.
+fn hide_configuration_error(finding: &mut Finding) {
+    let is_problem = matches!(finding.level, Level::Warning | Level::Error);
+    if is_problem && finding.subject == Component::Configuration.into() {
+        let kind = finding.diagnosis.kind.as_str();
+        finding.text = format!("{kind}. For the details, run `vault-kms-proxy status` on the node");
+    }
 }
 
 async fn configz(State(shared): State<Arc<SharedState>>) -> Response {

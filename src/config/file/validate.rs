@@ -1,12 +1,13 @@
 //! Validates parsed values against the schema.
 //!
-//! Unknown YAML keys, values of the wrong type and empty values are reported and dropped here, so
-//! the `settings` module does not have to handle them.
+//! Unknown YAML keys, values of the wrong type, empty values and values with several lines are
+//! reported and dropped here, so the `settings` module does not have to handle them.
 
 use figment::value::{Dict, Value};
 
 use super::schema::ValueType::{List, Mapping, MixedList, NamedMappings, Scalar, Secret};
 use super::schema::{TOP_LEVEL_KEYS, ValueType, closest_key, is_same_name};
+use crate::config::diagnostics::{HIDDEN, Problem};
 use crate::config::merged::join_path;
 use crate::config::report::{FileFormat, Report};
 
@@ -30,6 +31,15 @@ pub(in crate::config) fn check_value(
             if report.format == FileFormat::Native {
                 report.error(path, "the key has no value", "set a value, or remove the key");
             }
+            None
+        }
+        // The other lines may be a mistyped setting with a secret, or the content of a key file.
+        (Value::String(_, text), Scalar | Secret | List | MixedList(_))
+            if has_several_lines(&text) =>
+        {
+            let advice = "put the value on one line; if the next line is another setting, correct \
+                          its indentation, and put a space after its colon";
+            report.error(path, "the value continues on another line", advice);
             None
         }
         (text @ Value::String(..), Scalar | Secret | List | MixedList(_)) => Some(text),
@@ -62,18 +72,24 @@ pub(in crate::config) fn check_value(
     }
 }
 
-/// Validates the entries of the mapping at `path`, and returns the usable ones.
+/// Validates the entries of the mapping at `mapping_path`, and returns the usable ones.
 pub(in crate::config) fn check_mapping(
     report: &mut Report<'_>,
     entries: Dict,
     value_type: ValueType,
-    path: &str,
+    mapping_path: &str,
 ) -> Dict {
     let mut values = Dict::new();
     for (name, mut entry) in entries {
-        let path = join_path(path, &name);
+        let path = join_path(mapping_path, &name);
         let Some((_, entry_type)) = value_type.find(&name, str::eq) else {
-            report_unknown_key(report, &name, value_type, &path);
+            report.add_tolerable(Problem::error(
+                join_path(mapping_path, printable_key(&name, &entry)),
+                report.locations.find(&path),
+                "unknown key",
+                advice_for_unknown_key(&name, &entry, value_type),
+            ));
+            report.locations.remove(&path);
             continue;
         };
         if matches!(value_type, NamedMappings(_)) && entry.as_str() == Some("") {
@@ -90,10 +106,23 @@ pub(in crate::config) fn check_mapping(
     values
 }
 
-/// Reports that `name` is not a valid key in a mapping of type `value_type`, and suggests a fix.
-fn report_unknown_key(report: &mut Report<'_>, name: &str, value_type: ValueType, path: &str) {
+/// Whether `text` has a line break, other than at its beginning or end.
+pub(super) fn has_several_lines(text: &str) -> bool {
+    text.trim().contains(['\n', '\r'])
+}
+
+/// Returns how a message refers to the rejected key `name`. A key without a value may be part of a
+/// secret, because YAML reads `{password: one,two}` as the keys `password` and `two`.
+pub(super) fn printable_key<'a>(name: &'a str, value: &Value) -> &'a str {
+    let is_well_known = TOP_LEVEL_KEYS.iter().any(|key| key.name == name)
+        || ALIASES.iter().any(|(alias, _)| *alias == name);
+    if value.as_str() == Some("") && !is_well_known { HIDDEN } else { name }
+}
+
+/// Suggests a fix for `name`, which is not a valid key in a mapping of type `value_type`.
+fn advice_for_unknown_key(name: &str, value: &Value, value_type: ValueType) -> String {
     let alias = ALIASES.iter().find(|(alias, _)| is_same_name(alias, name));
-    let advice = if let Some((_, known)) = alias {
+    if let Some((_, known)) = alias {
         format!("use {known} instead")
     } else if let Some(mappings) = mappings_containing(name) {
         format!("move it under {mappings}")
@@ -101,9 +130,13 @@ fn report_unknown_key(report: &mut Report<'_>, name: &str, value_type: ValueType
         format!("did you mean `{known}`?")
     } else {
         let names: Vec<_> = value_type.keys().iter().map(|key| key.name).collect();
-        format!("remove it; the valid keys are {}", names.join(", "))
-    };
-    report.error_if_native_format(path, "unknown key", advice);
+        let fix = if value.as_str() == Some("") {
+            "quote a value that contains a comma, put a space after each colon, or remove the key"
+        } else {
+            "remove it"
+        };
+        format!("{fix}; the valid keys are {}", names.join(", "))
+    }
 }
 
 /// Finds the top-level mappings that have a key called `name`, and formats their names for a

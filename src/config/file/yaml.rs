@@ -5,9 +5,10 @@
 //! and back would corrupt values such as `mode: 0660` or `roleID: 0123`.
 
 use figment::value::{Dict, Value};
-use serde_saphyr::granit_parser::{Event, ParseResult, Parser, ScalarStyle, options};
+use serde_saphyr::granit_parser::{Event, ParseResult, Parser, ScalarStyle, Span, options};
 
 use super::schema::TOP_LEVEL_KEYS;
+use super::validate::{has_several_lines, printable_key};
 use crate::config::diagnostics::{Location, Problem};
 use crate::config::merged::join_path;
 use crate::config::report::{FileFormat, Report};
@@ -17,6 +18,8 @@ const MAX_DEPTH: usize = 16;
 
 /// Builds a [`Value`] from parser events.
 struct Reader<'r, 'a, E, L> {
+    /// The text that is being parsed.
+    source: &'r str,
     events: E,
     /// Converts a 1-based line and column to a location.
     locate: L,
@@ -40,14 +43,15 @@ pub(in crate::config) fn parse(
         block_nesting_limit: MAX_DEPTH,
     };
     let events = Parser::new_from_str_with_options(text, options);
-    let mut reader = Reader { events, locate, report };
+    let mut reader = Reader { source: text, events, locate, report };
     let mut root = None;
     loop {
-        let (event, location) = reader.next_event()?;
+        let (event, span) = reader.next_event()?;
         if event.is_node() {
-            root = Some(reader.read_value(event, location, path)?);
+            root = Some(reader.read_value(event, span, path)?);
         } else if matches!(event, Event::DocumentStart(..)) && root.is_some() {
             let advice = "put everything in one document, and remove `---`";
+            let location = reader.start_of(span);
             return reader.error(location, "the file contains a second YAML document", advice);
         } else if event == Event::StreamEnd {
             return Some(root.unwrap_or_else(|| Value::from("")));
@@ -60,13 +64,14 @@ pub(in crate::config) fn parse(
 impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
     Reader<'_, '_, E, L>
 {
-    /// Reads the next event and its location.
-    fn next_event(&mut self) -> Option<(Event<'t>, Location)> {
+    fn start_of(&self, span: Span) -> Location {
+        (self.locate)(span.start.line(), span.start.col() + 1)
+    }
+
+    /// Reads the next event and its position.
+    fn next_event(&mut self) -> Option<(Event<'t>, Span)> {
         match self.events.next()? {
-            Ok((event, span)) => {
-                let location = (self.locate)(span.start.line(), span.start.col() + 1);
-                Some((event, location))
-            }
+            Ok(next) => Some(next),
             Err(error) => self.error(
                 (self.locate)(error.marker().line(), error.marker().col() + 1),
                 &format!("this is not valid YAML: {}", error.info()),
@@ -77,7 +82,8 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
     }
 
     /// Reads the value at `path`, which begins with `event`.
-    fn read_value(&mut self, event: Event<'t>, location: Location, path: &str) -> Option<Value> {
+    fn read_value(&mut self, event: Event<'t>, span: Span, path: &str) -> Option<Value> {
+        let location = self.start_of(span);
         if event.tag().is_some_and(|tag| !tag.is_yaml_core_schema_tag("str")) {
             let advice = "remove the tag, or quote the value if it starts with `!`";
             return self.error(location, "tags (`!name`) are not supported", advice);
@@ -91,7 +97,7 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
                 // Diagnostics about a scalar point to the value, so overwrite the location that was
                 // recorded for its key. Diagnostics about lists and mappings point to the key.
                 self.report.locations.set(path, location);
-                Some(Value::from(&*text))
+                Some(Value::from(self.unfold(&text, span)))
             }
             Event::SequenceStart(..) => self.read_sequence(path),
             Event::MappingStart(..) => self.read_mapping(path),
@@ -103,17 +109,25 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
         }
     }
 
+    /// Returns the `text` of a scalar, or its original lines if YAML has joined them with spaces.
+    /// This allows `validate` to reject a value that has absorbed an indented line.
+    fn unfold<'s>(&'s self, text: &'s str, span: Span) -> &'s str {
+        let original = span.slice(self.source).unwrap_or(text);
+        let is_folded = has_several_lines(original) && text.trim().contains(' ');
+        if is_folded { original } else { text }
+    }
+
     /// Reads the items of the list at `path`, up to and including its end event.
     fn read_sequence(&mut self, path: &str) -> Option<Value> {
         let mut items = Vec::new();
         loop {
-            let (event, location) = self.next_event()?;
+            let (event, span) = self.next_event()?;
             if event == Event::SequenceEnd {
                 return Some(Value::from(items));
             }
             let item_path = format!("{path}[{}]", items.len());
-            self.report.locations.set(&item_path, location.clone());
-            items.push(self.read_value(event, location, &item_path)?);
+            self.report.locations.set(&item_path, self.start_of(span));
+            items.push(self.read_value(event, span, &item_path)?);
         }
     }
 
@@ -121,7 +135,8 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
     fn read_mapping(&mut self, path: &str) -> Option<Value> {
         let mut entries = Dict::new();
         loop {
-            let (key_event, key_location) = self.next_event()?;
+            let (key_event, key_span) = self.next_event()?;
+            let key_location = self.start_of(key_span);
             let name = match key_event {
                 Event::MappingEnd => return Some(Value::from(entries)),
                 Event::Scalar(name, ..) if !name.is_empty() => self.canonical_name(&name, path),
@@ -130,14 +145,19 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
 
             let entry_path = join_path(path, &name);
             let earlier = self.report.locations.find(&entry_path);
-            self.report.locations.set(&entry_path, key_location);
-            if let Some(earlier) = earlier.filter(|_| entries.contains_key(&name)) {
-                let message = format!("duplicate key, already set at {earlier}");
-                self.report.error_if_native_format(&entry_path, message, "remove one of them");
-            }
+            self.report.locations.set(&entry_path, key_location.clone());
+            let (event, span) = self.next_event()?;
+            let value = self.read_value(event, span, &entry_path)?;
 
-            let (event, location) = self.next_event()?;
-            entries.insert(name, self.read_value(event, location, &entry_path)?);
+            if let Some(earlier) = earlier.filter(|_| entries.contains_key(&name)) {
+                self.report.add_tolerable(Problem::error(
+                    join_path(path, printable_key(&name, &value)),
+                    Some(key_location),
+                    format!("duplicate key, already set at {earlier}"),
+                    "remove one of them",
+                ));
+            }
+            entries.insert(name, value);
         }
     }
 

@@ -237,13 +237,9 @@ fn select_proxy(report: &mut Report<'_>, root: &Field<'_>, vault: &Uri) -> Optio
 
     let parsed = Matcher::builder().all(variable.as_str()).build().intercept(vault);
     let is_usable = |proxy: &Intercept| {
-        // `Matcher` has removed the user and the password. A remaining `@` is part of a password
-        // that was not percent-encoded, so reject the URL.
-        let has_userinfo =
-            proxy.uri().authority().is_some_and(|authority| authority.as_str().contains('@'));
         proxy.uri().scheme_str() == Some("http")
             && has_valid_authority(proxy.uri())
-            && !has_userinfo
+            && !has_unescaped_userinfo(variable.as_str())
     };
     let proxy = parsed.filter(is_usable);
     if proxy.is_none() {
@@ -262,6 +258,14 @@ fn select_proxy(report: &mut Report<'_>, root: &Field<'_>, vault: &Uri) -> Optio
         }
     }
     proxy
+}
+
+/// Whether the user name or password in `url` has a delimiter that is not percent-encoded (RFC 3986,
+/// section 3.2). A parser would take a part of them for the host or the port.
+fn has_unescaped_userinfo(url: &str) -> bool {
+    let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let Some((userinfo, _)) = after_scheme.rsplit_once('@') else { return false };
+    userinfo.contains(['@', '/', '?', '#'])
 }
 
 /// Whether `address` matches an entry in the `NO_PROXY` list.

@@ -9,7 +9,7 @@ use super::cluster::ParsedCluster;
 use super::names::{ClusterName, KekName};
 use super::{HOUR, SECOND};
 use crate::config::merged::Field;
-use crate::config::report::{FileStatus, Report, WORLD_READ_WRITE, printable};
+use crate::config::report::{FileKind, FileStatus, Report, WORLD_READ_WRITE, printable};
 
 /// The KEKs (configured Transit keys), and how they are used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ fn read_outage(
 
     // This setting has a default, so it is always present.
     let state_key = root.get("outage.stateKeyFile")?;
-    let state_key_file = report.read_path(&state_key);
+    let state_key_file = report.read_path(&state_key, FileKind::PrivateKey);
     if !enabled {
         return None;
     }

@@ -65,3 +65,32 @@ fn logs_in_with_a_certificate_if_nothing_else_is_set() {
     let case = Case::yaml(file).oracle().env("VAULT_TOKEN", "hvs.x");
     assert_eq!(describe_auth(&case.accepted().settings.clusters[0].auth), "token hvs.x");
 }
+
+#[test]
+fn the_relative_path_of_a_secret_must_exist() {
+    let public = Case::yaml(&format!("{MINIMAL}stateDir: state\n")).oracle();
+    public.file("state", FileStatus::Missing).accepted();
+
+    for lines in ["roleID: r\nsecretIDFile", "tokenFile", "clientCert: /c.pem\nclientKey"] {
+        let text = format!("keyNames: [k]\naddr: https://v\n{lines}: hunter2\n");
+        Case::yaml(&text).oracle().accepted();
+
+        for status in [FileStatus::Missing, FileStatus::Unreadable("File name too long".into())] {
+            let errors = Case::yaml(&text).oracle().file("hunter2", status).errors();
+            assert!(
+                errors.contains("not a path at all") && !errors.contains("hunter2"),
+                "{errors}"
+            );
+        }
+    }
+}
+
+#[test]
+fn only_an_ignored_key_may_have_several_lines() {
+    let pem = "|\n  -----BEGIN PRIVATE KEY-----\n  hunter2\n  -----END PRIVATE KEY-----\n";
+    Case::yaml(&format!("{MINIMAL}ca-cert: {pem}")).oracle().accepted();
+
+    let errors =
+        Case::yaml(&format!("{MINIMAL}clientCert: /c\nclientKey: {pem}")).oracle().errors();
+    assert!(errors.contains("error: clientKey: ") && !errors.contains("hunter2"), "{errors}");
+}

@@ -8,7 +8,6 @@ use tower::ServiceExt as _;
 use super::*;
 use crate::daemon::statusz::{DaemonStatus, RunningConfig};
 use crate::health::component::Subject;
-use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
 
 /// An admin server on an ephemeral loopback port.
@@ -154,6 +153,24 @@ async fn remote_clients_can_only_read_health_and_metrics() {
     ] {
         let request = Request::get(path).body(Body::empty()).unwrap();
         assert_eq!(router.clone().oneshot(request).await.unwrap().status(), status, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn only_loopback_clients_can_read_an_error_in_the_configuration() {
+    let shared = Arc::new(SharedState::default());
+    shared.report_start_error("cannot read /hunter2".into());
+    for (origin, text) in [
+        (ClientOrigin::Loopback, "cannot read /hunter2"),
+        (
+            ClientOrigin::Remote,
+            "unusable_file. For the details, run `vault-kms-proxy status` on the node",
+        ),
+    ] {
+        let request = Request::get("/readyz").body(Body::empty()).unwrap();
+        let response = router(Arc::clone(&shared), origin).oneshot(request).await.unwrap();
+        let body = to_bytes(response.into_body(), 1_000).await.unwrap();
+        assert_eq!(body, format!("[-] configuration: {text}\n"));
     }
 }
 
