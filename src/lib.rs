@@ -75,6 +75,8 @@
 //!
 //! `ARCHITECTURE.md` explains the design decisions, and lists the guarantees and their tests.
 
+#[cfg(test)]
+mod captured_logs;
 pub mod cli;
 pub mod clock;
 pub mod commands;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::time::Duration;
 
 use indicatif::HumanCount;
 
@@ -38,6 +39,16 @@ pub(crate) fn capitalize(message: impl fmt::Display) -> String {
 /// Formats a number with the words that agree with it, such as `1 object needs` or `2 objects need`.
 pub(crate) fn count(number: u64, singular: &str, plural: &str) -> String {
     format!("{} {}", HumanCount(number), if number == 1 { singular } else { plural })
+}
+
+/// Formats a duration rounded to whole seconds, such as `1m 20s`. A duration of less than a second
+/// is formatted in milliseconds.
+pub(crate) fn human_duration(duration: Duration) -> impl fmt::Display {
+    let rounded = match duration.as_secs() {
+        0 => Duration::from_millis(duration.subsec_millis().into()),
+        _ => Duration::from_secs((duration + Duration::from_millis(500)).as_secs()),
+    };
+    humantime::format_duration(rounded)
 }
 
 // === redaction ===
@@ -130,6 +141,22 @@ mod tests {
     fn shorten_cuts_at_a_character_boundary() {
         assert_eq!(shorten("äöü".into(), 3), "äöü");
         assert_eq!(shorten("äöü".into(), 2), "äö…");
+    }
+
+    #[test]
+    fn durations_are_rounded() {
+        for (milliseconds, text) in [
+            (0, "0s"),
+            (250, "250ms"),
+            (5_000, "5s"),
+            (79_704, "1m 20s"),
+            (3_600_000, "1h"),
+            (86_399_900, "1day"),
+        ] {
+            // The extra nanoseconds must not appear in the output.
+            let duration = Duration::from_millis(milliseconds) + Duration::from_nanos(278_736);
+            assert_eq!(human_duration(duration).to_string(), text);
+        }
     }
 
     #[test]

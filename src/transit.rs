@@ -259,9 +259,14 @@ impl TransitError {
         matches!(self.cause, TransitCause::Unavailable(_) | TransitCause::QueueFull(_))
     }
 
-    /// See [`CallError::is_active_node_down`].
-    pub(crate) fn is_active_node_down(&self) -> bool {
-        matches!(&self.cause, TransitCause::Unavailable(error) if error.is_active_node_down())
+    /// See [`CallError::missed_active_node`].
+    pub(crate) fn missed_active_node(&self) -> bool {
+        matches!(&self.cause, TransitCause::Unavailable(error) if error.missed_active_node())
+    }
+
+    /// See [`CallError::reached_only_sealed_nodes`].
+    pub(crate) fn reached_only_sealed_nodes(&self) -> bool {
+        matches!(&self.cause, TransitCause::Unavailable(error) if error.reached_only_sealed_nodes())
     }
 
     /// Returns why a Vault node last rejected the request, if the active node could not confirm the

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::clock::{UnixSeconds, node_time};
-use crate::telemetry::logs::human_duration;
+use crate::text::human_duration;
 
 /// The earliest that a warning starts: one week before the expiry.
 const MAX_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);

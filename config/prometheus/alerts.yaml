@@ -320,14 +320,14 @@ groups:
             on that node.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxyreloadrejected
 
-      # The daemon checks what it will need after a restart: the credential, the certificates,
+      # The daemon checks what it will need after a restart: the credential, the certificates, DNS,
       # `stateDir` and the socket file. A secret ID or a certificate is at risk when 7 days or 10% of
       # its lifetime remains, whichever is shorter.
       - alert: VaultKmsProxyNextStartFails
         expr: |
           max without (kind) (
             vault_kms_proxy_problem{kind=~"credential_at_risk|renewal_fails|certificate_at_risk"}
-            or vault_kms_proxy_problem{kind=~"state_dir_unusable|socket_missing"}
+            or vault_kms_proxy_problem{kind=~"dns_fails|state_dir_unusable|socket_missing"}
           )
           and on (job, instance) vault_kms_proxy_ready == 1
         for: 15m

@@ -564,6 +564,24 @@ tests:
                 `vault-kms-proxy status` there, and follow its advice.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails
 
+  - name: no host name can be resolved, but the earlier IP addresses still work
+    interval: 15s
+    input_series:
+      - { series: 'vault_kms_proxy_ready{job="vault-kms-proxy", instance="a"}', values: 1x80 }
+      - series: 'vault_kms_proxy_problem{job="vault-kms-proxy", instance="a", kind="dns_fails", component="host vault"}'
+        values: 1x80
+    alert_rule_test:
+      - alertname: VaultKmsProxyNextStartFails
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: vault-kms-proxy, instance: a, component: host vault, severity: warning }
+            exp_annotations:
+              summary: vault-kms-proxy is working, but may fail after a restart.
+              description: >-
+                a reports a problem with host vault. Before you restart anything on that node, run
+                `vault-kms-proxy status` there, and follow its advice.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails
+
   - name: the changed certificate files cannot be used
     interval: 15s
     input_series:

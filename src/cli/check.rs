@@ -28,8 +28,8 @@ use crate::file::User;
 /// setting, the check fails.
 ///
 /// If a running daemon uses the same file, this command also shows what a reload would change, and
-/// whether the daemon would reject it. A problem that only the daemon's previous configuration has
-/// is a warning.
+/// whether the daemon would reject it. A problem that a reload should end is a warning. So is an
+/// unfinished re-encryption, unless the file removes or retires a key or a version.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = super::MORE_HELP)]
 #[command(after_long_help = "Examples:\n  \
@@ -61,7 +61,7 @@ pub struct Check {
     #[arg(long)]
     online: bool,
     /// Compare against the daemon at this admin address, even if it was started with a different
-    /// configuration file.
+    /// configuration file. If you change `admin.listen`, pass the old address.
     #[arg(long, value_name = "URL", hide_short_help = true)]
     running: Option<String>,
     /// Timeout for each step of --online.
@@ -106,7 +106,8 @@ fn environment_warnings(loaded: &LoadedConfig) -> Vec<Problem> {
     let warning = |(key, variable): (&str, &str)| {
         let advice = if key.starts_with("proxy.") {
             // HTTP proxies cannot be configured in the file.
-            "add the variable with `systemctl edit vault-kms-proxy`, or unset it"
+            "put the variable in a private `EnvironmentFile=`, as docs/operate/proxies.md \
+             describes, or unset it"
         } else {
             "move the setting to the configuration file, or unset the variable"
         };
@@ -176,11 +177,11 @@ impl Check {
             return Ok(());
         }
 
-        let reload =
-            running::compare(report, self.running.as_deref(), &sources, &loaded.settings).await;
+        let url = self.running.as_deref();
+        let reload = running::compare(report, url, &sources, &loaded.settings).await;
         if self.online {
             check::check_vault(report, &loaded.settings, self.timeout).await;
-            running::check_status(report, &sources, &loaded.settings, |_| false, reload).await;
+            running::check_status(report, url, &sources, &loaded.settings, |_| false, reload).await;
         }
         Ok(())
     }

@@ -194,6 +194,7 @@ async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
     check::check_vault(&mut report, &loaded.settings, CHECK_TIMEOUT).await;
     check::running::check_status(
         &mut report,
+        None,
         sources,
         &loaded.settings,
         is_handled_by_enable,

@@ -23,8 +23,7 @@ use crate::daemon::statusz::{
 use crate::file::{self, is_same_file};
 use crate::health::component::Component;
 use crate::health::diagnosis::ProblemKind;
-use crate::telemetry::logs::human_duration;
-use crate::text::capitalize;
+use crate::text::{capitalize, human_duration};
 
 /// The URL of a daemon with the default `admin.listen`.
 const DEFAULT_URL: &str = "http://127.0.0.1:9480";

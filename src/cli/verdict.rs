@@ -9,7 +9,8 @@ use crate::health::component::Component;
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::keyring::kek::Persistence;
 use crate::keyring::outage::DENIAL_GRACE_PERIOD;
-use crate::telemetry::logs::human_duration;
+use crate::text::human_duration;
+use crate::vault::role::Role;
 
 pub(super) mod explanation;
 #[cfg(test)]
@@ -26,6 +27,9 @@ const NOT_TESTED: &str = "Vault has not responded to the latest test yet, so it 
     whether the keys work.";
 
 const RELOAD: &str = "Reload the daemon, and then run `vault-kms-proxy status --wait`.";
+
+const NO_RESTART_BEFORE_RELOAD: &str =
+    "Do not restart the daemon until `status` shows that the problem has ended.";
 
 const RESTART_LATER: &str = "Do not restart the daemon yet. It needs a restart, but only when \
     Vault works, no key is at risk, and the file has no other problem.";
@@ -49,11 +53,11 @@ pub(super) fn of_status(status: &DaemonStatus) -> String {
             } else {
                 Restart::Unsafe
             };
-            compose(&problem.diagnosis, &effect, status.problems.len(), restart)
+            compose(&problem.diagnosis, &effect, Some(status), status.problems.len(), restart)
         }
         None if status.is_tested() => format!(
             "All keys work. This node can encrypt and decrypt Secrets. {}",
-            next_step_when_healthy(status)
+            next_steps_when_healthy(status)
         ),
         None => format!(
             "No problem is known. {NOT_TESTED} To wait longer, run `vault-kms-proxy check \
@@ -66,7 +70,7 @@ pub(super) fn of_status(status: &DaemonStatus) -> String {
 pub(super) fn of_unreachable_daemon(diagnosis: &Diagnosis) -> String {
     let effect = "If it is not running, kube-apiserver on this node cannot start, reads only the \
                   Secrets that it has cached, and stops writing Secrets within three minutes.";
-    compose(diagnosis, effect, 1, Restart::Unsafe)
+    compose(diagnosis, effect, None, 1, Restart::Unsafe)
 }
 
 /// Returns the verdict of `check`.
@@ -85,17 +89,27 @@ pub(super) fn of_check(report: &Report) -> String {
         }
         (None, false) => "The effect on a running daemon was not tested.",
     };
-    compose(diagnosis, effect, report.failures, restart_after_check(report))
+    let daemon = report.running_daemon.as_ref();
+    compose(diagnosis, effect, daemon, report.failures, restart_after_check(report))
 }
 
 fn of_passed_check(report: &Report) -> String {
+    let causes: Vec<_> = report.awaiting_reload.iter().map(cause_before_reload).collect();
+    let token_expiry = report.running_daemon.as_ref().and_then(token_expiry);
     let mut sentences = Vec::new();
-    if report.online {
+    if !causes.is_empty() {
+        sentences.push("The running daemon still has a problem, which a reload may end.");
+        sentences.extend(causes.iter().map(String::as_str));
+        sentences.dedup();
+    } else if report.online {
         sentences.push(if report.warnings == 0 {
             "All checks passed."
         } else {
             "No check failed."
         });
+    }
+
+    if report.online {
         // Another Vault with the same key names would pass too.
         sentences.push(
             "With this configuration, Vault encrypts and decrypts a test value. Existing Secrets \
@@ -110,10 +124,35 @@ fn of_passed_check(report: &Report) -> String {
     } else {
         sentences.push("The configuration is valid. To test it against Vault, use --online.");
     }
+
+    sentences.extend(token_expiry.as_deref());
     if report.needs_reload {
         sentences.push(RELOAD);
     }
+    if !causes.is_empty() {
+        sentences.push(NO_RESTART_BEFORE_RELOAD);
+    }
     sentences.join(" ")
+}
+
+/// Names a problem of the running daemon, whose file may have been corrected since.
+fn cause_before_reload(diagnosis: &Diagnosis) -> String {
+    if diagnosis.kind.is_rejected_reload() {
+        return "The last reload was rejected.".to_owned();
+    }
+    let (cause, _) = explanation::cause_and_next_step(diagnosis);
+    cause
+}
+
+/// Describes the token from a `tokenFile` that expires first, if one expires soon.
+fn token_expiry(status: &DaemonStatus) -> Option<String> {
+    let expiring = status.clusters.iter().filter(|cluster| cluster.token_file_expires_soon);
+    let first = expiring.min_by_key(|cluster| cluster.token_ttl_seconds)?;
+    Some(format!(
+        "The daemon's token for {} expires in {}, unless another program replaces `tokenFile`.",
+        Component::Vault(first.name.clone()),
+        format_time_left(first.token_ttl_seconds?)
+    ))
 }
 
 /// Formats a time in whole minutes, rounded down, unless it is very short.
@@ -122,7 +161,13 @@ pub(super) fn format_time_left(seconds: u64) -> String {
     human_duration(Duration::from_secs(rounded)).to_string()
 }
 
-fn compose(diagnosis: &Diagnosis, effect: &str, problem_count: usize, restart: Restart) -> String {
+fn compose(
+    diagnosis: &Diagnosis,
+    effect: &str,
+    daemon: Option<&DaemonStatus>,
+    problem_count: usize,
+    restart: Restart,
+) -> String {
     let (cause, advice) = explanation::cause_and_next_step(diagnosis);
     let needs_restart =
         matches!(diagnosis.kind, ProblemKind::RestartRequired | ProblemKind::SocketMissing);
@@ -133,12 +178,43 @@ fn compose(diagnosis: &Diagnosis, effect: &str, problem_count: usize, restart: R
         ),
         _ => advice.to_owned(),
     };
-    let verdict = format!("{cause} {effect} {next_step}");
+
+    let mut sentences = vec![cause, effect.to_owned()];
+    sentences.extend(daemon.and_then(|daemon| first_step(diagnosis, daemon)));
+    sentences.push(next_step);
     if problem_count > 1 {
-        format!("{verdict} This is the most urgent of {problem_count} problems.")
-    } else {
-        verdict
+        sentences.push(format!("This is the most urgent of {problem_count} problems."));
     }
+    sentences.extend(daemon.and_then(token_expiry));
+    sentences.join(" ")
+}
+
+/// Returns the advice for a less urgent problem of the `daemon` that may be the cause of the most
+/// urgent one.
+fn first_step(most_urgent: &Diagnosis, daemon: &DaemonStatus) -> Option<String> {
+    match most_urgent.kind {
+        ProblemKind::VaultReplaced | ProblemKind::LocalKeyKept | ProblemKind::LossSuspected => {
+            let step = "A Vault node is sealed. Unseal it, so that the daemon can check the key.";
+            has_sealed_node(&most_urgent.component, daemon).then(|| step.to_owned())
+        }
+        // Unlike the daemon, `check` has no IP addresses from earlier lookups.
+        ProblemKind::VaultUnreachable => {
+            let mut diagnoses = daemon.problems.iter().map(|problem| &problem.diagnosis);
+            let dns = diagnoses.find(|diagnosis| diagnosis.kind == ProblemKind::DnsFails)?;
+            let (cause, step) = explanation::cause_and_next_step(dns);
+            Some(format!("{cause} {step}"))
+        }
+        _ => None,
+    }
+}
+
+/// Whether the Vault cluster that holds `key` has a node that is initialized, but sealed.
+fn has_sealed_node(key: &Component, status: &DaemonStatus) -> bool {
+    let is_key = |kek: &&KekStatus| *key == Component::Key(kek.name.clone());
+    let Some(kek) = status.keks.iter().find(is_key) else { return false };
+    let clusters = status.clusters.iter().filter(|cluster| cluster.name == kek.cluster);
+    let sealed = Role::Sealed.to_string();
+    clusters.flat_map(|cluster| &cluster.endpoints).any(|endpoint| endpoint.role == sealed)
 }
 
 fn restart_after_check(report: &Report) -> Restart {
@@ -177,8 +253,8 @@ fn problem_kinds(status: &DaemonStatus) -> impl Iterator<Item = ProblemKind> {
     status.problems.iter().map(|problem| problem.diagnosis.kind)
 }
 
-fn next_step_when_healthy(status: &DaemonStatus) -> &'static str {
-    if status.keks.iter().any(has_needed_vault) {
+fn next_steps_when_healthy(status: &DaemonStatus) -> String {
+    let advice = if status.keks.iter().any(has_needed_vault) {
         "It has needed Vault to decrypt an older object, which could be unreadable during a Vault \
          outage. To protect it, run `vault-kms-proxy reencrypt`."
     } else if !status.warnings.is_empty() {
@@ -186,7 +262,11 @@ fn next_step_when_healthy(status: &DaemonStatus) -> &'static str {
     } else if status.last_scan_seconds.is_none() {
         "To see whether the cluster's Secrets are encrypted, run `vault-kms-proxy scan`."
     } else {
-        "No action is needed."
+        return token_expiry(status).unwrap_or_else(|| "No action is needed.".to_owned());
+    };
+    match token_expiry(status) {
+        Some(expiry) => format!("{advice} {expiry}"),
+        None => advice.to_owned(),
     }
 }
 

@@ -30,7 +30,7 @@ use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
 use crate::health::scan_report::{Baseline, ScanReport};
-use crate::telemetry::logs::human_duration;
+use crate::text::human_duration;
 
 pub(crate) mod engine;
 pub(crate) mod failure;

@@ -112,6 +112,19 @@ pub fn differences(running: &RedactedConfig, new: &RedactedConfig) -> Vec<String
     lines
 }
 
+/// Whether `new` gives up a key or a version: it removes a KEK, changes the `epoch` of one, or adds
+/// an entry to `retired`.
+pub fn retires_key(running: &RedactedConfig, new: &LoadedConfig) -> bool {
+    let is_given_up = |name: &String| {
+        let epoch = format!("keyNames.{name}.epoch");
+        !new.redacted.key_names.contains(name)
+            || running.values.get(&epoch) != new.redacted.values.get(&epoch)
+    };
+    let is_newly_retired = |entry: &String| !running.items("retired").any(|item| item == entry);
+    running.key_names.iter().any(is_given_up)
+        || new.settings.reload.retired.iter().any(is_newly_retired)
+}
+
 fn changes_requiring_restart(
     new: &LoadedConfig,
     started: &RedactedConfig,

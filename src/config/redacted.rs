@@ -24,6 +24,8 @@ pub struct RedactedConfig {
 /// The placeholder for a secret.
 const REDACTED: &str = "(not shown)";
 
+const ITEM_SEPARATOR: &str = ", ";
+
 // === impl RedactedConfig ===
 
 impl RedactedConfig {
@@ -45,6 +47,11 @@ impl RedactedConfig {
             key_names.push(name.to_owned());
         }
         Self { key_names, values }
+    }
+
+    /// Returns the items of the list `key`, or nothing if that setting is absent.
+    pub(super) fn items(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.values.get(key).into_iter().flat_map(|list| list.split(ITEM_SEPARATOR))
     }
 
     /// Copies the setting `key` from `other`. For `keyNames`, this includes each KEK's settings.
@@ -86,7 +93,7 @@ fn flatten_into(values: &mut BTreeMap<String, String>, mapping: &Field<'_>, key:
         }
         _ => {
             let items: Vec<_> = field.items().iter().map(Field::as_str).collect();
-            values.insert(field.path, items.join(", "));
+            values.insert(field.path, items.join(ITEM_SEPARATOR));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::findings::DaemonHealth;
 use super::scan_reader::CachedScan;
 use super::shared::{LastReload, SharedState};
-use crate::config::settings::ClusterName;
+use crate::config::settings::{AuthSettings, ClusterName, SecretSource};
 use crate::keyring::KeyId;
 use crate::keyring::kek::KekSnapshot;
 use crate::telemetry::metrics::Component;
@@ -35,6 +35,7 @@ pub(super) struct Snapshot {
 pub(super) struct ClusterSnapshot {
     pub(super) name: ClusterName,
     pub(super) token: TokenState,
+    pub(super) uses_token_file: bool,
     pub(super) certificates: Arc<CertificateReport>,
     pub(super) endpoints: Vec<(EndpointName, health::State)>,
     /// An error for each host name that cannot be resolved.
@@ -88,6 +89,10 @@ impl ClusterSnapshot {
         Self {
             name: cluster.name().clone(),
             token: cluster.token_state(),
+            uses_token_file: matches!(
+                cluster.settings.auth,
+                AuthSettings::Token(SecretSource::File(_))
+            ),
             certificates: cluster.endpoints.certificates.load_full(),
             endpoints: endpoints
                 .iter()

@@ -157,6 +157,10 @@ pub struct ClusterStatus {
     /// The time until the token expires if it is not renewed. `None` if the token never expires, or
     /// if the time is unknown.
     pub token_ttl_seconds: Option<u64>,
+    /// Whether the token comes from `tokenFile`, and expires soon. This is not a problem, because a
+    /// program such as Vault Agent may replace the file in time.
+    #[serde(default)]
+    pub token_file_expires_soon: bool,
     /// The name of the AppRole secret ID that the next login would use. `None` if it has no name, or
     /// if Vault has not confirmed it.
     pub credential: Option<String>,
@@ -315,7 +319,7 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding], untested: &[KekName]) -> K
 }
 
 fn cluster_status(cluster: ClusterSnapshot) -> ClusterStatus {
-    let ClusterSnapshot { name, token, endpoints, unresolved_hosts, .. } = cluster;
+    let ClusterSnapshot { name, token, uses_token_file, endpoints, unresolved_hosts, .. } = cluster;
     let resolved = endpoints.into_iter().map(|(name, state)| endpoint_status(&name, state));
     let unresolved = unresolved_hosts.into_iter().map(|error| EndpointStatus {
         name: error.endpoint.to_string(),
@@ -328,6 +332,7 @@ fn cluster_status(cluster: ClusterSnapshot) -> ClusterStatus {
         name: name.to_string(),
         has_token: token.has_token(),
         token_ttl_seconds: token.lease().and_then(Lease::remaining).map(|ttl| ttl.as_secs()),
+        token_file_expires_soon: uses_token_file && token.is_running_out(),
         credential: token.credential_name().map(str::to_owned),
         next_login: token.next_login.caveat(),
         endpoints: resolved.chain(unresolved).collect(),

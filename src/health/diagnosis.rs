@@ -89,6 +89,8 @@ pub enum ProblemKind {
     Drift(DriftKind),
     /// kube-apiserver does not call the daemon.
     SocketUnused,
+    /// No entry of `addr` can be resolved, so only the IP addresses in the daemon's memory work.
+    DnsFails,
     /// The credential or the token will stop working.
     CredentialAtRisk,
     /// The token still works, but the last attempt to renew, verify or replace it has failed.

@@ -12,8 +12,7 @@ use tokio::time::Instant;
 
 use super::component::Subject;
 use super::diagnosis::{Diagnosis, ProblemKind};
-use crate::telemetry::logs::human_duration;
-use crate::text::one_line;
+use crate::text::{human_duration, one_line};
 
 /// How long a problem must persist before it is logged.
 const LOG_DELAY: Duration = Duration::from_secs(1);
@@ -218,8 +217,8 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::captured_logs::CapturedLogs;
     use crate::health::component::Component;
-    use crate::telemetry::logs::testing::CapturedLogs;
 
     fn vault() -> Component {
         Component::Vault("main".into())

@@ -25,7 +25,7 @@ use super::etcd_shortage::Shortage;
 use super::findings::{Finding, Level};
 use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
-use crate::telemetry::logs::human_duration;
+use crate::text::human_duration;
 
 const FILE_NAME: &str = "scan.json";
 const MAX_BYTES: u64 = 1 << 20;

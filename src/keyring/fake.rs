@@ -50,6 +50,8 @@ pub(super) struct FakeVault {
     /// Simulates a Vault cluster with no active node, or one whose active node cannot be
     /// identified. A rejection that replication lag could explain then remains unconfirmed.
     pub(super) is_leaderless: bool,
+    /// The fault of every request that requires the active node.
+    pub(super) active_node_fault: Option<Fault>,
     /// Simulates two nodes that both claim to be active.
     pub(super) is_clone_suspected: bool,
     /// Simulates a confirmed clone of the Vault cluster.
@@ -275,6 +277,7 @@ impl FakeTransit {
             key_material,
             standby: None,
             is_leaderless: false,
+            active_node_fault: None,
             is_clone_suspected: false,
             has_cloned_cluster: false,
             cluster_id: None,
@@ -330,6 +333,7 @@ impl FakeTransit {
             let cluster = ClusterName::try_new("default").unwrap();
             TransitCause::Unavailable(Arc::new(CallError { cluster, kind, attempts }))
         };
+        let endpoint = EndpointName::from_url(&http::Uri::from_static("https://fake"));
         let cause = if latency_result.is_err() {
             unavailable(CallErrorKind::Deadline, Vec::new())
         } else if vault.is_down
@@ -337,11 +341,13 @@ impl FakeTransit {
             || vault.is_leaderless && node == RequiredNode::Active
         {
             unavailable(CallErrorKind::Unavailable, Vec::new())
+        } else if let (Some(fault), RequiredNode::Active) = (vault.active_node_fault.clone(), node)
+        {
+            unavailable(CallErrorKind::Unavailable, vec![AttemptError { endpoint, fault }])
         } else {
             match handler(&mut vault) {
                 Ok(response) => return Ok(response),
                 Err(refusal) if vault.is_leaderless && needs_confirmation(&refusal) => {
-                    let endpoint = EndpointName::from_url(&http::Uri::from_static("https://fake"));
                     let attempt = AttemptError { endpoint, fault: Fault::Stale(refusal) };
                     unavailable(CallErrorKind::Unconfirmed, vec![attempt])
                 }

@@ -68,6 +68,9 @@ const SELF_TEST_TIMEOUT: Duration = APISERVER_TIMEOUT;
 /// failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
+/// The maximum backoff between fetches while no metadata is available.
+const MAX_BACKOFF_WITHOUT_METADATA: Duration = Duration::from_secs(5);
+
 /// The plaintext of a self-test. It is the same length as the seeds from which kube-apiserver
 /// derives its data encryption keys (DEKs).
 const TEST_VALUE: &[u8; 32] = b"vault-kms-proxy tests this key.\n";
@@ -100,17 +103,18 @@ struct State {
     local_keys: LocalKeys,
     /// The error from the last metadata fetch, or `None` if it succeeded.
     metadata_error: Option<TransitError>,
-    /// Set if the last metadata fetch showed that Vault's active node does not respond. A standby
-    /// may have served that fetch.
+    /// Set if the latest metadata fetches showed that Vault's active node does not respond. A
+    /// standby may have served them.
     active_node_error: Option<TransitError>,
+    /// How many reads in a row have reached only sealed nodes instead of the active node.
+    sealed_reads: u32,
     /// The oldest version that may encrypt, according to the last response from any Vault node.
     ///
     /// Whether the rest of a response is trusted depends on `state.json`, which an attacker may
     /// have edited. This limit can only stop a version from encrypting, so it always applies.
     reported_minimum: u32,
-    /// Whether the Vault token is allowed to encrypt with the key, but not to create the key or
-    /// fetch its metadata.
-    is_encrypt_only: bool,
+    /// Set while a policy denies fetching the metadata, if the token's capabilities are known.
+    access_without_read: Option<AccessWithoutRead>,
     /// The cause to report if the key is lost, based on the last metadata fetch that showed whether
     /// the key exists.
     loss_cause: KeyLoss,
@@ -135,6 +139,16 @@ struct State {
     last_activated: Option<KeyVersion>,
     /// See [`Kek::refresh_task`].
     refresh_task: Weak<OwnedTask>,
+}
+
+/// What a Vault token that is not allowed to read the key may do on the key's encrypt path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AccessWithoutRead {
+    Denied,
+    EncryptOnly,
+    /// An encrypt request would silently recreate a deleted key. Such a token is safe to use only
+    /// after the metadata has shown that the key exists.
+    Create,
 }
 
 /// A KEK's entry in `state.json`.
@@ -647,7 +661,16 @@ impl Kek {
             return SUSPECTED_LOSS.to_owned();
         }
         if let Some(error) = &state.metadata_error {
-            return format!("its metadata cannot be read. {error}");
+            let reason = format!("its metadata cannot be read. {error}");
+            if state.access_without_read != Some(AccessWithoutRead::Create) {
+                return reason;
+            }
+            let KekSettings { mount, transit_key, .. } = &*self.settings;
+            return format!(
+                "{reason}. The policy grants create but not read, so even KMS v1 cannot encrypt: \
+                 the request would silently recreate a deleted key. Grant read on \
+                 {mount}/keys/{transit_key}, and only update on {mount}/encrypt/{transit_key}"
+            );
         }
         match self.transit.known_problem() {
             Some(problem) => format!("its metadata has not been read yet. {problem}"),
@@ -706,11 +729,24 @@ impl State {
         };
     }
 
+    /// Whether the Vault token is allowed to encrypt with the key, but not to create the key or
+    /// fetch its metadata.
+    fn is_encrypt_only(&self) -> bool {
+        self.access_without_read == Some(AccessWithoutRead::EncryptOnly)
+    }
+
+    /// Whether Vault lacks the key or its mount, and this control plane node has never seen the key.
+    fn is_awaiting_creation(&self) -> bool {
+        let refusal = self.metadata_error.as_ref().and_then(TransitError::refusal);
+        matches!(refusal, Some(VaultRefusal::KeyNotFound | VaultRefusal::Misconfigured(_)))
+            && self.history.record.versions.is_empty()
+    }
+
     /// Whether the metadata is still missing but worth waiting for. That is the case if Vault has
     /// been unavailable so far, or if only a standby has responded.
     fn is_metadata_pending(&self) -> bool {
         let may_succeed = match &self.metadata_error {
-            Some(error) => error.is_outage() && !self.is_encrypt_only,
+            Some(error) => error.is_outage() && !self.is_encrypt_only(),
             None => self.history.suspected_loss.is_none(),
         };
         may_succeed && self.history.metadata.is_none() && !self.history.is_replaced()

@@ -24,6 +24,7 @@ mod outage;
 mod persistence;
 mod reload;
 mod rotation;
+mod sealed_nodes;
 mod status;
 mod unconfirmed;
 

@@ -22,7 +22,7 @@ use crate::clock::Deadline;
 use crate::config::settings::{LogFormat, LogSettings, parse_filter};
 use crate::text::one_line;
 
-pub use failed_calls::{FailureLog, human_duration};
+pub use failed_calls::FailureLog;
 
 /// The maximum number of queued lines. This is enough for a few seconds of logs during an incident.
 const QUEUE_CAPACITY: usize = 4_096;

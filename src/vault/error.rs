@@ -287,19 +287,31 @@ impl CallError {
         kind.of_vault(&self.cluster)
     }
 
-    /// Whether this call, which required the active node, shows that the active node does not
-    /// respond. If a load balancer merely hides that node, the call either finds no endpoint to
-    /// try, or gets a response that it cannot confirm.
-    pub(crate) fn is_active_node_down(&self) -> bool {
-        let faults = self.attempts.iter().map(|attempt| &attempt.fault);
-        let mut tried = faults.filter(|fault| !matches!(fault, Fault::NotTried(_))).peekable();
-        let is_failure = |fault: &Fault| match fault {
+    /// Whether this call, which required the active node, failed to reach that node. If a load
+    /// balancer merely hides that node, the call either finds no endpoint to try, or gets a response
+    /// that it cannot confirm.
+    pub(crate) fn missed_active_node(&self) -> bool {
+        self.failed_only_with(|fault| match fault {
             Fault::Declined { reason, .. } => *reason == Explanation::NoActiveNode,
             Fault::Redirected { .. } | Fault::Failed { .. } | Fault::CannotServe { .. } => true,
             Fault::Tls(_) => true,
             _ => fault.is_no_response(),
-        };
-        tried.peek().is_some() && tried.all(is_failure)
+        })
+    }
+
+    /// Whether every attempt reached a sealed or uninitialized node. Behind a load balancer without
+    /// health checks, that also happens while the other nodes work.
+    pub(crate) fn reached_only_sealed_nodes(&self) -> bool {
+        self.failed_only_with(|fault| {
+            matches!(fault, Fault::CannotServe { role: Role::Sealed | Role::Uninitialized, .. })
+        })
+    }
+
+    /// Whether the call made at least one attempt, and the fault of each attempt `matches`.
+    fn failed_only_with(&self, matches: fn(&Fault) -> bool) -> bool {
+        let faults = self.attempts.iter().map(|attempt| &attempt.fault);
+        let mut tried = faults.filter(|fault| !matches!(fault, Fault::NotTried(_))).peekable();
+        tried.peek().is_some() && tried.all(matches)
     }
 
     /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.
@@ -464,7 +476,7 @@ mod tests {
             (vec![dead(), unconfirmed()], false),
             (vec![Fault::Stale(VaultRefusal::KeyNotFound)], false),
         ] {
-            assert_eq!(call_error(&faults).is_active_node_down(), is_down, "{faults:?}");
+            assert_eq!(call_error(&faults).missed_active_node(), is_down, "{faults:?}");
         }
     }
 }

@@ -58,6 +58,10 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(30);
 /// control plane node.
 const SHORT_LIVED_THRESHOLD: u32 = 4;
 
+/// A token expires soon if less than this fraction of its TTL remains. The alert
+/// `VaultKmsProxyTokenExpires` has the same threshold.
+const EXPIRY_THRESHOLD: f64 = 0.2;
+
 /// TTLs are capped at a hundred years, so that time arithmetic cannot overflow.
 const MAX_TTL_SECS: u64 = 100 * 366 * 24 * 3_600;
 
@@ -200,6 +204,14 @@ impl TokenState {
     /// Returns the token's lease, if Vault reported one.
     pub fn lease(&self) -> Option<Lease> {
         self.token.as_ref()?.lease
+    }
+
+    /// Whether the token expires soon although no renewal or login has failed, as when it
+    /// approaches its maximum TTL.
+    pub fn is_running_out(&self) -> bool {
+        let remaining = self.lease().and_then(Lease::remaining);
+        let threshold = self.reported_ttl.unwrap_or_default().mul_f64(EXPIRY_THRESHOLD);
+        remaining.is_some_and(|remaining| remaining < threshold) && self.last_error().is_none()
     }
 
     /// Returns the auth role that Vault chose at login. `None` for a token from the configuration

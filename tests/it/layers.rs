@@ -3,9 +3,29 @@
 
 use std::path::{Path, PathBuf};
 
-/// From top to bottom. The modules that are not listed are shared, and lie below all of these.
-const LAYERS: [&str; 8] =
-    ["main", "cli", "commands", "daemon", "server", "keyring", "transit", "vault"];
+/// From top to bottom. The modules from `telemetry` on are shared. The helpers for unit tests are not
+/// listed, and lie below all of these.
+const LAYERS: [&str; 19] = [
+    "main",
+    "cli",
+    "commands",
+    "daemon",
+    "server",
+    "keyring",
+    "transit",
+    "vault",
+    "telemetry",
+    "tls",
+    "health",
+    "config",
+    "validity",
+    "error_chain",
+    "clock",
+    "secret",
+    "task",
+    "text",
+    "file",
+];
 
 #[test]
 fn no_module_imports_a_layer_above_it() -> lab::Result {

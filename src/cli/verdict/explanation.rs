@@ -143,6 +143,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "kube-apiserver is not calling the daemon.".to_owned(),
             "To see whether encryption is enabled, run `vault-kms-proxy scan`.",
         ),
+        ProblemKind::DnsFails => (
+            "No host name in `addr` can be resolved, so a restarted daemon could not reach Vault."
+                .to_owned(),
+            "Do not restart the daemon. Do not reboot this node. Repair DNS.",
+        ),
         ProblemKind::CredentialAtRisk => (
             format!("The next login to {component} may fail."),
             "Repair or replace the credential before the daemon restarts or its token expires.",

@@ -394,6 +394,9 @@ impl ClusterChecker<'_> {
                  silently creates a new one; grant update only",
                 create.path
             ));
+            if missing.contains(&Operation::Read) {
+                self.report.note("with create but not read, even KMS v1 cannot encrypt");
+            }
         }
         Some(missing)
     }

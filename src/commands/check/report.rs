@@ -30,6 +30,9 @@ pub(crate) struct Report {
     pub(crate) online: bool,
     /// Whether the running daemon needs a reload before it works with this configuration.
     pub(crate) needs_reload: bool,
+    /// The running daemon's problems that do not count as failures, because a reload should end
+    /// them. Only the reload can show whether it does.
+    pub(crate) awaiting_reload: Vec<Diagnosis>,
     /// Whether one of the warnings is that a later login will fail.
     #[serde(skip)]
     pub(super) is_credential_at_risk: bool,
@@ -69,6 +72,7 @@ impl Report {
             host: statusz::host_name(),
             online: false,
             needs_reload: false,
+            awaiting_reload: Vec::new(),
             is_credential_at_risk: false,
             entries: Vec::new(),
             running_daemon: None,
@@ -128,6 +132,14 @@ impl Report {
             self.fail_once(diagnosis.clone(), one_line(message));
         }
         details.iter().for_each(|detail| self.note(one_line(detail)));
+    }
+
+    /// Records a problem of the running daemon that a reload should end.
+    pub(crate) fn defer_to_reload(&mut self, diagnosis: Diagnosis) {
+        self.needs_reload = true;
+        if !self.awaiting_reload.contains(&diagnosis) {
+            self.awaiting_reload.push(diagnosis);
+        }
     }
 
     /// Reports an error or a warning about the configuration.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::report::Report;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
-use crate::config::change::{Rejection, RejectionReason, check_changes, differences};
+use crate::config::change::{Rejection, RejectionReason, check_changes, differences, retires_key};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
 use crate::daemon::statusz::{DaemonStatus, LastReload, RunningConfig};
@@ -24,6 +24,8 @@ pub(crate) enum Reload {
     Unknown,
     KeepsSettings,
     ChangesSettings,
+    /// The changes remove or retire a key or a version.
+    RetiresKey,
 }
 
 /// Reports what a reload would change. Each of the following is reported as a failure:
@@ -69,23 +71,26 @@ pub(crate) async fn compare(
 /// Reports the running daemon's problems and warnings. These include key versions that are missing
 /// from Vault, which only the daemon can detect because it records the versions that it has seen.
 /// The problems of a component that `is_ignored` are skipped, and those that the `reload` should
-/// end are only warnings.
+/// end, or that do not affect it, are only warnings.
 ///
-/// Reports nothing if no daemon listens, or if it uses a different configuration file.
+/// Reports nothing if no daemon listens at `explicit_url`. If that is `None`, queries the loopback
+/// admin address in `settings`, and also ignores a daemon that uses a different configuration file.
 pub(crate) async fn check_status(
     report: &mut Report,
+    explicit_url: Option<&str>,
     sources: &Sources,
     settings: &Settings,
     is_ignored: fn(&Component) -> bool,
     reload: Reload,
 ) {
-    let Some(url) = daemon_client::admin_url(settings) else { return };
-    let mut status: DaemonStatus = match daemon_client::fetch(&url, "/statusz", TIMEOUT).await {
+    let configured_url = daemon_client::admin_url(settings);
+    let Some(url) = explicit_url.or(configured_url.as_deref()) else { return };
+    let mut status: DaemonStatus = match daemon_client::fetch(url, "/statusz", TIMEOUT).await {
         Ok(status) => status,
         Err(AdminError::Request(error)) if error.is_connect() && !error.is_timeout() => return,
         Err(error) => {
             report.heading(format_args!("running daemon"));
-            return report.fail(
+            return report.fail_once(
                 ProblemKind::Other.of(Component::Daemon),
                 format_args!(
                     "not tested, because {url}/statusz cannot be read: {error}. Check the \
@@ -94,7 +99,9 @@ pub(crate) async fn check_status(
             );
         }
     };
-    if daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref()) {
+    if explicit_url.is_some()
+        || daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref())
+    {
         report.heading(format_args!("running daemon (pid {})", status.pid));
         status.problems.retain(|problem| !is_ignored(&problem.diagnosis.component));
         if status.problems.is_empty() {
@@ -102,8 +109,10 @@ pub(crate) async fn check_status(
         }
         for problem in &status.problems {
             if should_end_with_reload(&problem.diagnosis, reload, report, settings) {
-                report.needs_reload = true;
+                report.defer_to_reload(problem.diagnosis.clone());
                 report.warn(format_args!("before the reload: {}", one_line(&problem.message)));
+            } else if allows_reload(problem.diagnosis.kind, reload) {
+                report.warn(one_line(&problem.message));
             } else {
                 report.daemon_problem(problem);
             }
@@ -113,6 +122,13 @@ pub(crate) async fn check_status(
         }
         report.running_daemon = Some(status);
     }
+}
+
+/// Whether the `reload` is safe although this problem will outlast it. Objects that were not
+/// re-encrypted remain readable for as long as their key does.
+fn allows_reload(problem: ProblemKind, reload: Reload) -> bool {
+    problem == ProblemKind::ReencryptionIncomplete
+        && matches!(reload, Reload::KeepsSettings | Reload::ChangesSettings)
 }
 
 /// Whether a `problem` of the running daemon is one that the checks in `report` would have found
@@ -143,6 +159,7 @@ fn should_end_with_reload(
             Kind::VaultCopy
             | Kind::OnlyStandbys
             | Kind::CallsFail
+            | Kind::DnsFails
             | Kind::RenewalFails
             | Kind::CertificateRejected
             | Kind::EndpointDown
@@ -194,7 +211,13 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     };
     let daemon = format!("the running daemon (pid {}, {generation})", running.pid);
     let mut changes = differences(current, new);
-    let reload = if changes.is_empty() { Reload::KeepsSettings } else { Reload::ChangesSettings };
+    let reload = if changes.is_empty() {
+        Reload::KeepsSettings
+    } else if retires_key(current, &loaded) {
+        Reload::RetiresKey
+    } else {
+        Reload::ChangesSettings
+    };
     report.needs_reload = !changes.is_empty();
     let suffix = if changes.is_empty() { " nothing." } else { ":" };
     if new.has_secrets() || current.has_secrets() {
@@ -214,19 +237,22 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
                 problem.one_line(),
             );
         }
-    } else if let Some(LastReload { rejection: Some(errors), rejection_reason, .. }) =
-        &running.last_reload
+    } else if let Some(LastReload {
+        rejection: Some(errors), rejection_reason: Some(reason), ..
+    }) = &running.last_reload
     {
         report.needs_reload = true;
         report.info(format_args!("The last reload was rejected. {}", one_line(errors)));
+        let diagnosis = ProblemKind::from(reason).of(Component::Configuration);
         // Only the daemon can tell whether Vault has the keys that it has used.
-        if matches!(rejection_reason, Some(RejectionReason::WrongKey(rejected)) if rejected == new)
-        {
+        if matches!(reason, RejectionReason::WrongKey(rejected) if rejected == new) {
             report.fail(
-                ProblemKind::ReloadRejected.of(Component::Configuration),
+                diagnosis,
                 "the file has not changed since then. If you have restored the key in Vault, \
                  reload the daemon",
             );
+        } else {
+            report.defer_to_reload(diagnosis);
         }
     }
     reload

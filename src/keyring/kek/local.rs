@@ -81,7 +81,7 @@ impl Kek {
             // derived again, so KMS v1 falls back to encrypting through Vault.
             let is_missing_or_expired =
                 entry.is_none_or(|entry| !state.local_keys.can_decrypt(entry));
-            if state.is_encrypt_only && *caller == EncryptCaller::V1 && is_missing_or_expired {
+            if state.is_encrypt_only() && *caller == EncryptCaller::V1 && is_missing_or_expired {
                 return Ok(None);
             }
             return Err(self.not_ready_error(format!("no local key. {}", capitalize(reason))));

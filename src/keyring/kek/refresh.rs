@@ -12,7 +12,10 @@ use opentelemetry::KeyValue;
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument as _, Span};
 
-use super::{INITIAL_BACKOFF, Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY, State, TEST_VALUE};
+use super::{
+    AccessWithoutRead, INITIAL_BACKOFF, Kek, MAX_BACKOFF_WITHOUT_METADATA, METADATA_TIMEOUT,
+    MIN_HEDGE_DELAY, State, TEST_VALUE,
+};
 use crate::clock::{Deadline, backoff, jitter, node_time};
 use crate::config::settings::KekSettings;
 use crate::keyring::KeyLoss;
@@ -33,8 +36,25 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum backoff between failed fetches.
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
-/// The maximum backoff between fetches while no metadata is available.
-const MAX_BACKOFF_WITHOUT_METADATA: Duration = Duration::from_secs(5);
+/// After this many reads in a row have reached only sealed nodes, the active node counts as down.
+/// Without a limit, a round-robin load balancer could hide a loss of quorum, by always sending the
+/// read that needs the active node to a sealed one. The backoff spreads these reads over a minute
+/// at most.
+const MAX_SEALED_READS: u32 = 8;
+
+// === impl State ===
+
+impl State {
+    /// Records the result of a read that required the active node. A read that reached only sealed
+    /// nodes shows nothing about the active node, so the previous result stands.
+    fn record_active_node_read(&mut self, error: Option<TransitError>) {
+        let is_inconclusive = error.as_ref().is_some_and(TransitError::reached_only_sealed_nodes);
+        self.sealed_reads = if is_inconclusive { self.sealed_reads.saturating_add(1) } else { 0 };
+        if !is_inconclusive || self.sealed_reads >= MAX_SEALED_READS {
+            self.active_node_error = error.filter(TransitError::missed_active_node);
+        }
+    }
+}
 
 // === impl Kek: the refresh task ===
 
@@ -138,8 +158,7 @@ impl Kek {
         let is_mount_missing = matches!(refusal, Some(Misconfigured(_)));
         let is_conclusive = result.is_ok() || is_key_missing;
         let is_denied = refusal == Some(&PolicyDenied);
-        let is_encrypt_only =
-            if is_denied { self.can_encrypt_without_metadata().await } else { None };
+        let access = if is_denied { self.query_access_without_read().await } else { None };
 
         let outcome = if result.is_ok() { "ok" } else { "error" };
         let kek_label = KeyValue::new("kek", self.name().to_string());
@@ -192,7 +211,8 @@ impl Kek {
         history.record.lost.retain(|lost| !self.is_retired(lost.version, retired));
         state.update_last_copies();
         // If the capabilities are unknown, keep the previous value until a fetch succeeds.
-        state.is_encrypt_only = is_encrypt_only.unwrap_or(state.is_encrypt_only && error.is_some());
+        state.access_without_read =
+            access.or(state.access_without_read).filter(|_| error.is_some());
         state.metadata_error = error;
         if has_loss_changed {
             self.wake_self_test.notify_one();
@@ -242,11 +262,7 @@ impl Kek {
         let mut node = RequiredNode::Active;
         let mut response = self.transit.read(node, Deadline::after(active_node_timeout)).await;
         // Without metadata, the timeout is so short that a healthy node may miss it.
-        let active_node_error = response
-            .as_ref()
-            .err()
-            .filter(|error| has_metadata && error.is_active_node_down())
-            .cloned();
+        let active_node_error = response.as_ref().err().filter(|_| has_metadata).cloned();
         if response.as_ref().is_err_and(TransitError::is_outage) {
             node = RequiredNode::Any;
             response = self.transit.read(node, deadline).await;
@@ -261,7 +277,7 @@ impl Kek {
             }
             Err(error) => Err(error),
         };
-        self.state.lock().active_node_error = active_node_error;
+        self.state.lock().record_active_node_read(active_node_error);
         (node, result)
     }
 
@@ -276,16 +292,19 @@ impl Kek {
         }
     }
 
-    /// Whether the Vault token is allowed to encrypt but not to create the key. Returns `None` if
-    /// the token's capabilities cannot be queried.
-    ///
-    /// With the `create` capability, an encrypt request would silently recreate a deleted key. Such
-    /// a token is safe to use only after the metadata has shown that the key exists.
-    async fn can_encrypt_without_metadata(&self) -> Option<bool> {
+    /// Returns what the Vault token may do on the key's encrypt path, or `None` if the token's
+    /// capabilities cannot be queried.
+    async fn query_access_without_read(&self) -> Option<AccessWithoutRead> {
         let capabilities =
             self.transit.encrypt_capabilities(Deadline::after(METADATA_TIMEOUT)).await.ok()?;
         let has_capability = |name| capabilities.iter().any(|capability| capability == name);
-        Some(has_capability("update") && !has_capability("create") && !has_capability("root"))
+        Some(if has_capability("create") || has_capability("root") {
+            AccessWithoutRead::Create
+        } else if has_capability("update") {
+            AccessWithoutRead::EncryptOnly
+        } else {
+            AccessWithoutRead::Denied
+        })
     }
 }
 

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{INITIAL_BACKOFF, Kek, RETRY_DELAY, SELF_TEST_TIMEOUT, TEST_VALUE, has_time_to_retry};
+use super::{
+    INITIAL_BACKOFF, Kek, MAX_BACKOFF_WITHOUT_METADATA, METADATA_TIMEOUT, RETRY_DELAY,
+    SELF_TEST_TIMEOUT, TEST_VALUE, has_time_to_retry,
+};
 use crate::clock::{Deadline, backoff, jitter};
 use crate::keyring::history::Comparison;
 use crate::keyring::{EncryptCaller, KeyringError};
@@ -85,14 +88,23 @@ impl Kek {
             let passed = traces::traced(span, test).await.is_ok();
             failures = if passed { 0 } else { failures + 1 };
             self.wait_for_next_self_test(period, failures).await;
+
+            // The refresh task reads a missing key only at its regular interval. That is too slow
+            // for a primary KEK that the operator is about to create.
+            if self.state.lock().is_awaiting_creation() {
+                self.refresh_metadata(Deadline::after(METADATA_TIMEOUT)).await;
+            }
         }
     }
 
     /// Waits until a self-test is due or is explicitly requested.
     async fn wait_for_next_self_test(&self, period: Duration, failures: u32) {
+        let is_awaiting_creation = self.state.lock().is_awaiting_creation();
+        let max_backoff =
+            if is_awaiting_creation { MAX_BACKOFF_WITHOUT_METADATA } else { MAX_BACKOFF };
         let mut delay = match failures {
             0 => jitter::around(period),
-            _ => jitter::half_to_full(backoff(INITIAL_BACKOFF, failures, MAX_BACKOFF)),
+            _ => jitter::half_to_full(backoff(INITIAL_BACKOFF, failures, max_backoff)),
         };
         while timeout(delay, self.wake_self_test.notified()).await.is_err() {
             let since_success = self.time_since_last_success().unwrap_or(period);

@@ -23,8 +23,7 @@ use crate::keyring::outage::Verdict;
 use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
 use crate::keyring::state_key::StateKey;
 use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
-use crate::telemetry::logs::human_duration;
-use crate::text::capitalize;
+use crate::text::{capitalize, human_duration};
 use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 
 /// Reported when the Vault policy denies fetching the key's metadata.
@@ -225,7 +224,7 @@ impl Kek {
             },
             _ if state.history.suspected_loss.is_some() => ProblemKind::LossSuspected,
             (_, Some(error)) if error.is_outage() => return error.diagnosis(&self.settings),
-            (None, _) if state.is_encrypt_only && !is_local_key_denied => ProblemKind::ReadDenied,
+            (None, _) if state.is_encrypt_only() && !is_local_key_denied => ProblemKind::ReadDenied,
             (_, Some(error)) => return error.diagnosis(&self.settings),
             (Some(KeyringError::Transit { source, .. }), _) => {
                 return source.diagnosis(&self.settings);
@@ -250,10 +249,10 @@ impl Kek {
                 let message = error.to_string();
                 (Level::Error, message.split_once(": ").map_or("", |(_, rest)| rest).to_owned())
             }
-            (Ok(_), _) if state.is_encrypt_only => {
+            (Ok(_), _) if state.is_encrypt_only() => {
                 (Level::Error, READ_NO_LONGER_ALLOWED.to_owned())
             }
-            _ if state.is_encrypt_only => (Level::Error, READ_DENIED.to_owned()),
+            _ if state.is_encrypt_only() => (Level::Error, READ_DENIED.to_owned()),
             (Ok(key_id), None) => (Level::Ok, key_id),
             (Ok(key_id), Some(error)) => {
                 (Level::Warning, format!("{key_id}; its metadata cannot be read. {error}"))

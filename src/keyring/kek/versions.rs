@@ -93,7 +93,7 @@ impl Kek {
         let can_skip_metadata = || {
             let state = self.state.lock();
             *caller == EncryptCaller::V1
-                && state.is_encrypt_only
+                && state.is_encrypt_only()
                 && state.history.metadata.is_none()
         };
         match self.activate_due_version() {

@@ -114,6 +114,8 @@ async fn v1_works_without_read_access_unless_it_could_create_the_key() {
         harness.wait_seconds(1).await;
         let encrypted = harness.encrypt(EncryptCaller::V1).await;
         assert_eq!(encrypted.is_ok(), works, "{capabilities:?}");
+        let blames_create = format!("{encrypted:?}").contains("grants create but not read");
+        assert_eq!(blames_create, !works && capabilities != ["deny"], "{capabilities:?}");
         assert!(harness.fake_vault(0).encrypt_versions.iter().all(Option::is_none));
         assert!(matches!(harness.encrypt_v2().await, Err(KeyringError::NotReady { .. })));
     }

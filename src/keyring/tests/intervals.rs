@@ -71,6 +71,41 @@ async fn a_failed_derivation_is_retried_before_the_next_refresh() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_primary_key_works_soon_after_its_creation() {
+    for is_protected in [false, true] {
+        for seconds_without_key in 61..72 {
+            let harness = start(is_protected, DEFAULTS).await.other_daemon();
+            let key = harness.fake_vault(0).key.take();
+            harness.wait_seconds(seconds_without_key).await;
+            harness.encrypt(EncryptCaller::V1).await.unwrap_err();
+
+            harness.fake_vault(0).key = key;
+            harness.wait_seconds(6).await;
+            assert_eq!(harness.healthz(), "ok");
+            harness.encrypt(EncryptCaller::V1).await.unwrap();
+            harness.encrypt_v2().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_missing_keys_are_read_at_the_regular_interval() {
+    let harness = Harness::start(&["deleted", "never-seen"], |settings| {
+        settings.rotation.refresh = Duration::from_secs(60);
+    });
+    harness.fake_vault(1).key = None;
+    harness.wait_seconds(1).await;
+    harness.fake_vault(0).key = None;
+    harness.wait_seconds(600).await;
+
+    for fake in &harness.fakes {
+        let before = fake.request_count();
+        harness.wait_seconds(HOUR).await;
+        assert_eq!(fake.request_count() - before, 60);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_key_is_reported_within_two_minutes() {
     for is_protected in [false, true] {
         let daemons = start_three(is_protected, DEFAULTS).await;

@@ -1,6 +1,5 @@
 //! Rate-limited logging of failed calls, so that an outage does not flood the log.
 
-use std::fmt;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,16 +21,6 @@ pub struct FailureLog {
 enum Severity {
     Warning,
     Error,
-}
-
-/// Formats a duration rounded to whole seconds, such as `1m 20s`. A duration of less than a second
-/// is formatted in milliseconds.
-pub fn human_duration(duration: Duration) -> impl fmt::Display {
-    let rounded = match duration.as_secs() {
-        0 => Duration::from_millis(duration.subsec_millis().into()),
-        _ => Duration::from_secs((duration + Duration::from_millis(500)).as_secs()),
-    };
-    humantime::format_duration(rounded)
 }
 
 // === impl FailureLog ===
@@ -78,24 +67,8 @@ impl FailureLog {
 mod tests {
     use tokio::time::sleep;
 
-    use super::super::testing::CapturedLogs;
     use super::*;
-
-    #[test]
-    fn durations_are_rounded() {
-        for (milliseconds, text) in [
-            (0, "0s"),
-            (250, "250ms"),
-            (5_000, "5s"),
-            (79_704, "1m 20s"),
-            (3_600_000, "1h"),
-            (86_399_900, "1day"),
-        ] {
-            // The extra nanoseconds must not appear in the output.
-            let duration = Duration::from_millis(milliseconds) + Duration::from_nanos(278_736);
-            assert_eq!(human_duration(duration).to_string(), text);
-        }
-    }
+    use crate::captured_logs::CapturedLogs;
 
     #[tokio::test(start_paused = true)]
     async fn failed_calls_are_summarized() {

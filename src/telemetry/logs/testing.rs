@@ -1,9 +1,6 @@
-//! Captures log output in unit tests.
+//! A helper for unit tests that reload the log settings.
 
-use std::io::{self, Write};
-use std::sync::{Arc, Mutex};
-
-use tracing::subscriber::DefaultGuard;
+use std::io;
 
 use super::LogControl;
 use crate::config::settings::LogSettings;
@@ -12,40 +9,4 @@ use crate::config::settings::LogSettings;
 pub(crate) fn detached_control(settings: &LogSettings) -> LogControl {
     let (_, control) = super::layer(settings, io::sink()).unwrap();
     control
-}
-
-/// The lines that the current thread has logged, without timestamps or targets.
-#[derive(Clone, Default)]
-pub(crate) struct CapturedLogs(Arc<Mutex<Vec<String>>>);
-
-impl Write for CapturedLogs {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = std::str::from_utf8(line).unwrap().trim().to_owned();
-        self.0.lock().unwrap().push(text);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl CapturedLogs {
-    /// Captures log lines until the returned guard is dropped.
-    pub(crate) fn capture() -> (Self, DefaultGuard) {
-        let logs = Self::default();
-        let writer = logs.clone();
-        let subscriber = tracing_subscriber::fmt()
-            .without_time()
-            .with_target(false)
-            .with_ansi(false)
-            .with_writer(move || writer.clone())
-            .finish();
-        (logs, tracing::subscriber::set_default(subscriber))
-    }
-
-    /// Returns the lines captured since the previous call.
-    pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.0.lock().unwrap())
-    }
 }

@@ -30,7 +30,9 @@ impl Endpoints {
         let failing = problems.iter().filter(|finding| finding.level == Level::Warning).count();
 
         let addresses = self.addresses.lock();
-        problems.extend(addresses.iter().filter_map(dns_finding));
+        let do_all_fail = addresses.iter().all(|address| address.dns_error.is_some());
+        let dns_kind = if do_all_fail { ProblemKind::DnsFails } else { ProblemKind::EndpointDown };
+        problems.extend(addresses.iter().filter_map(|address| dns_finding(address, dns_kind)));
         let is_outage = failing == current.len() && !addresses.iter().any(Address::is_resolving);
         drop(addresses);
 
@@ -39,7 +41,7 @@ impl Endpoints {
             findings.push(self.outage_finding(cluster.clone()));
         }
         for problem in problems {
-            findings.push(problem.with_kind(ProblemKind::EndpointDown).part_of(cluster.clone()));
+            findings.push(problem.part_of(cluster.clone()));
         }
         if let Some(cloned) = self.cloned_cluster.load_full() {
             let subject = Component::VaultCopy(self.cluster.to_string());
@@ -99,7 +101,8 @@ impl Endpoints {
             let text = format!("serves only some requests, so calls need retries. It {redirect}");
             (Level::Notice, text)
         };
-        Some(Finding::new(Component::Endpoint(endpoint.name.to_string()), level, text))
+        let subject = Component::Endpoint(endpoint.name.to_string());
+        Some(Finding::new(subject, level, text).with_kind(ProblemKind::EndpointDown))
     }
 
     /// Returns the level and text of the finding for an endpoint that has been failing for
@@ -163,11 +166,12 @@ const fn problem_kind(error: &Fault, role: Role) -> ProblemKind {
     }
 }
 
-fn dns_finding(address: &Address) -> Option<Finding> {
+fn dns_finding(address: &Address, kind: ProblemKind) -> Option<Finding> {
     let error = address.dns_error.as_ref()?;
     let text = format!(
         "cannot be resolved ({error}). Correct DNS or `addr`. Any IP addresses that were resolved \
-         earlier stay in use"
+         earlier stay in use until the daemon restarts"
     );
-    Some(Finding::new(Component::Host(address.host().to_owned()), Level::Warning, text))
+    let subject = Component::Host(address.host().to_owned());
+    Some(Finding::new(subject, Level::Warning, text).with_kind(kind))
 }

@@ -143,6 +143,26 @@ async fn an_outage_is_not_reported_during_the_first_dns_lookup() {
     assert_eq!(finding_levels(&endpoints), [Level::Error, Level::Warning]);
 }
 
+#[tokio::test]
+async fn dns_is_the_problem_only_if_every_entry_is_a_name_that_fails() {
+    for (other, failing, expected) in [
+        ("https://b", 0, &[][..]),
+        ("https://b", 1, &["endpoint_down"]),
+        ("https://192.0.2.2", 1, &["endpoint_down"]),
+        ("https://b", 2, &["dns_fails", "dns_fails"]),
+    ] {
+        let endpoints = silent_endpoints(&["https://a", other]);
+        store_ips(&endpoints, 0, &[ip(1)]);
+        for address in endpoints.addresses.lock().iter_mut().take(failing) {
+            address.dns_error = Some("no such host".to_owned());
+        }
+        let findings = endpoints.findings();
+        let kinds: Vec<_> =
+            findings.iter().map(|finding| finding.diagnosis.kind.as_str()).collect();
+        assert_eq!(kinds, expected, "{other} {failing}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_endpoint_of_another_vault_cluster_is_reported() {
     let endpoints = endpoints(&[Role::Active; 2]).await;

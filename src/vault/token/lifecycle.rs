@@ -15,7 +15,7 @@ use super::login::{Login, is_same_token};
 use super::{Lease, MIN_INTERVAL, NextLogin, SHORT_LIFETIME, Token, TokenManager, TokenState};
 use crate::clock::{backoff, jitter, node_time, node_timestamp_after};
 use crate::config::settings::{AuthSettings, SecretSource};
-use crate::telemetry::logs::human_duration;
+use crate::text::human_duration;
 use crate::vault::CallErrorKind;
 
 /// The maximum delay between failed renewals, and between logins whose tokens Vault rejects within

@@ -11,11 +11,14 @@ use crate::{DAEMON, replace, write_private};
 mod access;
 mod addresses;
 mod lost_key;
+mod mistyped_secrets;
 mod old_keys;
 mod proxies;
 mod responses;
 mod running_daemon;
+mod sealed_nodes;
 mod secret_id;
+mod token_file;
 
 const KEY: &str = "kube";
 const DEK: [u8; 32] = [7; 32];

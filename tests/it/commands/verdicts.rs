@@ -239,7 +239,10 @@ async fn the_secret_id_is_destroyed_on_openbao() -> lab::Result {
 async fn the_policy_denies_the_key_on_openbao() -> lab::Result {
     let node = Node::start().await?;
     node.deny("transit/").await?;
-    node.expect("policy-denies-key").await
+    node.expect("policy-denies-key").await?;
+    node.restore_policy().await?;
+    node.daemon.wait_readyz("[+] outage protection", WAIT_TIMEOUT).await?;
+    node.check_online_and_reload().await
 }
 
 #[tokio::test]
@@ -397,6 +400,8 @@ async fn the_file_points_at_another_vault_on_openbao() -> lab::Result {
 
     node.daemon.reload(&node.config, RELOAD_FAILED).await?;
     node.expect_verdicts("other-vault-rejected", &["status", "check --online"]).await?;
+    node.edit("log", json!({ "level": "debug" }))?;
+    node.expect_verdicts("other-vault-rejected-and-edited", &["check --online"]).await?;
 
     node.restart().await?;
     node.expect_verdicts("other-vault-after-restart", &["status", "check --online"]).await?;

@@ -22,6 +22,20 @@ pub struct ReverseProxy {
 impl ReverseProxy {
     /// Starts nginx in front of `node`, a base URL. `directives` are added to its `server` block.
     pub async fn nginx(node: &str, directives: &str) -> Result<Self> {
+        Self::start_nginx("", node, directives).await
+    }
+
+    /// Starts nginx in front of `nodes`, which are base URLs. It uses them in turn, without health
+    /// checks.
+    pub async fn nginx_round_robin(nodes: &[String]) -> Result<Self> {
+        let mut servers = String::new();
+        for node in nodes {
+            write!(servers, "server {} max_fails=0;", node.trim_start_matches("https://"))?;
+        }
+        Self::start_nginx(&format!("upstream vault {{ {servers} }}"), "https://vault", "").await
+    }
+
+    async fn start_nginx(upstream: &str, target: &str, directives: &str) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::nginx).await??;
         Self::start("nginx", |directory, port| {
             let temporary_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
@@ -36,9 +50,10 @@ impl ReverseProxy {
                  http {{
                    access_log off;
                    {temporary_paths}
+                   {upstream}
                    server {{
                      listen 127.0.0.1:{port};
-                     location / {{ proxy_pass {node}; }}
+                     location / {{ proxy_pass {target}; }}
                      {directives}
                    }}
                  }}"

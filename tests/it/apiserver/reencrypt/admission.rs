@@ -69,6 +69,11 @@ async fn denied_secrets_do_not_block_the_rest_of_their_namespace() -> lab::Resul
         assert!(text.contains("\n/registry/secrets/default/legacy-0: "), "{text}");
         assert_last_line(&text, &["For 20 objects", "label it", "Make the objects comply"]);
 
+        bed.daemon.wait_readyz("could not be re-encrypted", WAIT_TIMEOUT).await?;
+        let options = ["--online", "--running", &bed.daemon.admin_url().await?];
+        let (code, text) = run(bed.daemon.command("check").args(options)).await?;
+        assert!(code == 0 && text.contains("warn encryption: 20 object(s)"), "{text}");
+
         let patch = json!({ "metadata": { "labels": labels } });
         for n in 0..20 {
             bed.kubernetes.call(0, "PATCH", &format!("{SECRETS}/legacy-{n}"), &patch).await?;

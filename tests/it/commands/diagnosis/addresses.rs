@@ -1,12 +1,12 @@
-//! A host name with records for an IP version on which Vault does not listen.
+//! A host name without records, or with records for an IP version on which Vault does not listen.
 
 use std::ffi::OsString;
 use std::path::Path;
 
-use lab::{Daemon, WAIT_TIMEOUT};
+use lab::{Daemon, RELOAD_SUCCEEDED, WAIT_TIMEOUT};
 use tokio::process::Command;
 
-use super::{Printed, round_trip, status_with, vault, with_admin_port};
+use super::{Printed, check_beside, round_trip, status_with, vault, with_admin_port};
 use crate::DAEMON;
 
 /// The arguments of `unshare` that run `vault-kms-proxy` with another `/etc/hosts`.
@@ -52,5 +52,31 @@ async fn an_aaaa_record_without_a_listener_is_only_a_warning() -> lab::Result {
         .await?
         .expect(2, &[&format!("{address} (::1): cannot connect")])
         .expect_none_of(&[advice]);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs user namespaces"]
+async fn a_daemon_that_depends_on_earlier_dns_results_warns_against_a_restart() -> lab::Result {
+    let (vault, config) = vault().await?;
+    let hosts = vault.directory().join("hosts");
+    std::fs::write(&hosts, "127.0.0.1 vault.test\n")?;
+    let corrected = with_admin_port(config.with("tlsServerName", "localhost"))?;
+    let config = corrected.clone().addresses(&[vault.address().replace("127.0.0.1", "vault.test")]);
+    let serve = with_hosts(&hosts, &["serve", "--config", "{config}", "--socket", "{socket}"]);
+    let daemon = Daemon::builder("unshare").args(serve).config(config).start().await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+
+    std::fs::write(&hosts, "")?;
+    let cause = "No host name in `addr` can be resolved";
+    let advice = "Do not restart the daemon. Do not reboot this node. Repair DNS.";
+    status_with(&daemon, "cannot be resolved").await?.expect(2, &[cause, advice]);
+    check_beside(&daemon).await?.expect(2, &[cause, advice]);
+    round_trip(&daemon).await?;
+
+    daemon.write_config(&corrected)?;
+    check_beside(&daemon).await?.expect(0, &[cause, "Reload the daemon"]);
+    daemon.reload(&corrected, RELOAD_SUCCEEDED).await?;
+    check_beside(&daemon).await?.expect(0, &["no problems reported"]);
     Ok(())
 }

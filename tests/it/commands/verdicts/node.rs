@@ -101,6 +101,10 @@ impl Node {
         self.vault.admin().write_policy(KEY, &rules.join("\n")).await
     }
 
+    pub(super) async fn restore_policy(&self) -> lab::Result {
+        self.vault.admin().write_policy(KEY, &full_policy()).await
+    }
+
     pub(super) async fn destroy_secret_id(&self) -> lab::Result {
         let secret_id = fs::read_to_string(self.file("secret-id"))?;
         self.vault.admin().destroy_secret_id(KEY, &secret_id).await

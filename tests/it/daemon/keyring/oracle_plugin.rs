@@ -141,5 +141,6 @@ async fn a_policy_without_read_allows_only_kms_v1() -> lab::Result {
     daemon.wait_for_log("metadata cannot be read", WAIT_TIMEOUT).await?;
     let refused = daemon.kms().v1().encrypt(b"ping").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    assert!(refused.message().contains("grants create but not read"), "{refused}");
     Ok(())
 }

@@ -11,7 +11,7 @@ mod quick {
     use super::{faults, rolling_restart};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs Prometheus, OpenBao and HashiCorp Vault"]
+    #[ignore = "needs Prometheus, nginx, OpenBao and HashiCorp Vault"]
     async fn each_fault_fires_an_alert() -> lab::Result {
         faults::expect_alerts(Pace::Quick).await
     }
@@ -29,7 +29,7 @@ mod long {
     use super::{faults, rolling_restart};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "takes minutes, and needs Prometheus, OpenBao and HashiCorp Vault"]
+    #[ignore = "takes minutes, and needs Prometheus, nginx, OpenBao and HashiCorp Vault"]
     async fn each_fault_fires_an_alert() -> lab::Result {
         faults::expect_alerts(Pace::Production).await
     }

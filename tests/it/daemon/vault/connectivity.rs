@@ -125,6 +125,7 @@ async fn vault_can_be_behind_an_http_proxy() -> lab::Result {
 
     let (code, text) = check(&config, &["--online"], &[("HTTPS_PROXY", &variable)]).await?;
     assert_eq!(code, 0, "{text}");
+    assert!(text.contains("private `EnvironmentFile=`") && !text.contains("systemctl edit"));
     let through = format!("through http://{proxy}");
     let line = format!("  ok   https://vault.corp.test:8200 ({through}): active, ");
     assert!(text.contains(&line), "{text}");

@@ -4,7 +4,8 @@
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use lab::{
-    Authority, Context as _, FaultProxy, Prometheus, WAIT_TIMEOUT, eventually, fail, sum_metric,
+    Authority, Context as _, FaultProxy, Prometheus, ReverseProxy, WAIT_TIMEOUT, eventually, fail,
+    sum_metric,
 };
 use serde_json::json;
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ const CONCURRENT_STARTS: usize = 6;
 enum Fault {
     QuorumLostStandbySurvives,
     QuorumLostLeaderSurvives,
+    QuorumLostOthersSealed,
     Sealed,
     Killed,
     Frozen,
@@ -51,6 +53,7 @@ struct Scene {
     survivor: String,
     /// Only the faults that affect connections have this proxy in `addr`.
     proxy: FaultProxy,
+    _load_balancer: Option<ReverseProxy>,
 }
 
 /// Injects every fault, waits for its alerts, and prints how many minutes it took
@@ -122,9 +125,10 @@ async fn wait_for_failure(node: &IdleNode, before: f64) -> lab::Result<Instant> 
 }
 
 impl Fault {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::QuorumLostStandbySurvives,
         Self::QuorumLostLeaderSurvives,
+        Self::QuorumLostOthersSealed,
         Self::Sealed,
         Self::Killed,
         Self::Frozen,
@@ -149,8 +153,17 @@ impl Fault {
         }
     }
 
+    fn spares_a_standby(self) -> bool {
+        matches!(self, Self::QuorumLostStandbySurvives | Self::QuorumLostOthersSealed)
+    }
+
     fn is_loss_of_quorum(self) -> bool {
-        matches!(self, Self::QuorumLostStandbySurvives | Self::QuorumLostLeaderSurvives)
+        matches!(
+            self,
+            Self::QuorumLostStandbySurvives
+                | Self::QuorumLostLeaderSurvives
+                | Self::QuorumLostOthersSealed
+        )
     }
 }
 
@@ -159,7 +172,7 @@ impl Scene {
         let size = if fault.is_loss_of_quorum() { 3 } else { 1 };
         let vault = Vault::start(server.cluster().nodes(size)).await?;
         let survivor = match fault {
-            Fault::QuorumLostStandbySurvives => vault.cluster.standby().await?.address().to_owned(),
+            _ if fault.spares_a_standby() => vault.cluster.standby().await?.address().to_owned(),
             _ => vault.cluster.leader().await?.address().to_owned(),
         };
         let proxy = FaultProxy::start(&survivor).await?;
@@ -169,11 +182,15 @@ impl Scene {
         };
 
         let mut nodes = vec![("all", IdleNode::start(&vault, &addresses, pace).await?)];
-        if fault.is_loss_of_quorum() {
+        let mut load_balancer = None;
+        if fault == Fault::QuorumLostOthersSealed {
+            let nginx = load_balancer.insert(ReverseProxy::nginx_round_robin(&addresses).await?);
+            nodes.push(("nginx", IdleNode::start(&vault, &[nginx.address()], pace).await?));
+        } else if fault.is_loss_of_quorum() {
             let only_survivor = std::slice::from_ref(&survivor);
             nodes.push(("survivor", IdleNode::start(&vault, only_survivor, pace).await?));
         }
-        Ok(Self { server, fault, nodes, vault, survivor, proxy })
+        Ok(Self { server, fault, nodes, vault, survivor, proxy, _load_balancer: load_balancer })
     }
 
     /// Injects the fault, and returns a row of the table for each node.
@@ -202,7 +219,7 @@ impl Scene {
 
     /// On a busy machine, there may have been an election since the survivor was chosen.
     async fn restore_role_of_survivor(&self) -> lab::Result {
-        let should_lead = self.fault != Fault::QuorumLostStandbySurvives;
+        let should_lead = !self.fault.spares_a_standby();
         eventually("the survivor has its role", 2 * WAIT_TIMEOUT, || async {
             let leader = self.vault.cluster.leader().await?;
             let does_lead = leader.address() == self.survivor;
@@ -219,11 +236,14 @@ impl Scene {
         let cluster = &self.vault.cluster;
         let admin = cluster.admin();
         let vault_node = cluster.node(0);
+        let others = || cluster.nodes().iter().filter(|node| node.address() != self.survivor);
         match self.fault {
             Fault::QuorumLostStandbySurvives | Fault::QuorumLostLeaderSurvives => {
-                for other in cluster.nodes().iter().filter(|node| node.address() != self.survivor) {
-                    other.kill();
-                }
+                others().for_each(lab::Node::kill);
+            }
+            Fault::QuorumLostOthersSealed => {
+                others().for_each(lab::Node::kill);
+                try_join_all(others().map(lab::Node::start_sealed)).await?;
             }
             Fault::Sealed => vault_node.seal().await?,
             Fault::Killed => vault_node.kill(),
