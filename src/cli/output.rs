@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{EXIT_NEEDS_ATTENTION, fail};
 use crate::clock::node_time;
-use crate::commands::control_plane::dek_verification::Verdict;
+use crate::commands::control_plane::dek_verification::Decryptability;
 
 /// Increase this when a documented field is removed or changes its meaning.
 const FORMAT_VERSION: u32 = 1;
@@ -72,12 +72,12 @@ impl Conclusion {
     }
 }
 
-impl From<Verdict> for Conclusion {
-    fn from(verdict: Verdict) -> Self {
-        match verdict {
-            Verdict::Decryptable => Self::Passed,
-            Verdict::NotTested => Self::NotTested,
-            Verdict::Undecryptable => Self::NeedsAttention,
+impl From<Decryptability> for Conclusion {
+    fn from(decryptability: Decryptability) -> Self {
+        match decryptability {
+            Decryptability::Decryptable => Self::Passed,
+            Decryptability::NotTested => Self::NotTested,
+            Decryptability::Undecryptable => Self::NeedsAttention,
         }
     }
 }

@@ -10,7 +10,7 @@ use indicatif::{HumanCount, ProgressDrawTarget};
 use super::output::Conclusion;
 use super::verdict::explanation;
 use super::{EXIT_NEEDS_ATTENTION, print, print_line};
-use crate::commands::control_plane::dek_verification::Verdict;
+use crate::commands::control_plane::dek_verification::Decryptability;
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::expected::Storage;
 use crate::commands::control_plane::progress::Progress;
@@ -106,11 +106,11 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
     };
 
     print(verification.details());
-    if verification.verdict() == Verdict::Decryptable {
+    if verification.decryptability() == Decryptability::Decryptable {
         print_line(format_args!("Not finished. {}", untested_verdict(&result.untested)));
         return ExitCode::FAILURE;
     }
-    if verification.verdict() == Verdict::Undecryptable {
+    if verification.decryptability() == Decryptability::Undecryptable {
         let kek = &settings.keyring.keks[0];
         print_line(format_args!(
             "Not finished: Vault cannot decrypt some objects. Do not restart kube-apiserver. Its \
@@ -124,7 +124,7 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
              `vault-kms-proxy status`. When Vault works, run this command again.",
         );
     }
-    Conclusion::from(verification.verdict()).exit_code()
+    Conclusion::from(verification.decryptability()).exit_code()
 }
 
 /// Prints each cause of an unfinished re-encryption with its remedy. The last line has the one that

@@ -10,7 +10,7 @@ use super::control_plane::LocationArgs;
 use super::output::{Conclusion, Format, print_json};
 use super::results::progress_reporter;
 use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
-use crate::commands::control_plane::dek_verification::{OnUndecryptable, Verdict};
+use crate::commands::control_plane::dek_verification::{Decryptability, OnUndecryptable};
 use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
 use crate::commands::control_plane::paths::DAEMON_SOCKET;
 use crate::commands::encryption_config::SECRETS;
@@ -144,11 +144,11 @@ fn conclude(report: &Report) -> Conclusion {
     }
     let has_skipped_checks =
         report.comparison.as_ref().is_some_and(|comparison| !comparison.skipped_checks.is_empty());
-    let verdict = report.verification.as_ref().map(|result| result.verdict());
-    if has_skipped_checks && verdict != Some(Verdict::Undecryptable) {
+    let decryptability = report.verification.as_ref().map(|result| result.decryptability());
+    if has_skipped_checks && decryptability != Some(Decryptability::Undecryptable) {
         return Conclusion::NotTested;
     }
-    verdict.map_or(Conclusion::Passed, Conclusion::from)
+    decryptability.map_or(Conclusion::Passed, Conclusion::from)
 }
 
 // === impl Scan ===
@@ -196,7 +196,7 @@ impl Scan {
             let mut text = verification.details();
             if self.list_undecryptable {
                 text += &verification.undecryptable_objects();
-            } else if verification.verdict() == Verdict::Undecryptable {
+            } else if verification.decryptability() == Decryptability::Undecryptable {
                 text +=
                     "To list the objects that Vault cannot decrypt, add --list-undecryptable.\n";
             }

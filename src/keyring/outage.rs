@@ -4,7 +4,7 @@
 //! When `outage.enabled` is set, the daemon encrypts and decrypts in memory with *local keys*, even
 //! while Vault is available. A local key is derived from one version of the Transit key. Once per
 //! `outage.testInterval`, the daemon tests whether Vault still decrypts each local key. The last
-//! conclusive result, called the `Verdict`, determines how the local key may be used:
+//! conclusive result, a `TestOutcome`, determines how the local key may be used:
 //!
 //! | Last conclusive result | Encrypts | Decrypts |
 //! |---|---|---|
@@ -144,11 +144,11 @@ pub(super) struct LocalKeyEntry {
     /// The Transit key version from which this daemon derived the local key, or `None` if the local
     /// key came from a ciphertext that another control plane node wrote.
     pub(super) version: Option<KeyVersion>,
-    pub(super) verdict: Verdict,
-    /// The error that caused the verdict. Empty if Vault decrypted the key.
+    pub(super) outcome: TestOutcome,
+    /// The error that caused the outcome. Empty if Vault decrypted the key.
     pub(super) last_error: String,
-    /// When the verdict last changed.
-    verdict_since: Instant,
+    /// When the outcome last changed.
+    outcome_since: Instant,
     /// Whether the last test was inconclusive, only a standby rejected the key, or the key has not
     /// been tested since a restart.
     pub(super) is_unconfirmed: bool,
@@ -160,7 +160,7 @@ pub(super) struct LocalKeyEntry {
 
 /// The last conclusive result of testing a local key. See the table in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Verdict {
+pub(super) enum TestOutcome {
     /// Vault decrypted the local key.
     Decrypted,
     /// A policy denied the request.
@@ -200,7 +200,9 @@ pub struct StoredKey {
 struct LocalKeyRecord {
     key: String,
     wrapped: String,
-    verdict: Verdict,
+    // Sealed records outlive an upgrade, so the stored name must not change.
+    #[serde(rename = "verdict")]
+    outcome: TestOutcome,
     last_error: String,
     /// Seconds since Vault last decrypted the key. This is not a timestamp, because the clock may
     /// be wrong after a power failure.
@@ -305,7 +307,7 @@ impl LocalKeys {
         for entry in self.entries.values() {
             // Do not save a denied local key, because it must not start working again after a
             // restart.
-            let state_key = self.state_key().filter(|_| entry.verdict != Verdict::Denied);
+            let state_key = self.state_key().filter(|_| entry.outcome != TestOutcome::Denied);
             let sealed = state_key.and_then(|state_key| {
                 local_key::seal_record(
                     state_key,
@@ -387,7 +389,7 @@ impl LocalKeys {
     pub(super) fn is_save_overdue(&self) -> bool {
         self.entries.iter().any(|(fingerprint, entry)| {
             !self.saved_fingerprints.contains(fingerprint)
-                && entry.verdict_since.elapsed() >= SAVE_GRACE_PERIOD
+                && entry.outcome_since.elapsed() >= SAVE_GRACE_PERIOD
         })
     }
 
@@ -423,7 +425,11 @@ impl LocalKeys {
         if keeps_keys {
             return Vec::new();
         }
-        self.entries.values().filter(|entry| entry.verdict != Verdict::Denied).cloned().collect()
+        self.entries
+            .values()
+            .filter(|entry| entry.outcome != TestOutcome::Denied)
+            .cloned()
+            .collect()
     }
 
     /// Returns the sealed records that are kept only because each may be the last copy of its key.
@@ -484,9 +490,9 @@ impl LocalKeys {
             .as_ref()
             .map_or(Duration::ZERO, |protection| protection.settings.max_age);
         let lifetime = max_age.saturating_sub(entry.last_success.elapsed());
-        match entry.verdict {
-            Verdict::Denied => {
-                lifetime.min(DENIAL_GRACE_PERIOD.saturating_sub(entry.verdict_since.elapsed()))
+        match entry.outcome {
+            TestOutcome::Denied => {
+                lifetime.min(DENIAL_GRACE_PERIOD.saturating_sub(entry.outcome_since.elapsed()))
             }
             _ => lifetime,
         }
@@ -495,7 +501,7 @@ impl LocalKeys {
     /// Returns how much longer `version` can encrypt without Vault, or `None` if it cannot.
     pub(super) fn encrypt_lifetime(&self, version: KeyVersion) -> Option<Duration> {
         let entry = self.get(version)?;
-        let may_encrypt = matches!(entry.verdict, Verdict::Decrypted | Verdict::Denied);
+        let may_encrypt = matches!(entry.outcome, TestOutcome::Decrypted | TestOutcome::Denied);
         let lifetime = self.remaining_lifetime(entry);
         (may_encrypt && !lifetime.is_zero()).then_some(lifetime)
     }
@@ -507,7 +513,7 @@ impl LocalKeys {
     /// Whether `entry` has not expired, or is exempt from expiry because of a reported loss.
     pub(super) fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
         let is_needed_for_recovery =
-            self.last_copies.contains(entry) && entry.verdict != Verdict::Denied;
+            self.last_copies.contains(entry) && entry.outcome != TestOutcome::Denied;
         !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
     }
 
@@ -522,7 +528,7 @@ impl LocalKeys {
         let expired = self.entries.values().filter(|entry| !self.can_decrypt(entry));
         let kept = expired
             .filter(|entry| entry.may_be_last_copy(loss_check))
-            .filter(|entry| has_unconfirmed_loss || entry.verdict == Verdict::Lost);
+            .filter(|entry| has_unconfirmed_loss || entry.outcome == TestOutcome::Lost);
         let mut numbers: Vec<_> = kept.map(|entry| entry.wrapped.version()).collect();
         numbers.sort_unstable();
         numbers
@@ -549,14 +555,15 @@ impl LocalKeys {
         self.sealed = None;
         // The key may have been erased while the test was running.
         let entry = self.entries.get_mut(&tested.key.fingerprint);
-        entry.is_some_and(|entry| entry.record_test(result) == Some(Verdict::Decrypted))
+        entry.is_some_and(|entry| entry.record_test(result) == Some(TestOutcome::Decrypted))
     }
 
     /// Returns the time until the next test is due.
     pub(super) fn next_test_delay(&self) -> Duration {
         let Some(protection) = &self.protection else { return Duration::MAX };
         let needs_no_retest = |entry: &LocalKeyEntry| {
-            !entry.is_unconfirmed && matches!(entry.verdict, Verdict::Decrypted | Verdict::Archived)
+            !entry.is_unconfirmed
+                && matches!(entry.outcome, TestOutcome::Decrypted | TestOutcome::Archived)
         };
 
         // Test slightly early, so that a success makes the KEK's own self-test unnecessary.
@@ -685,9 +692,9 @@ impl LocalKeyEntry {
             key,
             wrapped,
             version,
-            verdict: Verdict::Decrypted,
+            outcome: TestOutcome::Decrypted,
             last_error: String::new(),
-            verdict_since: now,
+            outcome_since: now,
             is_unconfirmed: false,
             test_error: None,
             last_success: now,
@@ -698,7 +705,7 @@ impl LocalKeyEntry {
     /// version other than `version`.
     fn from_record(record: LocalKeyRecord, version: Option<KeyVersion>) -> Option<Self> {
         let LocalKeyRecord {
-            key, wrapped, verdict, last_error, age, version: sealed_version, ..
+            key, wrapped, outcome, last_error, age, version: sealed_version, ..
         } = record;
         let wrapped = VaultCiphertext::parse(&wrapped)?;
         if let Some(version) = version
@@ -710,14 +717,14 @@ impl LocalKeyEntry {
         let last_success = Instant::now().checked_sub(Duration::from_secs(age))?;
         let key = LocalKey::new(Plaintext::new(hex::decode(key).ok()?));
         let entry = Self::new(key, wrapped, version);
-        Some(Self { verdict, last_error, is_unconfirmed: true, last_success, ..entry })
+        Some(Self { outcome, last_error, is_unconfirmed: true, last_success, ..entry })
     }
 
     fn may_be_last_copy(&self, loss_check: LossCheck) -> bool {
         match loss_check {
             LossCheck::Complete => false,
-            LossCheck::AwaitingConfirmation => self.verdict != Verdict::Denied,
-            LossCheck::Failed => self.verdict == Verdict::Lost,
+            LossCheck::AwaitingConfirmation => self.outcome != TestOutcome::Denied,
+            LossCheck::Failed => self.outcome == TestOutcome::Lost,
         }
     }
 
@@ -732,7 +739,7 @@ impl LocalKeyEntry {
         let record = LocalKeyRecord {
             key: hex::encode(self.key.secret.expose()),
             wrapped: self.wrapped.to_vault(),
-            verdict: self.verdict,
+            outcome: self.outcome,
             last_error: self.last_error.clone(),
             age: self.rounded_age().as_secs(),
             version: self.version,
@@ -741,49 +748,49 @@ impl LocalKeyEntry {
         Plaintext::new(serde_json::to_vec(&record).unwrap_or_default())
     }
 
-    /// Records the result of a test. Returns the verdict, or `None` if the test was inconclusive.
-    fn record_test(&mut self, result: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
+    /// Records the result of a test. Returns the outcome, or `None` if the test was inconclusive.
+    fn record_test(&mut self, result: &Result<Plaintext, KeyringError>) -> Option<TestOutcome> {
         let now = Instant::now();
-        let verdict = self.classify(result);
+        let outcome = self.classify(result);
         self.is_unconfirmed =
-            verdict.is_none() || result.as_ref().is_err_and(KeyringError::is_outage);
+            outcome.is_none() || result.as_ref().is_err_and(KeyringError::is_outage);
         self.test_error =
             result.as_ref().err().filter(|_| self.is_unconfirmed).map(ToString::to_string);
-        let verdict = verdict?;
+        let outcome = outcome?;
 
-        if verdict == Verdict::Decrypted {
+        if outcome == TestOutcome::Decrypted {
             self.last_success = now;
         }
-        if self.verdict != verdict {
-            self.verdict = verdict;
-            self.verdict_since = now;
+        if self.outcome != outcome {
+            self.outcome = outcome;
+            self.outcome_since = now;
         }
         self.last_error = match result {
-            Ok(_) if verdict == Verdict::Decrypted => String::new(),
+            Ok(_) if outcome == TestOutcome::Decrypted => String::new(),
             Ok(_) => "it decrypts to a different value".to_owned(),
             Err(error) => error.to_string(),
         };
-        Some(verdict)
+        Some(outcome)
     }
 
-    /// Maps the result of a test to a verdict, or to `None` if the result is inconclusive.
-    fn classify(&self, result: &Result<Plaintext, KeyringError>) -> Option<Verdict> {
+    /// Maps the result of a test to its outcome, or to `None` if the result is inconclusive.
+    fn classify(&self, result: &Result<Plaintext, KeyringError>) -> Option<TestOutcome> {
         match result {
             Ok(key) if LocalKey::from_plaintext(key, &self.key.fingerprint).is_some() => {
-                Some(Verdict::Decrypted)
+                Some(TestOutcome::Decrypted)
             }
-            Ok(_) => Some(Verdict::Lost),
+            Ok(_) => Some(TestOutcome::Lost),
             Err(error) if error.is_outage() => match error.unconfirmed_refusal()? {
-                VaultRefusal::TooOld => Some(Verdict::Archived),
-                _ => Some(Verdict::Lost),
+                VaultRefusal::TooOld => Some(TestOutcome::Archived),
+                _ => Some(TestOutcome::Lost),
             },
             Err(error) => match error.refusal() {
-                Some(VaultRefusal::PolicyDenied) => Some(Verdict::Denied),
-                Some(VaultRefusal::TooOld | VaultRefusal::Trimmed) => Some(Verdict::Archived),
+                Some(VaultRefusal::PolicyDenied) => Some(TestOutcome::Denied),
+                Some(VaultRefusal::TooOld | VaultRefusal::Trimmed) => Some(TestOutcome::Archived),
                 Some(VaultRefusal::BadRequest(_) | VaultRefusal::BelowMinimumEncryption) | None => {
                     None
                 }
-                Some(_) => Some(Verdict::Lost),
+                Some(_) => Some(TestOutcome::Lost),
             },
         }
     }
@@ -791,10 +798,10 @@ impl LocalKeyEntry {
     /// Explains why this local key cannot encrypt. The result is meaningless for a key that can
     /// encrypt.
     fn unavailable_reason(&self) -> String {
-        match self.verdict {
-            Verdict::Decrypted => "Vault has not confirmed it within outage.maxAge".to_owned(),
-            Verdict::Denied => format!("Vault denies access to it. {}", self.last_error),
-            Verdict::Lost | Verdict::Archived => {
+        match self.outcome {
+            TestOutcome::Decrypted => "Vault has not confirmed it within outage.maxAge".to_owned(),
+            TestOutcome::Denied => format!("Vault denies access to it. {}", self.last_error),
+            TestOutcome::Lost | TestOutcome::Archived => {
                 format!("Vault can no longer decrypt it. {}", self.last_error)
             }
         }

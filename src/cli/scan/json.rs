@@ -153,7 +153,7 @@ fn objects<'a>(category: &'a Category, count: u64, report: &Report) -> Objects<'
 
 fn verification(verification: &dek_verification::Verification) -> Verification<'_> {
     Verification {
-        result: verification.verdict().into(),
+        result: verification.decryptability().into(),
         key_versions: verification.key_versions().iter().map(verified_version).collect(),
     }
 }

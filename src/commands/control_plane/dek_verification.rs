@@ -23,7 +23,7 @@ const MAX_INCONCLUSIVE: usize = 3;
 /// What [`verify`] does after it has found a DEK that cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnUndecryptable {
-    /// Skips the other DEKs of that KEK version, because they cannot change the [`Verdict`].
+    /// Skips the other DEKs of that KEK version, because they cannot change the [`Decryptability`].
     SkipVersion,
     /// Continues, to find every affected object. The daemon cannot batch DEKs that fail, so with
     /// KMS v1, this sends Vault at least one request per affected object.
@@ -34,9 +34,9 @@ pub(crate) enum OnUndecryptable {
 #[derive(Debug)]
 pub(crate) struct Verification(Vec<KeyVersionResult>);
 
-/// The overall outcome of a [`Verification`].
+/// Whether Vault can decrypt a set of DEKs, such as all those of a [`Verification`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Decryptability {
     /// Vault decrypted every DEK.
     Decryptable,
     /// At least one DEK could not be tested, for example because Vault or the daemon did not
@@ -127,17 +127,17 @@ pub(crate) async fn verify(
 pub(crate) async fn test_keys<'a>(
     inventory: &'a Inventory,
     plugin: &Plugin,
-) -> Vec<(&'a Category, Verdict)> {
+) -> Vec<(&'a Category, Decryptability)> {
     let tests = inventory.sorted().into_iter().map(async |(category, count)| {
-        let mut verdict = Verdict::NotTested;
+        let mut decryptability = Decryptability::NotTested;
         for body in count.deks.keys().take(MAX_EXAMPLES) {
             match plugin.decrypt(body.clone()).await {
-                DecryptOutcome::Decrypted => return (category, Verdict::Decryptable),
-                DecryptOutcome::Undecryptable(_) => verdict = Verdict::Undecryptable,
+                DecryptOutcome::Decrypted => return (category, Decryptability::Decryptable),
+                DecryptOutcome::Undecryptable(_) => decryptability = Decryptability::Undecryptable,
                 DecryptOutcome::Inconclusive(_) => break,
             }
         }
-        (category, verdict)
+        (category, decryptability)
     });
     stream::iter(tests).buffer_unordered(CONCURRENCY).collect().await
 }
@@ -160,13 +160,13 @@ impl Verification {
     }
 
     /// The worst outcome of any KEK version.
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub(crate) fn decryptability(&self) -> Decryptability {
         if self.0.iter().any(|version| version.undecryptable.is_some()) {
-            Verdict::Undecryptable
+            Decryptability::Undecryptable
         } else if self.0.iter().any(|version| version.inconclusive.is_some()) {
-            Verdict::NotTested
+            Decryptability::NotTested
         } else {
-            Verdict::Decryptable
+            Decryptability::Decryptable
         }
     }
 

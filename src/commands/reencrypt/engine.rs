@@ -16,7 +16,7 @@ use crate::clock::UnixSeconds;
 use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::commands::control_plane::daemon_client::{self, Plugin};
 use crate::commands::control_plane::dek_verification::{
-    self, OnUndecryptable, Verdict, Verification,
+    self, Decryptability, OnUndecryptable, Verification,
 };
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
@@ -678,7 +678,7 @@ impl Outcome {
             && self
                 .verification
                 .as_ref()
-                .is_some_and(|result| result.verdict() == Verdict::Decryptable)
+                .is_some_and(|result| result.decryptability() == Decryptability::Decryptable)
     }
 
     /// Whether an incomplete run could end differently if the same command repeated it right away.

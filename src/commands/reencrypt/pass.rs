@@ -23,7 +23,7 @@ use super::permissions::Permissions;
 use super::space::{self, ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
-use crate::commands::control_plane::dek_verification::{self, Verdict};
+use crate::commands::control_plane::dek_verification::{self, Decryptability};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, Inventory};
@@ -172,11 +172,11 @@ impl Reencrypter<'_> {
             stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
         let plugin = Plugin::connect(socket).await?;
         let mut keys = OldKeys::default();
-        for (category, verdict) in dek_verification::test_keys(&own, &plugin).await {
-            match verdict {
-                Verdict::Decryptable => continue,
-                Verdict::Undecryptable => keys.lost.insert(category.clone()),
-                Verdict::NotTested => keys.untested.insert(category.clone()),
+        for (category, decryptability) in dek_verification::test_keys(&own, &plugin).await {
+            match decryptability {
+                Decryptability::Decryptable => continue,
+                Decryptability::Undecryptable => keys.lost.insert(category.clone()),
+                Decryptability::NotTested => keys.untested.insert(category.clone()),
             };
         }
         if !keys.untested.is_empty() {
@@ -193,9 +193,10 @@ impl Reencrypter<'_> {
             return Ok(BTreeSet::new());
         }
         // The first test may have coincided with a leader election.
-        let verdicts = dek_verification::test_keys(objects, &plugin).await;
-        let unreachable =
-            verdicts.into_iter().filter(|(_, verdict)| *verdict != Verdict::Decryptable);
+        let results = dek_verification::test_keys(objects, &plugin).await;
+        let unreachable = results
+            .into_iter()
+            .filter(|(_, decryptability)| *decryptability != Decryptability::Decryptable);
         Ok(unreachable.map(|(category, _)| category.clone()).collect())
     }
 

@@ -20,7 +20,7 @@ use super::{Error, Options, desired_kubeadm_config, write_etc_kubernetes};
 use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
 use crate::commands::control_plane::command_line::ENCRYPTION_CONFIG_FLAG;
 use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
-use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verdict};
+use crate::commands::control_plane::dek_verification::{self, Decryptability, OnUndecryptable};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::drift::{self, ApiFacts, DriftCheck};
 use crate::commands::control_plane::installer_detection::Installer;
@@ -366,10 +366,10 @@ impl<'a> Observer<'a> {
                 OnUndecryptable::SkipVersion,
                 self.progress,
             );
-            match verification.await.verdict() {
-                Verdict::Decryptable => {}
-                Verdict::Undecryptable => objects.are_undecryptable = true,
-                Verdict::NotTested => {
+            match verification.await.decryptability() {
+                Decryptability::Decryptable => {}
+                Decryptability::Undecryptable => objects.are_undecryptable = true,
+                Decryptability::NotTested => {
                     self.is_waiting_for_vault = true;
                     return Err(Error::VaultUnavailable);
                 }

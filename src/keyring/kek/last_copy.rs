@@ -21,7 +21,7 @@ use crate::health::component::Subject;
 use crate::health::findings::{Finding, Level};
 use crate::keyring::history::History;
 use crate::keyring::local_key::LocalKey;
-use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, StoredKeys, Verdict};
+use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, StoredKeys, TestOutcome};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyringError};
 use crate::transit::{RequiredNode, TransitError, VaultRefusal};
@@ -114,7 +114,7 @@ impl Kek {
             let state = self.state.lock();
             let mut entries = state.local_keys.usable_for_decrypt().map(|(entry, _)| entry);
             entries
-                .find(|entry| entry.verdict != Verdict::Denied)
+                .find(|entry| entry.outcome != TestOutcome::Denied)
                 .map(|entry| entry.wrapped.clone())
         };
         let Some(wrapped) = wrapped else { return false };

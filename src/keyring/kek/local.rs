@@ -12,7 +12,7 @@ use tracing::Span;
 use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck};
 use crate::clock::Deadline;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
-use crate::keyring::outage::{LocalKeyEntry, Verdict};
+use crate::keyring::outage::{LocalKeyEntry, TestOutcome};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
@@ -206,22 +206,22 @@ impl Kek {
     }
 
     /// Derives the local key of `version` and asks Vault to wrap it. Does nothing if the version
-    /// already has a local key whose verdict is not [`Verdict::Lost`].
+    /// already has a local key whose outcome is not [`TestOutcome::Lost`].
     async fn derive_if_missing(&self, version: KeyVersion) -> Result<(), KeyringError> {
-        let verdict = self.state.lock().local_keys.get(version).map(|entry| entry.verdict);
-        if verdict.is_some_and(|verdict| verdict != Verdict::Lost) {
+        let outcome = self.state.lock().local_keys.get(version).map(|entry| entry.outcome);
+        if outcome.is_some_and(|outcome| outcome != TestOutcome::Lost) {
             return Ok(());
         }
         let span = traces::child_span("derive local key");
         traces::record_key_version(&span, version.number);
-        traces::traced(span, self.derive(version, verdict)).await
+        traces::traced(span, self.derive(version, outcome)).await
     }
 
-    /// Derives and wraps a local key. `verdict` is that of the local key that it replaces, if any.
+    /// Derives and wraps a local key. `outcome` is that of the local key that it replaces, if any.
     async fn derive(
         &self,
         version: KeyVersion,
-        verdict: Option<Verdict>,
+        outcome: Option<TestOutcome>,
     ) -> Result<(), KeyringError> {
         // Many objects will depend on the local key, so first check that the Transit key has not
         // been replaced. If Vault's active node is unavailable, `encrypt_and_verify` checks with
@@ -229,7 +229,7 @@ impl Kek {
         let read_deadline = Deadline::after(METADATA_TIMEOUT / 2);
         let can_derive = match self.transit.read(RequiredNode::Active, read_deadline).await {
             Ok(metadata) => version.is_listed_in(&metadata),
-            Err(error) if error.is_outage() => verdict.is_none(),
+            Err(error) if error.is_outage() => outcome.is_none(),
             Err(error) => return Err(self.transit_error(error)),
         };
         if !can_derive {

@@ -19,7 +19,7 @@ use crate::health::component::{Component, Subject};
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::health::findings::{Finding, Level};
 use crate::keyring::error::{DO_NOT_RESTART, KeyLoss};
-use crate::keyring::outage::Verdict;
+use crate::keyring::outage::TestOutcome;
 use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, usable_versions};
 use crate::keyring::state_key::StateKey;
 use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
@@ -215,7 +215,7 @@ impl Kek {
         let is_local_key_denied = state
             .local_keys
             .usable_for_decrypt()
-            .any(|(entry, _)| entry.verdict == Verdict::Denied);
+            .any(|(entry, _)| entry.outcome == TestOutcome::Denied);
         let kind = match (&state.round_trip_error, &state.metadata_error) {
             _ if state.history.is_replaced() => match state.loss_cause {
                 KeyLoss::Key => ProblemKind::KeyLost,
@@ -443,7 +443,7 @@ impl Kek {
 
         let active_entry = active.and_then(|version| local_keys.get(version));
         if let (Some(entry), Some(lifetime)) = (active_entry, lifetime.map(human_duration)) {
-            if entry.verdict == Verdict::Denied {
+            if entry.outcome == TestOutcome::Denied {
                 let text = format!(
                     "Vault denies access to the local key, so it will be erased in {lifetime}. {}. \
                      If this is unintended, fix the policy",
@@ -526,7 +526,9 @@ impl Kek {
             && state.history.needed_archived_versions().is_empty();
         let is_confirmed = |version| {
             let entry = state.local_keys.get(version);
-            entry.is_some_and(|entry| entry.verdict == Verdict::Decrypted && !entry.is_unconfirmed)
+            entry.is_some_and(|entry| {
+                entry.outcome == TestOutcome::Decrypted && !entry.is_unconfirmed
+            })
         };
         is_key_intact && versions.into_iter().all(is_confirmed)
     }
