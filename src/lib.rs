@@ -44,36 +44,8 @@
 //!
 //! Both halves use [`config`], [`health`], [`telemetry`], [`tls`], and a few small utility modules.
 //!
-//! # The path of a request
-//!
-//! 1. [`server::connection`] accepts kube-apiserver's connection.
-//! 2. [`server::middleware`] starts a span, records metrics, and sets the call's deadline.
-//! 3. [`server::v1`] or [`server::v2`] passes the call to the current [`keyring::Keyring`].
-//! 4. The keyring chooses a KEK: the primary KEK for Encrypt, or the KEK named in the ciphertext
-//!    for Decrypt. If outage protection is enabled, that KEK's local key usually serves the call,
-//!    and the remaining steps are skipped.
-//! 5. [`transit`] combines concurrent requests into batches.
-//! 6. [`vault::stack`] adds the token, chooses a Vault endpoint, retries or hedges if necessary,
-//!    and sends the request over TLS.
-//! 7. Before returning a new ciphertext, the keyring decrypts it and compares the result with the
-//!    original plaintext.
-//!
-//! # The path of a reload
-//!
-//! A *generation* is the set of Vault clients and KEKs that was built from one configuration. An
-//! `ArcSwap` holds the current generation, and each call loads it once.
-//!
-//! 1. SIGHUP, or a change to the configuration file, wakes the task in `daemon::reload`.
-//! 2. [`config`] merges the file, the environment and the command line, and validates the result.
-//! 3. `daemon::generation` builds the next generation alongside the current one. It reuses every
-//!    Vault client and KEK whose settings have not changed, which preserves connections and tokens.
-//! 4. The new parts are tested against Vault. In particular, the primary KEK must be able to
-//!    encrypt.
-//! 5. The new generation is swapped in. If any step fails, the current generation remains in use.
-//!    The socket stays open throughout, and calls in flight finish with the generation that they
-//!    started with.
-//!
-//! `ARCHITECTURE.md` explains the design decisions, and lists the guarantees and their tests.
+//! `ARCHITECTURE.md` has the rules that no change may break, and follows a request and a reload
+//! through these modules.
 
 #[cfg(test)]
 mod captured_logs;

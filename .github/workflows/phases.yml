@@ -16,7 +16,7 @@ env:
   RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in release.yml. A new release can add clippy warnings.
   VAULT_KMS_PROXY_LAB_FAKETIME: /usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1
   SELECTED: ${{ inputs.phases }}
-  NEEDS_APISERVER: ${{ inputs.phases == 'apiserver' || inputs.phases == 'robustness' }}
+  NEEDS_APISERVER: ${{ contains(inputs.phases, 'apiserver') || contains(inputs.phases, 'robustness') }}
 
 jobs:
   run:

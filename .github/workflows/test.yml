@@ -1,4 +1,5 @@
-# Runs the phases of `.ci/run` as parallel jobs, except for `kubeadm`, which needs Debian 12.
+# Runs the phases of `.ci/run` and three of its long scenarios as parallel jobs. It skips the phase `kubeadm`, which
+# needs Debian 12.
 name: test
 
 on:
@@ -21,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        phases: [lint docs default, slow, system, vault, vault-setup, apiserver]
+        phases: [lint docs default, slow, system, vault hashicorp, vault-setup, apiserver robustness-seeds]
     uses: ./.github/workflows/phases.yml
     with:
       phases: ${{ matrix.phases }}

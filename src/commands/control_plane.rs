@@ -2,7 +2,7 @@
 //! the objects in etcd. Commands such as `enable`, `scan` and `reencrypt` build on this module.
 //!
 //! This module gathers facts and provides the API clients. The commands decide what to change.
-//! `ARCHITECTURE.md` lists the source of each fact.
+//! `docs/development/operator-commands.md` lists the source of each fact.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -3,15 +3,10 @@
 //! Vault's active node is the authority on which versions exist, and [`History`] records every
 //! version that it lists. A standby's list is recorded in only two cases: when a new version from
 //! that list has been used to encrypt, and when only standbys have responded for ten minutes. Each
-//! new list is compared with the recorded versions. `ARCHITECTURE.md` has a table of the reactions
-//! to each [`Comparison`].
+//! new list is compared with the recorded versions.
 //!
-//! An active node that was suspended can briefly return an outdated list after it resumes. A loss
-//! therefore takes effect only after a second metadata fetch, at least five seconds later, confirms
-//! it.
-//!
-//! A version is *archived* if it is below `min_decryption_version`, and *trimmed* if Vault has
-//! permanently deleted it. Vault neither lists nor decrypts such a version.
+//! `docs/development/keys.md` defines the states of a version, such as *archived*, *trimmed* and
+//! *lost*. It also explains the reaction to each [`Comparison`], and why a loss must be confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Records traces of calls and of background work, and exports them over OTLP.
 //!
+//! Background work is traced because outage protection keeps Vault off the path of a call. The span
+//! of a call that waits for such work has a link to the span of that work.
+//!
 //! The `tracing` layer is installed once. It hands each finished span to the current *pipeline*,
 //! which a reload can add, replace or remove. The pipeline exports spans from a bounded queue on
 //! its own threads, and drops spans when the queue is full.

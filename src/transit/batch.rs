@@ -36,7 +36,8 @@ const MAX_BATCH_SIZE: usize = 190;
 /// The maximum number of queued items. Further items fail immediately.
 const QUEUE_CAPACITY: usize = 8_192;
 
-/// The number of requests in flight at which further items start to queue.
+/// The number of requests in flight at which further items start to queue. It is low, so that
+/// batches are large. `docs/reference/benchmarks.md` shows the effect on the throughput.
 const TARGET_IN_FLIGHT: usize = 2;
 
 /// The longest time that items wait in the queue while two requests are in flight. The wait grows

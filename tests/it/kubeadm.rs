@@ -1,7 +1,8 @@
 //! Tests on real control plane nodes that kubeadm sets up, and the steps that these tests share.
 //!
-//! Two cores can run at most three machines. `.ci/run` therefore runs [`three_nodes`] alone, and the other
-//! tests two at a time. Only `.ci/run full` runs those in [`long`].
+//! Two cores can run at most three machines, so [`three_nodes`] must run alone. `.ci/run` runs
+//! [`documentation`] and [`state_key`], two tests at a time. The other tests that need a machine
+//! belong to the long scenarios of `.ci/run full`.
 
 use lab::Machine;
 

@@ -3,8 +3,8 @@
 //! environment, the current directory or the resource limits of the process.
 //!
 //! A test that is slow, or needs more than Rust, a C compiler and pip, is marked `#[ignore]` with
-//! the reason. `.ci/run` runs those tests in separate phases, which docs/development/testing.md
-//! describes.
+//! the reason. `.ci/run` runs those tests in separate phases and long scenarios, which
+//! docs/development/testing.md describes.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not recognise the helpers as test code")]
 

@@ -2,7 +2,8 @@
 //! objects can be read and re-encrypted.
 //!
 //! The original file may be under version control, so it must be restored byte for byte. The
-//! modified file embeds the original in a trailing comment, so no other state has to be stored.
+//! modified file embeds the original in a trailing comment, so an interrupted repair can resume
+//! without any other state.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,5 @@
-//! Fixed seeds of the [robustness test](lab::robustness). `.ci/run full robustness` runs fresh ones.
+//! Fixed seeds of the [robustness test](lab::robustness). `.ci/run full robustness-seeds` runs
+//! them, and `.ci/run full robustness` runs fresh ones.
 
 use std::path::Path;
 

@@ -5,7 +5,7 @@ mod faults;
 mod rolling_restart;
 mod setup;
 
-/// The form that every change must pass.
+/// The form that the phase `vault` of `.ci/run` runs.
 mod quick {
     use super::setup::Pace;
     use super::{faults, rolling_restart};
