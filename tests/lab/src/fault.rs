@@ -61,6 +61,9 @@ struct Plan {
     change: u64,
     // Incremented to silence the connections that are open at that moment.
     silences: u64,
+    // Incremented to reset the connections that are open at that moment. A connection sees only the
+    // latest plan, so it could miss a gate that is opened again at once.
+    resets: u64,
 }
 
 #[derive(Debug, Default)]
@@ -114,7 +117,12 @@ impl FaultProxy {
     /// Sets how connections are handled, and waits until that is in effect.
     pub async fn gate(&self, gate: Gate) -> Result {
         let before = self.counters.ready.load(Ordering::SeqCst);
-        self.change(|plan| plan.gate = gate);
+        self.change(|plan| {
+            plan.gate = gate;
+            if matches!(gate, Gate::Refuse | Gate::Reset) {
+                plan.resets += 1;
+            }
+        });
         eventually("the fault proxy applies the new gate", Duration::from_secs(10), || async {
             Ok((self.counters.ready.load(Ordering::SeqCst) > before).then_some(()))
         })
@@ -196,7 +204,8 @@ async fn accept_loop(
     let mut fillers = Vec::new();
     let mut connections = JoinSet::new();
     loop {
-        let gate = plan.borrow_and_update().gate;
+        let current = *plan.borrow_and_update();
+        let gate = current.gate;
         if gate == Gate::Refuse {
             listener = None;
         } else if listener.is_none() {
@@ -225,7 +234,7 @@ async fn accept_loop(
                 Ok((client, _)) = accept(listener.as_ref()), if accepts => {
                     counters.accepted.fetch_add(1, Ordering::Relaxed);
                     let target = (address.ip(), target.clone());
-                    connections.spawn(connection(client, gate, target, plan.clone()));
+                    connections.spawn(connection(client, current, target, plan.clone()));
                 }
             }
         }
@@ -262,5 +271,31 @@ impl Plan {
             Direction::ToNode => self.to_node,
             Direction::ToClient => self.to_client,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+    use crate::WAIT_TIMEOUT;
+
+    #[tokio::test]
+    async fn a_reset_that_is_healed_at_once_still_ends_open_connections() -> Result {
+        let node = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let proxy = FaultProxy::start(&node.local_addr()?.to_string()).await?;
+        let mut client = TcpStream::connect(proxy.address()).await?;
+        let _accepted = node.accept().await?;
+
+        // On this single thread, both changes are made before the connection's task runs again.
+        tokio::try_join!(biased; proxy.reset(), proxy.heal())?;
+
+        let read = tokio::time::timeout(WAIT_TIMEOUT, client.read_u8()).await;
+        let error = read.context("the connection is still open")?.err();
+        assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::ConnectionReset));
+        Ok(())
     }
 }

@@ -29,11 +29,11 @@ enum End {
 /// Forwards a connection to the node until one side or the plan ends it.
 pub(super) async fn connection(
     client: TcpStream,
-    gate: Gate,
+    plan_at_accept: Plan,
     (from, target): (IpAddr, String),
     mut plan: watch::Receiver<Plan>,
 ) {
-    if gate == Gate::Reset {
+    if plan_at_accept.gate == Gate::Reset {
         let _ = client.set_zero_linger();
         return;
     }
@@ -62,7 +62,7 @@ pub(super) async fn connection(
                     // The pumps are no longer polled, but keep their sockets open.
                     return std::future::pending().await;
                 }
-                if changed.is_err() || matches!(now.gate, Gate::Refuse | Gate::Reset) {
+                if changed.is_err() || now.resets > plan_at_accept.resets {
                     break;
                 }
                 continue;
