@@ -147,6 +147,12 @@ impl Kubernetes {
         let kubernetes = Self::prepare(program, network, etcd, count, flags)?;
         for n in 0..count {
             replace_file(&kubernetes.file(n, "encryption.yaml"), &kubernetes.numbered(encryption))?;
+            if n == 1 {
+                // The first server creates the Service `kubernetes` and its IPAddress. A server
+                // that starts meanwhile can see only the Service, fail to repair that, and exit.
+                kubernetes.wait_ready(0).await?;
+                kubernetes.wait_listed(1).await?;
+            }
             kubernetes.spawn(n, &[])?;
         }
         for n in 0..count {

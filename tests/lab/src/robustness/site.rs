@@ -122,6 +122,10 @@ impl Site {
         };
         site.wait_for_next_key_id().await?;
         site.add_neighbor().await?;
+        // A kube-apiserver can exit if it starts while another one initializes the cluster.
+        site.restart_apiserver(0)?;
+        site.wait_for_path(0, "/readyz").await?;
+        site.kubernetes.wait_listed(1).await?;
         site.apply_manifests()?;
         site.wait_ready().await?;
         Ok(site)
