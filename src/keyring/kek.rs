@@ -113,7 +113,8 @@ struct State {
     /// Whether the rest of a response is trusted depends on `state.json`, which an attacker may
     /// have edited. This limit can only stop a version from encrypting, so it always applies.
     reported_minimum: u32,
-    /// Set while a policy denies fetching the metadata, if the token's capabilities are known.
+    /// Set when a policy denies fetching the metadata, if the token's capabilities are known.
+    /// Cleared when a fetch succeeds.
     access_without_read: Option<AccessWithoutRead>,
     /// The cause to report if the key is lost, based on the last metadata fetch that showed whether
     /// the key exists.
@@ -662,7 +663,9 @@ impl Kek {
         }
         if let Some(error) = &state.metadata_error {
             let reason = format!("its metadata cannot be read. {error}");
-            if state.access_without_read != Some(AccessWithoutRead::Create) {
+            // `access_without_read` outlasts the denial until a fetch succeeds.
+            let is_denied = error.refusal() == Some(&VaultRefusal::PolicyDenied);
+            if !is_denied || state.access_without_read != Some(AccessWithoutRead::Create) {
                 return reason;
             }
             let KekSettings { mount, transit_key, .. } = &*self.settings;

@@ -122,6 +122,24 @@ async fn v1_works_without_read_access_unless_it_could_create_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_advice_to_grant_read_access_ends_once_the_policy_allows_the_read() {
+    let harness = Harness::start(&["kube"], |_| ());
+    {
+        let mut vault = harness.fake_vault(0);
+        vault.key = None;
+        vault.capabilities = vec!["create", "update"];
+    }
+    for (metadata_error, blames_policy) in [(Some(VaultRefusal::PolicyDenied), true), (None, false)]
+    {
+        harness.fake_vault(0).metadata_error = metadata_error;
+        harness.wait_seconds(60).await;
+        let error = harness.encrypt(EncryptCaller::V1).await.unwrap_err().to_string();
+        assert_eq!(error.contains("grants create but not read"), blames_policy, "{error}");
+    }
+    assert!(harness.fake_vault(0).encrypt_versions.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn v1_without_read_access_does_not_wait_for_metadata() {
     let harness = Harness::start(&["kube"], |_| ());
     harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
