@@ -168,7 +168,6 @@ mod tests {
 
     use super::*;
     use crate::vault::endpoints::Endpoints;
-    use crate::vault::forwarding::highest_index_for_cluster;
     use crate::vault::role::HealthReport;
     use crate::vault::testing::{
         WRONG_SECRET, attempt, attempt_of, call, endpoints, endpoints_with_transport, error,
@@ -262,7 +261,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_index_that_the_server_does_not_support_confirms_nothing() {
         let endpoints = endpoints(&[Role::Standby]).await;
-        let forwarding_index = highest_index_for_cluster("c".to_owned());
+        let forwarding_index = endpoints.forwarding.header_for_cluster("c".to_owned());
         let call = Call { forwarding_index, ..call_for_active_node() };
         send(&endpoints, call, 200, r#"{"data":{}}"#).await.unwrap_err();
     }
@@ -312,7 +311,7 @@ mod tests {
         {
             let endpoints = endpoints(&[Role::Active]).await;
             let mut response = response(verb, status, r#"{"data":{}}"#);
-            let index = highest_index_for_cluster("c".to_owned()).unwrap();
+            let index = endpoints.forwarding.header_for_cluster("c".to_owned()).unwrap();
             response.headers.insert(X_VAULT_INDEX, index);
             record_forwarding_index(&attempt_of(call(verb), &endpoints).unwrap(), &response);
             assert_eq!(endpoints.forwarding.header().is_some(), expected, "{verb:?} {status}");
@@ -323,7 +322,7 @@ mod tests {
     async fn only_a_transit_response_without_an_index_disables_forwarding() {
         for (verb, is_disabled) in [(Verb::Decrypt, true), (Verb::LookupSelf, false)] {
             let endpoints = endpoints(&[Role::Active]).await;
-            let index = highest_index_for_cluster("c".to_owned()).unwrap();
+            let index = endpoints.forwarding.header_for_cluster("c".to_owned()).unwrap();
             endpoints.forwarding.observe(&http::HeaderMap::from_iter([(X_VAULT_INDEX, index)]));
             send(&endpoints, call(verb), 200, r#"{"data":{}}"#).await.unwrap();
             assert_eq!(endpoints.forwarding.header().is_none(), is_disabled, "{verb:?}");

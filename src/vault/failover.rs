@@ -47,7 +47,6 @@ use super::attempt::{Attempt, AttemptService, Reason};
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
-use super::forwarding;
 use super::health::{Permit, State};
 use super::redirects::ServedBy;
 use super::request::{Call, RequiredNode, Verb};
@@ -410,7 +409,7 @@ impl<'a> CallState<'a> {
         self.next_attempt_at = started_at + self.hedge_delay;
     }
 
-    /// Returns the call to send to `endpoint`, with a [`forwarding`] index if the call needs the
+    /// Returns the call to send to `endpoint`, with a forwarding index if the call needs the
     /// active node. That header value makes a standby forward the request.
     fn call_for(&self, endpoint: &Arc<Endpoint>, health: &State) -> Call {
         let mut call = self.call.clone();
@@ -459,7 +458,7 @@ impl<'a> CallState<'a> {
         if !self.call.verb.is_part_of_login() || !health.forwards_on_request || was_rejected {
             return None;
         }
-        forwarding::highest_index_for_cluster(health.cluster_id.clone()?)
+        self.endpoints.forwarding.header_for_cluster(health.cluster_id.clone()?)
     }
 
     /// Makes every endpoint eligible again, because one of them may have recovered.

@@ -5,7 +5,8 @@
 //! then forwards the request to the active node. The *forwarding index* that we send is the highest
 //! possible one: every standby forwards the request, and the active node ignores the index. This
 //! also works behind a load balancer. In OpenBao 2.7, an index is
-//! `{"cluster":"<id>","value":"<number>"}`, encoded in Base64.
+//! `{"cluster":"<id>","value":"<position>"}`, encoded in Base64. The [form](Form) of the position
+//! depends on the storage backend, and a standby ignores an index of another form.
 //!
 //! The header is sent only to OpenBao. Vault Enterprise signs its indices, so we cannot construct
 //! one. Vault Community Edition does not need the header, because its standbys always forward.
@@ -31,7 +32,17 @@ pub(super) const MIN_OPENBAO_VERSION: (u32, u32) = (2, 7);
 
 /// The forwarding index of one cluster, if it is known.
 #[derive(Debug, Default)]
-pub(super) struct Forwarding(ArcSwapOption<HeaderValue>);
+pub(super) struct Forwarding(ArcSwapOption<(Form, HeaderValue)>);
+
+/// How a storage backend writes a replication position.
+#[derive(Clone, Copy, Debug)]
+enum Form {
+    /// A decimal number, as with integrated storage (Raft).
+    Decimal,
+    /// A position in PostgreSQL's write-ahead log, such as `0/1535998`: two hexadecimal numbers of
+    /// 32 bits each.
+    LogPosition,
+}
 
 /// The JSON inside an OpenBao `X-Vault-Index` header.
 #[derive(Serialize, Deserialize)]
@@ -46,7 +57,14 @@ struct Index {
 impl Forwarding {
     /// The value of [`X_VAULT_INDEX`] to send, if the cluster supports that header.
     pub(super) fn header(&self) -> Option<HeaderValue> {
-        self.0.load().as_deref().cloned()
+        self.0.load().as_deref().map(|(_, header)| header.clone())
+    }
+
+    /// The value of [`X_VAULT_INDEX`] for the OpenBao cluster that reports this `cluster_id` in
+    /// `sys/health`. Until a response has shown the cluster's form, this assumes Raft's.
+    pub(super) fn header_for_cluster(&self, cluster_id: String) -> Option<HeaderValue> {
+        let form = self.0.load().as_deref().map_or(Form::Decimal, |(form, _)| *form);
+        form.highest_index(cluster_id)
     }
 
     /// Updates the index from the headers of a successful response. A response without an OpenBao
@@ -57,19 +75,37 @@ impl Forwarding {
     }
 }
 
-/// Returns the highest possible index for the cluster that `header` identifies, or `None` if
-/// `header` is not an OpenBao index.
-fn highest_index_from_header(header: &HeaderValue) -> Option<HeaderValue> {
+/// Returns the form of `header`, and the highest possible index for the cluster that it identifies.
+/// Returns `None` if `header` is not an OpenBao index.
+fn highest_index_from_header(header: &HeaderValue) -> Option<(Form, HeaderValue)> {
     let index: Index = serde_json::from_slice(&STANDARD.decode(header).ok()?).ok()?;
-    index.value.parse::<u64>().ok()?;
-    highest_index_for_cluster(index.cluster)
+    let form = Form::of(&index.value)?;
+    Some((form, form.highest_index(index.cluster)?))
 }
 
-/// Returns the highest possible index for the OpenBao cluster that reports this `cluster_id` in
-/// `sys/health`.
-pub(super) fn highest_index_for_cluster(cluster_id: String) -> Option<HeaderValue> {
-    let highest = Index { cluster: cluster_id, value: i64::MAX.to_string() };
-    HeaderValue::from_str(&STANDARD.encode(serde_json::to_vec(&highest).ok()?)).ok()
+// === impl Form ===
+
+impl Form {
+    /// Returns the form of `position`, or `None` if it has no known form.
+    fn of(position: &str) -> Option<Self> {
+        let is_hexadecimal = |number| u32::from_str_radix(number, 16).is_ok();
+        match position.split_once('/') {
+            Some((high, low)) => {
+                (is_hexadecimal(high) && is_hexadecimal(low)).then_some(Self::LogPosition)
+            }
+            None => position.parse::<u64>().is_ok().then_some(Self::Decimal),
+        }
+    }
+
+    /// Returns the index of this form with the highest position that fits a signed 64-bit integer.
+    fn highest_index(self, cluster: String) -> Option<HeaderValue> {
+        let value = match self {
+            Self::Decimal => i64::MAX.to_string(),
+            Self::LogPosition => "7FFFFFFF/FFFFFFFF".to_owned(),
+        };
+        let json = serde_json::to_vec(&Index { cluster, value }).ok()?;
+        HeaderValue::from_str(&STANDARD.encode(json)).ok()
+    }
 }
 
 #[cfg(test)]
@@ -104,13 +140,29 @@ mod tests {
     }
 
     #[test]
+    fn the_index_has_the_form_that_the_server_uses() {
+        let forwarding = Forwarding::default();
+        for (value, highest) in [
+            ("0/1535998", "7FFFFFFF/FFFFFFFF"),
+            ("40", "9223372036854775807"),
+            ("1A/B374D848", "7FFFFFFF/FFFFFFFF"),
+        ] {
+            let index = |value| format!(r#"{{"cluster":"c","value":"{value}"}}"#);
+            forwarding.observe(&headers(&index(value)));
+            assert_eq!(sent_index(&forwarding), Some(index(highest)));
+            assert_eq!(forwarding.header_for_cluster("c".to_owned()), forwarding.header());
+        }
+    }
+
+    #[test]
     fn no_index_is_sent_unless_the_server_uses_openbaos_format() {
         let good = headers(&format!(r#"{{"cluster":"{CLUSTER}","value":"40"}}"#));
         // Vault Enterprise's signed format, and then a JSON format with an unknown field.
         let signed = headers("v1:f431928e:40:0:8a163868");
         let unknown = headers(r#"{"cluster":"c","value":"40","epoch":1}"#);
         let not_a_number = headers(r#"{"cluster":"c","value":"40:1"}"#);
-        for other in [HeaderMap::new(), signed, unknown, not_a_number] {
+        let not_a_log_position = headers(r#"{"cluster":"c","value":"0/15/3"}"#);
+        for other in [HeaderMap::new(), signed, unknown, not_a_number, not_a_log_position] {
             let forwarding = Forwarding::default();
             forwarding.observe(&good);
             forwarding.observe(&other);

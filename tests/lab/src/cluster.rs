@@ -53,6 +53,7 @@ impl Cluster {
             replication_proxy: false,
             program: install::server,
             time_zone: None,
+            database: None,
         }
     }
 

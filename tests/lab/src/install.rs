@@ -181,6 +181,17 @@ pub fn jq() -> Result<PathBuf> {
     on_path("jq").map_or_else(|| conda("jq=1.8.1", "bin/jq"), Ok)
 }
 
+/// Returns `postgres` from conda-forge. `initdb` is in the same directory.
+pub fn postgres() -> Result<PathBuf> {
+    // The programs contain their installation path, so only a link to them can be moved.
+    let prefix = lab_directory().join("postgresql-18.6-files");
+    let directory = once(&lab_directory(), "postgresql-18.6", "bin/postgres", |partial| {
+        micromamba("postgresql=18.6", &prefix)?;
+        Ok(std::os::unix::fs::symlink(prefix.join("bin"), partial.join("bin"))?)
+    })?;
+    Ok(directory.join("bin/postgres"))
+}
+
 /// Returns a program from one or more conda-forge packages, such as `jq=1.8.1`. `micromamba` installs
 /// them on first use.
 pub fn conda(packages: &str, program: &str) -> Result<PathBuf> {

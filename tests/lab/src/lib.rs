@@ -10,6 +10,7 @@
 //! | valid and invalid certificates | [`Authority`] |
 //! | network faults, a load balancer | [`FaultProxy`], [`Gateway`] |
 //! | a real nginx or HAProxy | [`ReverseProxy`] |
+//! | a database for OpenBao's storage | [`Postgres`] |
 //! | signed tokens, a fake TokenReview API | [`TokenIssuer`], [`FakeTokenReview`] |
 //! | a fake Vault with scripted responses | [`FakeVault`] |
 //! | the daemon under test | [`Daemon`], [`Config`] |
@@ -60,6 +61,7 @@ mod node;
 mod other_plugin;
 pub mod otlp;
 mod port;
+mod postgres;
 mod process;
 mod prometheus;
 mod random;
@@ -93,6 +95,7 @@ pub use self::network::{with_kubernetes, with_machines};
 pub use self::node::{AuditEntry, Node};
 pub use self::other_plugin::OtherPlugin;
 pub use self::port::free_port;
+pub use self::postgres::Postgres;
 pub use self::prometheus::Prometheus;
 pub use self::reverse_proxy::ReverseProxy;
 pub use self::testbed::{Changes, ENCRYPTED_RESOURCES, Testbed};

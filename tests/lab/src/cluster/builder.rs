@@ -9,7 +9,7 @@ use crate::dev::{ALLOW_AUDIT, enable_audit};
 use crate::node::{Launch, Node};
 use crate::process::storage_directory;
 use crate::tls::Authority;
-use crate::{FaultProxy, Result, free_port, install};
+use crate::{FaultProxy, Postgres, Result, free_port, install};
 
 /// Options for starting a cluster.
 #[derive(Debug, Clone)]
@@ -20,6 +20,8 @@ pub struct ClusterBuilder {
     pub(super) replication_proxy: bool,
     pub(super) program: fn() -> Result<PathBuf>,
     pub(super) time_zone: Option<&'static str>,
+    /// The URL of the PostgreSQL database that replaces raft.
+    pub(super) database: Option<String>,
 }
 
 /// The ports for the traffic between nodes. They differ if a proxy is in front of the node.
@@ -81,7 +83,14 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster and waits until all nodes are voters.
+    /// Stores the data in PostgreSQL instead of raft.
+    #[must_use]
+    pub fn postgres(mut self, postgres: &Postgres) -> Self {
+        self.database = Some(postgres.url());
+        self
+    }
+
+    /// Starts the cluster and waits until all nodes have joined it.
     pub async fn start(self) -> Result<Cluster> {
         let mut tries = 3;
         loop {
@@ -135,7 +144,10 @@ impl ClusterBuilder {
         let cluster =
             Cluster { nodes, authority, admin, ca, root_token, replication_proxy, directory };
         crate::tls::replace_file(&cluster.root_token_file(), &cluster.root_token)?;
-        cluster.join_all().await?;
+        match self.database {
+            Some(_) => cluster.heal().await?,
+            None => cluster.join_all().await?,
+        }
         Ok(cluster)
     }
 
@@ -163,22 +175,7 @@ impl ClusterBuilder {
              cluster_address = \"127.0.0.1:{listen}\"\n  \
              tls_cert_file = \"../server.pem\"\n  tls_key_file = \"../server-key.pem\"\n}}\n"
         ));
-        text.push_str(&format!(
-            "storage \"raft\" {{\n  path = \"raft\"\n  node_id = \"{name}\"\n  \
-             performance_multiplier = {}\n",
-            self.multiplier
-        ));
-        // Autopilot promotes a new node to a voter only when it reconciles, by default every 10 s.
-        // Vault requires the update interval to be shorter than the reconcile interval.
-        text.push_str("  autopilot_reconcile_interval = \"1s\"\n");
-        text.push_str("  autopilot_update_interval = \"500ms\"\n");
-        if let Some(leader) = leader {
-            text.push_str(&format!(
-                "  retry_join {{\n    leader_api_addr = \"{leader}\"\n    \
-                 leader_ca_cert_file = \"../ca.pem\"\n  }}\n"
-            ));
-        }
-        text.push_str("}\n");
+        text.push_str(&self.storage(&name, leader));
         let config = own.join("server.hcl");
         std::fs::write(&config, text)?;
 
@@ -192,5 +189,32 @@ impl ClusterBuilder {
             time_zone: self.time_zone,
         };
         Node::new(&name, address, launch, authority)
+    }
+
+    /// Returns the `storage` block of the node with this `name`.
+    fn storage(&self, name: &str, leader: Option<&str>) -> String {
+        if let Some(url) = &self.database {
+            return format!(
+                "storage \"postgresql\" {{\n  connection_url = \"{url}\"\n  ha_enabled = true\n}}\n"
+            );
+        }
+
+        let mut text = format!(
+            "storage \"raft\" {{\n  path = \"raft\"\n  node_id = \"{name}\"\n  \
+             performance_multiplier = {}\n",
+            self.multiplier
+        );
+        // Autopilot promotes a new node to a voter only when it reconciles, by default every 10 s.
+        // Vault requires the update interval to be shorter than the reconcile interval.
+        text.push_str("  autopilot_reconcile_interval = \"1s\"\n");
+        text.push_str("  autopilot_update_interval = \"500ms\"\n");
+        if let Some(leader) = leader {
+            text.push_str(&format!(
+                "  retry_join {{\n    leader_api_addr = \"{leader}\"\n    \
+                 leader_ca_cert_file = \"../ca.pem\"\n  }}\n"
+            ));
+        }
+        text.push_str("}\n");
+        text
     }
 }
