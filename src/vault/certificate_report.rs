@@ -10,6 +10,8 @@ use crate::health::findings::Finding;
 pub(crate) struct CertificateReport {
     /// Set while the certificate files have changed, but cannot be used.
     pub(super) reload_failure: Option<Finding>,
+    /// How many times the client certificate in use has been replaced with a different one.
+    pub(super) client_version: u64,
     pub(crate) client: Inspection,
     pub(super) servers: Vec<(EndpointName, Inspection)>,
 }

@@ -60,6 +60,8 @@ pub(super) async fn watch(
         metrics::add(Metric::TlsReloads, 1, &[label.clone(), KeyValue::new("result", result)]);
     };
 
+    let client_chain = || tls.snapshot().client.as_ref().map(|client| client.cert.clone());
+
     let mut report = CertificateReport::default();
     let mut next_inspection = Instant::now();
     let mut failures = 0;
@@ -69,7 +71,11 @@ pub(super) async fn watch(
             next_inspection = Instant::now() + jitter::around(INSPECTION_INTERVAL);
         }
 
+        let previous_chain = client_chain();
         let result = reload_if_changed(&tls, &settings, &endpoints).await;
+        if client_chain() != previous_chain {
+            report.client_version += 1;
+        }
         failures = if result.is_ok() { 0 } else { failures + 1 };
         if result == Ok(true) {
             tracing::info!(%cluster, "The certificate files changed. New connections use them.");
@@ -334,6 +340,36 @@ mod tests {
         authority.write(directory.path(), "ca.pem");
         wait_seconds(5).await;
         assert_eq!(finding_count(), 0);
+    }
+
+    #[tokio::test]
+    async fn the_client_version_changes_only_with_a_usable_client_certificate() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::new("ours");
+        let (url, _server) = server(&authority).await;
+        let issue = || authority.issue("client", ValidityPeriod::Current);
+        let (cert_file, key_file) = issue().write(directory.path(), "client");
+        let (mut settings, _) = trust(&authority, directory.path());
+        settings.tls.client = Some(ClientIdentity { cert_file, key_file });
+        let tls = LoadedTls::read(&settings.tls).unwrap();
+        let endpoints = silent_endpoints(&[&url]);
+        let version_after_poll = async || {
+            let previous = endpoints.certificates.load_full();
+            let watched = watch(tls.clone(), Arc::new(settings.clone()), Arc::clone(&endpoints));
+            let _task = OwnedTask::spawn(watched);
+            while Arc::ptr_eq(&previous, &endpoints.certificates.load()) {
+                tokio::task::yield_now().await;
+            }
+            endpoints.certificates.load().client_version
+        };
+
+        write(directory.path(), "ca.pem", &(authority.pem() + &Authority::new("next").pem()));
+        assert_eq!(version_after_poll().await, 0, "only the CA has changed");
+        let renewed = issue();
+        write(directory.path(), "client.crt", &renewed.cert.pem());
+        assert_eq!(version_after_poll().await, 0, "the key has not been replaced yet");
+        renewed.write(directory.path(), "client");
+        assert_eq!(version_after_poll().await, 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -25,6 +25,8 @@ pub(super) struct Login {
     pub(super) token: Token,
     pub(super) started_at: Instant,
     pub(super) digest: Digest,
+    /// See [`TokenManager::login_certificate`].
+    pub(super) certificate: Option<u64>,
     /// The name of the role that Vault chose.
     pub(super) role: Option<String>,
 }
@@ -48,6 +50,7 @@ impl TokenManager {
         digest: Digest,
     ) -> Result<Login, AuthError> {
         let started_at = Instant::now();
+        let certificate = self.login_certificate();
         let attempt = async {
             match credentials {
                 Ok(Credentials::Token(token)) => {
@@ -76,7 +79,7 @@ impl TokenManager {
         ];
         metrics::add(Metric::Logins, 1, &labels);
 
-        result.map(|(token, role)| Login { token, started_at, digest, role })
+        result.map(|(token, role)| Login { token, started_at, digest, certificate, role })
     }
 
     /// Checks that Vault accepts a token from the configuration or a file.
@@ -103,6 +106,13 @@ impl TokenManager {
         let credentials = auth_method::credentials(self.auth()).await;
         let digest = credentials.as_ref().ok().map(Credentials::digest);
         (credentials, digest)
+    }
+
+    /// Returns a number that changes with the client certificate in use. Returns `None` unless that
+    /// certificate is what logs in.
+    pub(super) fn login_certificate(&self) -> Option<u64> {
+        let is_certificate_auth = self.auth().as_str() == "cert";
+        is_certificate_auth.then(|| self.endpoints.certificates.load().client_version)
     }
 
     /// Waits until the credentials no longer match `digest`.

@@ -28,7 +28,7 @@ use crate::vault::auth_method::{self, AuthError, Credentials};
 use crate::vault::{Call, CallError, CallErrorKind, VaultRefusal, secret_id};
 
 /// How often the next login is tested. It is also tested after each login and reload, and when the
-/// credentials change.
+/// credentials or the certificate that logs in change.
 const TEST_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The minimum time between a login and an early login. It doubles with each early login, up to
@@ -86,6 +86,9 @@ impl TokenManager {
         let mut early_logins = EarlyLogins::new(login.digest, login.started_at);
         let mut next_test = Instant::now();
         let mut unanswered_tests = 0;
+        let mut certificate = login.certificate;
+        let mut accepted_certificate = login.certificate;
+        let mut rejected_certificate = None;
         let mut reloads = self.reloads.subscribe();
         loop {
             let (credentials, digest) = self.credentials().await;
@@ -99,13 +102,33 @@ impl TokenManager {
                 unanswered_tests = 0;
                 next_test = Instant::now();
             }
+            if certificate != self.login_certificate() {
+                certificate = self.login_certificate();
+                unanswered_tests = 0;
+                next_test = Instant::now();
+            }
             if is_forbidden {
                 early_logins.record_forbidden();
             }
 
             if self.is_test_due(next_test, &state) {
-                let result =
-                    self.test_next_login(login, credentials, digest, &state.next_login).await;
+                let result = if certificate == accepted_certificate {
+                    self.test_next_login(login, credentials, digest, &state.next_login).await
+                } else {
+                    // The endpoint may be at fault, so the first rejection is inconclusive. The
+                    // next login prefers another endpoint.
+                    match self.test_certificate(credentials, digest).await {
+                        Some(NextLogin::Fails(_)) if rejected_certificate != certificate => {
+                            rejected_certificate = certificate;
+                            unanswered_tests = 0;
+                            None
+                        }
+                        result => result,
+                    }
+                };
+                if result == Some(NextLogin::Works) {
+                    accepted_certificate = certificate;
+                }
                 let delay = if let Some(result) = result {
                     early_logins.record_test(&result);
                     self.state.send_modify(|state| state.next_login = result);
@@ -248,6 +271,24 @@ impl TokenManager {
             self.denied_request.compare_and_swap(&denied, None);
         }
         is_still_denied
+    }
+
+    /// Tests a new client certificate by logging in with it, and revokes the resulting token. Such a
+    /// login uses nothing up, and Vault has no lockout for certificates. Returns `None` if Vault is
+    /// unavailable.
+    async fn test_certificate(
+        &self,
+        credentials: Result<Credentials, AuthError>,
+        digest: Digest,
+    ) -> Option<NextLogin> {
+        match self.log_in(credentials, digest).await {
+            Ok(login) => {
+                self.client.clone().revoke(login.token.value).await;
+                Some(NextLogin::Works)
+            }
+            Err(AuthError::Unavailable(_)) => None,
+            Err(error) => Some(NextLogin::Fails(error.to_string())),
+        }
     }
 
     /// Predicts whether a login with `credentials` would work, by looking up the secret ID. An

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+mod certificates;
 mod early_logins;
 mod logins;
 mod probes;
@@ -77,8 +78,13 @@ fn state_with(token: &Token) -> TokenState {
 fn state_with_use_limit() -> TokenState {
     let lease = Lease::parse(&json!({ "lease_duration": 3_600, "num_uses": 10 }));
     let token = Token { lease, ..new_token() };
-    let login =
-        Login { token: token.clone(), started_at: Instant::now(), digest: None, role: None };
+    let login = Login {
+        token: token.clone(),
+        started_at: Instant::now(),
+        digest: None,
+        certificate: None,
+        role: None,
+    };
     TokenState { login: Some(login), ..state_with(&token) }
 }
 

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use lab::{Authority, Cluster, Config, Daemon, Validity, WAIT_TIMEOUT, policy_for};
+use lab::{Authority, Cluster, Config, Daemon, Validity, WAIT_TIMEOUT, eventually, policy_for};
 use serde_json::{Value, json};
 
-use crate::support::{Run as _, cli};
+use crate::support::{Run as _, cli, problem_kinds};
 use crate::{DAEMON, replace};
 
 const DEK: [u8; 32] = [7; 32];
@@ -141,6 +141,35 @@ async fn a_renewed_client_certificate_needs_no_reload() -> lab::Result {
     let failed = daemon.metric("vault_kms_proxy_tls_reloads_total", "result=\"failed\"").await?;
     assert!(failed >= 1.0, "{failed}");
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_renewed_certificate_that_cannot_log_in_is_reported_until_it_is_replaced() -> lab::Result
+{
+    let bao = Bao::start().await?;
+    bao.write_client(&bao.this_year)?;
+    let daemon = Daemon::start(DAEMON, bao.daemon_config(json!({ "cert": {} }))).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+
+    // A server certificate lacks the extended key usage `clientAuth`.
+    let identity = bao.this_year.server()?;
+    replace(&bao.combined(), &format!("{}{}", identity.cert_pem, identity.key_pem))?;
+    daemon.wait_readyz("TLS certificate login refused", WAIT_TIMEOUT).await?;
+    let status =
+        daemon.command("status").args(["--running", &daemon.admin_url().await?]).run().await?;
+    assert!(status.stdout.contains("The next login to Vault may fail."), "{status}");
+    check_round_trip(&daemon).await?;
+
+    bao.write_client(&bao.this_year)?;
+    eventually("the problem has ended", WAIT_TIMEOUT, || async {
+        Ok(problem_kinds(&daemon.metrics().await?).is_empty().then_some(()))
+    })
+    .await?;
+    // A slow revocation is hedged, so there may be several requests.
+    assert_ne!(bao.cluster.count_requests("auth/token/revoke-self"), 0);
+    assert_eq!(daemon.log().matches(ACCEPTED).count(), 1, "the first token is still in use");
+    check_round_trip(&daemon).await
 }
 
 /// OpenBao renews a token only with the certificate of its login, Vault with each one that the role accepts.
