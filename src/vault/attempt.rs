@@ -24,6 +24,9 @@ pub(super) struct Attempt {
     /// The position of this attempt among the attempts of its call, starting at 1.
     pub(super) number: usize,
     pub(super) reason: Reason,
+    /// Whether another endpoint has sent an [unrecognized](Fault::Unrecognized) rejection, so that
+    /// the request is probably invalid.
+    pub(super) is_request_suspect: bool,
     /// Proves that the endpoint's circuit breaker admitted the attempt.
     pub(super) _permit: Permit,
 }

@@ -62,6 +62,7 @@ where
                 Some(fault) if !fault.is_rejection() => {
                     record_fault(health, &attempt, fault, latency);
                 }
+                Some(Fault::Unrecognized(_)) if !is_sign_of_recovery(&attempt) => {}
                 // An endpoint that rejects an invalid request is working.
                 _ => {
                     health.end_redirects(ServedBy::for_call(&attempt.call));
@@ -71,6 +72,15 @@ where
             result
         })
     }
+}
+
+/// Whether an [unrecognized](Fault::Unrecognized) rejection of `attempt` counts as a success.
+///
+/// Normally it counts as nothing, and failover records a failure if another endpoint overrules it.
+/// But a daemon whose credential is wrong sends only logins. Unless their rejection closed the
+/// circuit after an outage, that daemon would keep reporting the outage instead of the credential.
+fn is_sign_of_recovery(attempt: &Attempt) -> bool {
+    attempt.call.verb == Verb::Login && !attempt.endpoint.health.state().is_overruled()
 }
 
 /// Records `fault` as a failure, as a reason to back off, or not at all.
@@ -92,6 +102,8 @@ fn record_fault(health: &Health, attempt: &Attempt, fault: &Fault, latency: Dura
     };
 
     match fault {
+        // For example, a proxy may reset the connection because a batch is too large.
+        _ if attempt.is_request_suspect => {}
         Fault::CannotServe { .. } => {
             health.record_failure(fault.clone(), immediately_unless_only_endpoint())
         }

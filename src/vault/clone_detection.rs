@@ -95,6 +95,12 @@ pub(crate) async fn is_suspected(endpoints: &Endpoints) -> bool {
     endpoints.last_leader_conflict.lock().is_some_and(is_recent)
 }
 
+/// Whether a clone has been detected, or was suspected at the last check. Unlike [`is_suspected`],
+/// this sends no request.
+pub(super) fn is_detected_or_suspected(endpoints: &Endpoints) -> bool {
+    endpoints.has_cloned_cluster() || endpoints.last_leader_conflict.lock().is_some_and(is_recent)
+}
+
 fn is_recent(conflict: Instant) -> bool {
     conflict.elapsed() < CONFIRMATION_PERIOD
 }

@@ -98,6 +98,13 @@ async fn confirm(
             return Err(Fault::Declined { status: 200, reason, delay: None });
         }
         Err(Fault::Refused(refusal)) if is_login || call.node == RequiredNode::Active => refusal,
+        // Such a login is not repeated, so no other endpoint can overrule its rejection.
+        Err(Fault::Unrecognized(message)) if is_login => VaultRefusal::BadRequest(message),
+        Err(Fault::Unrecognized(message))
+            if call.node == RequiredNode::Active && !is_confirmed().await =>
+        {
+            return Err(Fault::Stale(VaultRefusal::BadRequest(message)));
+        }
         Err(Fault::Stale(refusal)) => refusal,
         Err(fault) if is_hidden_login_failure(attempt, &fault) => VaultRefusal::Unexplained,
         Err(fault) => return Err(fault),
@@ -269,14 +276,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_standby_cannot_refuse_a_login_or_a_call_for_the_active_node() {
         let endpoints = endpoints(&[Role::Standby]).await;
-        for (call, is_final) in [
-            (call(Verb::Decrypt), true),
-            (call(Verb::Login), false),
-            (call_for_active_node(), false),
+        for (call, is_stale) in [
+            (call(Verb::Decrypt), false),
+            (call(Verb::Login), true),
+            (call_for_active_node(), true),
         ] {
             let verb = call.verb;
             let fault = send(&endpoints, call, 400, &error("invalid request")).await.unwrap_err();
-            assert_eq!(matches!(fault, Fault::Refused(_)), is_final, "{verb:?}");
+            assert_eq!(matches!(fault, Fault::Stale(_)), is_stale, "{verb:?}: {fault:?}");
         }
     }
 

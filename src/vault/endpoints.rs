@@ -205,6 +205,13 @@ impl Endpoints {
         self.current().iter().find(may_encrypt).cloned()
     }
 
+    /// Makes logins prefer the active node again. After a rejection, the endpoints take turns.
+    pub(super) fn forget_rejected_logins(&self) {
+        for endpoint in self.current().iter() {
+            endpoint.health.set_login_failed_at(None);
+        }
+    }
+
     /// Waits until the first DNS lookup of every host name has completed, successfully or not.
     pub async fn wait_for_dns(&self) {
         while self.addresses.lock().iter().any(Address::is_resolving) {

@@ -12,6 +12,9 @@
 //!   too. See [`Fault::Refused`].
 //! - **Stale:** the rejection is not final yet, because it may come from a standby that lags behind
 //!   the active node. See [`Fault::Stale`].
+//! - **Unrecognized:** the rejection has no known message, so either the request or the endpoint
+//!   may be at fault. It is final unless another endpoint *overrules* it by serving the same
+//!   request. See [`Fault::Unrecognized`].
 //! - **Denied:** the request was rejected because the token's policy does not allow it. See
 //!   [`VaultRefusal::PolicyDenied`].
 //! - **Declined:** the endpoint cannot serve the request right now, for example during a leader
@@ -154,6 +157,19 @@ pub enum Fault {
     /// confirmed the rejection.
     #[error("{0}")]
     Stale(VaultRefusal),
+    /// The endpoint rejected the request with a 4xx status and a message that we do not know. The
+    /// request may be invalid, or the endpoint's listener or proxy may reject what other endpoints
+    /// accept. Contains the message of the [`VaultRefusal::BadRequest`] that this fault becomes
+    /// unless another endpoint overrules it.
+    #[error("{0}")]
+    Unrecognized(String),
+    /// An [unrecognized](Self::Unrecognized) rejection for which the endpoint is at fault, because
+    /// another endpoint serves such requests.
+    #[error(
+        "rejects requests that another endpoint serves: {0}. Check its listener, and any proxy in \
+         front of it"
+    )]
+    Overruled(String),
     /// The endpoint cannot use the hardware security module (HSM) that holds the Transit key.
     /// Another endpoint may succeed, because each node has its own connection to the HSM.
     #[error("the HSM, or Vault's connection to it, rejected the request: {0}")]
@@ -294,7 +310,7 @@ impl CallError {
         self.failed_only_with(|fault| match fault {
             Fault::Declined { reason, .. } => *reason == Explanation::NoActiveNode,
             Fault::Redirected { .. } | Fault::Failed { .. } | Fault::CannotServe { .. } => true,
-            Fault::Tls(_) => true,
+            Fault::Tls(_) | Fault::Overruled(_) => true,
             _ => fault.is_no_response(),
         })
     }
@@ -312,6 +328,12 @@ impl CallError {
         let faults = self.attempts.iter().map(|attempt| &attempt.fault);
         let mut tried = faults.filter(|fault| !matches!(fault, Fault::NotTried(_))).peekable();
         tried.peek().is_some() && tried.all(matches)
+    }
+
+    /// Whether an endpoint rejected the token. If another endpoint rejected the request itself, the
+    /// error has the kind [`CallErrorKind::Refused`] nevertheless.
+    pub(super) fn has_token_rejection(&self) -> bool {
+        self.attempts.iter().any(|attempt| attempt.fault == Fault::TokenRejected)
     }
 
     /// Returns the first attempt that got an ambiguous 403 ([`Fault::Forbidden`]), if any.
@@ -355,13 +377,21 @@ impl Fault {
             Self::Redirected { .. } | Self::RateLimited { .. } | Self::Forbidden(_) => false,
             Self::Unreachable(_) | Self::Tls(_) | Self::Unsendable(_) | Self::NotTried(_) => false,
             Self::Refused(_) | Self::Stale(_) | Self::Hsm(_) | Self::TokenRejected => false,
+            Self::Unrecognized(_) | Self::Overruled(_) => false,
         }
     }
 
     /// Whether the endpoint rejected the request or its token. This does not count as a failure of
     /// the endpoint.
     pub const fn is_rejection(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::Stale(_) | Self::Hsm(_) | Self::TokenRejected)
+        matches!(
+            self,
+            Self::Refused(_)
+                | Self::Stale(_)
+                | Self::Unrecognized(_)
+                | Self::Hsm(_)
+                | Self::TokenRejected
+        )
     }
 
     /// How long to wait before the next request to the endpoint. `None` if no delay is needed.

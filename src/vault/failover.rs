@@ -13,12 +13,15 @@
 //!   first, later calls open new connections to the slow endpoint until it responds again.
 //! - **Stale standbys.** A standby that lags behind the active node may reject a valid request. The
 //!   next attempt then goes to the active node, whose rejection is final.
+//! - **Unrecognized rejections.** An unknown 4xx error may be about the endpoint and not about the
+//!   request, so the other endpoints get a brief chance to serve the call. See [`overruling`].
 //! - **Redirects.** After a redirect, an endpoint that may be a load balancer is retried almost
 //!   immediately. See [`redirects`](super::redirects).
 //! - **Logins** are never hedged, and are retried only if Vault cannot have processed them. An
 //!   AppRole secret ID may be valid only once, and a rejected login counts toward Vault's user
 //!   lockout. To avoid a rejection by a lagging standby, even the first attempt instructs a standby
-//!   to forward the login to the active node.
+//!   to forward the login to the active node. After a rejection, the next login prefers another
+//!   endpoint.
 //!
 //! # Why not `tower::retry` and `tower::hedge`?
 //!
@@ -27,6 +30,7 @@
 //! rejection changes which node may serve the next attempt. The final error must list every
 //! endpoint. Retries and hedges also share that state, so they cannot be independent layers.
 
+mod overruling;
 mod retry_policy;
 
 use std::sync::Arc;
@@ -42,8 +46,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 use tower::{Service, ServiceExt as _};
 
+use self::overruling::PendingRejection;
 use self::retry_policy::RETRY_DELAY;
 use super::attempt::{Attempt, AttemptService, Reason};
+use super::clone_detection;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
@@ -139,6 +145,8 @@ struct CallState<'a> {
     /// the retry. If so, waiting is unlikely to help, so a [`RequiredNode::Any`] call fails as
     /// soon as no endpoint is eligible.
     is_retry_rejected: bool,
+    /// The rejection that ends the call, unless another endpoint overrules it.
+    pending_rejection: Option<PendingRejection>,
 }
 
 /// An attempt that is in flight or has failed.
@@ -185,7 +193,6 @@ impl Failover {
     }
 
     async fn send(self, call: Call) -> Result<Response, CallError> {
-        let deadline = call.deadline.instant();
         let mut state = CallState::new(&self, call);
         loop {
             // Subscribe before reading the endpoints, so that no change is missed.
@@ -197,8 +204,7 @@ impl Failover {
                 return Err(state.take_error());
             }
 
-            let give_up_at =
-                if state.in_flight.is_empty() { deadline - DEADLINE_MARGIN } else { deadline };
+            let give_up_at = state.gives_up_at();
             tokio::select! {
                 biased;
                 Some((index, result)) = state.in_flight.next() => {
@@ -236,6 +242,7 @@ impl<'a> CallState<'a> {
             next_attempt_at: Instant::now(),
             next_is_hedge: false,
             is_retry_rejected: false,
+            pending_rejection: None,
         }
     }
 
@@ -264,6 +271,17 @@ impl<'a> CallState<'a> {
         let next_eligible_at = eligible_times.into_iter().min();
         self.next_attempt_at = next_eligible_at.unwrap_or(now + RETRY_DELAY);
         self.is_worth_waiting(next_eligible_at, now)
+            && self.is_overruling_possible(next_eligible_at)
+    }
+
+    /// When the call fails, unless an attempt decides it earlier.
+    fn gives_up_at(&self) -> Instant {
+        let deadline = self.call.deadline.instant();
+        match &self.pending_rejection {
+            Some(rejection) => rejection.final_at,
+            None if self.in_flight.is_empty() => deadline - DEADLINE_MARGIN,
+            None => deadline,
+        }
     }
 
     /// Acquires permission to hedge, or returns the time at which to try again.
@@ -299,6 +317,7 @@ impl<'a> CallState<'a> {
         let mut candidates: Vec<_> = endpoints
             .iter()
             .filter(|endpoint| !self.is_busy(endpoint) || self.may_try_busy(endpoint))
+            .filter(|endpoint| self.may_overrule(endpoint))
             .map(|endpoint| (endpoint.health.state(), Arc::clone(endpoint)))
             .collect();
 
@@ -340,6 +359,12 @@ impl<'a> CallState<'a> {
         // A busy endpoint may be a frozen node, where another attempt would hang too.
         sort_by_preference(&mut candidates, prefers_active);
         sort_by_preference(&mut busy, prefers_active);
+        // An earlier login may have been rejected because of its endpoint. But if another endpoint
+        // is a clone, its token would move all calls there.
+        if self.call.verb == Verb::Login && !self.needs_active && !self.may_have_clone() {
+            candidates
+                .sort_by_key(|(health, _)| (health.is_circuit_open(), health.login_failed_at));
+        }
         candidates.append(&mut busy);
         candidates
     }
@@ -392,6 +417,7 @@ impl<'a> CallState<'a> {
             endpoints: Arc::clone(self.endpoints),
             number: index + 1,
             reason,
+            is_request_suspect: self.pending_rejection.is_some(),
             _permit: permit,
         };
         let response = self.inner.clone().oneshot(Arc::new(attempt));
@@ -470,6 +496,10 @@ impl<'a> CallState<'a> {
         }
     }
 
+    fn may_have_clone(&self) -> bool {
+        clone_detection::is_detected_or_suspected(self.endpoints)
+    }
+
     fn is_busy(&self, endpoint: &Arc<Endpoint>) -> bool {
         self.in_flight_at(endpoint).next().is_some()
     }
@@ -502,14 +532,29 @@ impl CallState<'_> {
         result: Result<Response, Fault>,
     ) -> Option<Result<Response, CallError>> {
         let attempt = &self.attempts[index];
+        if self.call.verb == Verb::Login {
+            self.record_login(&attempt.endpoint, &result);
+        }
         let fault = match result {
             Ok(response) => {
                 self.record_winner(attempt);
+                self.record_overruled_by(&attempt.endpoint);
                 return Some(Ok(response));
+            }
+            // A clone's policies may differ, so its rejection does not replace the pending one.
+            Err(Fault::Refused(_)) if self.pending_rejection.is_some() && self.may_have_clone() => {
+                return Some(Err(self.take_error()));
             }
             Err(Fault::Refused(refusal)) => {
                 self.record_winner(attempt);
                 return Some(Err(self.refusal_error(refusal, &attempt.endpoint.name)));
+            }
+            Err(Fault::Unrecognized(message)) if self.is_discredited(&attempt.endpoint) => {
+                Fault::Overruled(message)
+            }
+            Err(Fault::Unrecognized(message)) => {
+                self.hold_rejection(index, message);
+                return None;
             }
             Err(fault) => fault,
         };
@@ -536,6 +581,17 @@ impl CallState<'_> {
         self.next_attempt_at = now;
         self.next_is_hedge = false;
         None
+    }
+
+    /// After a rejected login, makes the endpoints take turns until a login succeeds.
+    fn record_login(&self, endpoint: &Endpoint, result: &Result<Response, Fault>) {
+        let Err(fault) = result else { return self.endpoints.forget_rejected_logins() };
+        let has_failed = |other: &Arc<Endpoint>| other.health.state().login_failed_at.is_some();
+        if matches!(fault, Fault::Refused(_) | Fault::Stale(_))
+            || self.endpoints.current().iter().any(has_failed)
+        {
+            endpoint.health.set_login_failed_at(Some(Instant::now()));
+        }
     }
 
     /// Updates the hedge delay and the other endpoints' health after `winner` has decided the call.
@@ -576,6 +632,14 @@ impl CallState<'_> {
                 fault: attempt.failure.map_or(Fault::Deadline, |failure| failure.fault),
             })
             .collect();
+
+        if let Some(PendingRejection { endpoint, message, .. }) = self.pending_rejection.take() {
+            // The rejection must not hide an invalid token, which only a new login can repair. A
+            // clone rejects valid tokens too.
+            errors.retain(|error| error.fault == Fault::TokenRejected && !self.may_have_clone());
+            let error = self.refusal_error(VaultRefusal::BadRequest(message), &endpoint);
+            return CallError { attempts: errors, ..error };
+        }
 
         // If every node reports an HSM error, the cause is not one node's connection to the HSM, so
         // report a final rejection.

@@ -69,6 +69,9 @@ pub struct State {
     /// Whether a request has gone unanswered while another endpoint responded, and no request has
     /// succeeded here since.
     pub(super) was_overtaken: bool,
+    /// When a login last failed here. Set only from the first rejected login at any endpoint until
+    /// [`Endpoints::forget_rejected_logins`](super::endpoints::Endpoints::forget_rejected_logins).
+    pub(super) login_failed_at: Option<Instant>,
     pub(super) redirects: Redirects,
     circuit: Circuit,
     in_flight: u32,
@@ -182,6 +185,22 @@ impl Health {
             waited.as_millis()
         );
         self.record_failure(Fault::Connection(error), OpenCircuit::AtThreshold);
+    }
+
+    /// Records a failure for a request that the endpoint rejected with `message`, and that another
+    /// endpoint has served.
+    ///
+    /// Unlike other failures, this does not make calls prefer other endpoints. Such a rejection
+    /// costs a call little time, and the next calls show whether the circuit should open.
+    pub(super) fn record_overruled(&self, message: String) {
+        let mut state = self.state.lock();
+        state.circuit.record_failure(FailureSource::Request, OpenCircuit::AtThreshold);
+        state.last_error = Some(Fault::Overruled(message));
+    }
+
+    /// Sets [`State::login_failed_at`].
+    pub(super) fn set_login_failed_at(&self, at: Option<Instant>) {
+        self.state.lock().login_failed_at = at;
     }
 
     /// Records that the endpoint [declined](Fault::Declined) a request, or cannot serve it for a
@@ -334,6 +353,11 @@ impl State {
     /// Whether the circuit breaker is open.
     pub fn is_circuit_open(&self) -> bool {
         self.circuit.is_open()
+    }
+
+    /// Whether the circuit is open because the endpoint rejects requests that other endpoints serve.
+    pub(super) fn is_overruled(&self) -> bool {
+        self.circuit.is_open() && matches!(self.last_error, Some(Fault::Overruled(_)))
     }
 
     /// Whether the endpoint is currently failing, in which case another Vault cluster in the `addr`

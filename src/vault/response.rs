@@ -1,13 +1,16 @@
 //! Classifies the responses of Vault and OpenBao. No other module interprets their errors.
 //!
 //! Error messages differ between releases, so [`KNOWN_ERRORS`] matches short fragments that have
-//! stayed the same. If no fragment matches, the HTTP status decides. Three rules apply:
+//! stayed the same. If no fragment matches, the HTTP status decides. Four rules apply:
 //!
 //! - A standby can lag behind the active node by a few hundred milliseconds. If that lag could
 //!   explain a rejection, such as `encryption key not found`, the rejection is [`Fault::Stale`]. It
 //!   becomes *final* ([`Fault::Refused`]), and ends the call, only if the active node sent it.
 //! - A response that is not in Vault's JSON format comes from a proxy or load balancer. Such a
 //!   response is generally not final, because other endpoints may be reachable without that proxy.
+//! - Any other 4xx error may be about the request, or about the endpoint. For example, a listener
+//!   can reject every request from one proxy. Such an error is [`Fault::Unrecognized`], and another
+//!   endpoint may overrule it.
 //! - During an election, every node reports that there is no active node. This does not count as a
 //!   failure of the node.
 
@@ -226,8 +229,8 @@ impl Response {
             (408, _) => self.declined("timed out waiting for the request", ELECTION_DELAY),
             (412, true) => self.declined(LAGGING, Some(REPLICATION_LAG_DELAY)),
             (412, false) => self.declined(UNEXPLAINED, Some(REPLICATION_LAG_DELAY)),
-            // The server may accept a smaller batch.
-            (413, false) => Fault::Refused(VaultRefusal::BadRequest(TOO_LARGE.to_owned())),
+            // This is a rejection, because the proxy may accept a smaller batch.
+            (413, false) => Fault::Unrecognized(TOO_LARGE.to_owned()),
             // An OpenBao standby sends 429 if it has not reached the index in `X-Vault-Index`.
             // Vault sends 412 in that case.
             (429, true) if !mentions("quota") => {
@@ -259,7 +262,7 @@ impl Response {
             (_, false) => {
                 Fault::Declined { status, reason: Explanation::NotFromVault, delay: ELECTION_DELAY }
             }
-            (_, true) => self.bad_request(verb),
+            (_, true) => Fault::Unrecognized(self.error_summary()),
         }
     }
 

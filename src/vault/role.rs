@@ -38,8 +38,8 @@ pub struct HealthReport {
     /// Whether a standby forwards a request to the active node when a header asks it to, as in
     /// OpenBao 2.7 and later. See the `forwarding` module.
     pub forwards_on_request: bool,
-    /// Whether the health check itself got HTTP status 400. Vault never responds that way, so a
-    /// proxy in front of Vault must be rejecting this client.
+    /// Whether the health check itself got HTTP status 400. `sys/health` never responds that way,
+    /// so a proxy or Vault's listener must be rejecting this client.
     pub proxy_rejects_client: bool,
 }
 

@@ -14,7 +14,7 @@ use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
 use super::role::{HealthReport, Role};
 use super::{
     AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
-    RequiredNode, Response, Transport, Verb,
+    RequiredNode, Response, Transport, VaultRefusal, Verb,
 };
 use crate::clock::Deadline;
 use crate::config::settings::{
@@ -298,6 +298,7 @@ pub(super) fn attempt_of(call: Call, endpoints: &Arc<Endpoints>) -> Option<Arc<A
         endpoints: Arc::clone(endpoints),
         number: 1,
         reason: Reason::First,
+        is_request_suspect: false,
     }))
 }
 
@@ -308,6 +309,23 @@ pub(super) fn call(verb: Verb) -> Call {
 
 fn endpoint() -> EndpointName {
     EndpointName::from_url(&http::Uri::from_static("https://b0:8200"))
+}
+
+// === impl ReceivedRequest ===
+
+impl From<&Call> for ReceivedRequest {
+    fn from(call: &Call) -> Self {
+        let body = call.body.as_ref().map(|body| String::from_utf8(body.to_vec()).unwrap());
+        Self {
+            verb: call.verb,
+            method: call.method(),
+            path: call.path.clone(),
+            namespace: call.namespace.clone(),
+            token: call.token.as_ref().map(|token| token.expose_secret().to_owned()),
+            body: body.unwrap_or_default(),
+            node: call.node,
+        }
+    }
 }
 
 // === impl FakeVault ===
@@ -357,16 +375,7 @@ impl ScriptedVault {
     }
 
     async fn respond(&self, call: Call) -> Result<Response, CallError> {
-        let body = call.body.as_ref().map(|body| String::from_utf8(body.to_vec()).unwrap());
-        let request = ReceivedRequest {
-            verb: call.verb,
-            method: call.method(),
-            path: call.path.clone(),
-            namespace: call.namespace.clone(),
-            token: call.token.as_ref().map(|token| token.expose_secret().to_owned()),
-            body: body.unwrap_or_default(),
-            node: call.node,
-        };
+        let request = ReceivedRequest::from(&call);
         self.requests.lock().unwrap().push(request.clone());
         let reply = (self.script)(&request);
         if matches!(reply, Reply::Never) {
@@ -397,7 +406,12 @@ impl ScriptedVault {
             response.headers.insert(http::header::DATE, http::HeaderValue::from_static(date));
         }
         response.is_from_active = is_from_active;
-        match response.fault.clone() {
+        // There is no other endpoint that could overrule an unrecognized rejection.
+        let fault = response.fault.clone().map(|fault| match fault {
+            Fault::Unrecognized(message) => Fault::Refused(VaultRefusal::BadRequest(message)),
+            fault => fault,
+        });
+        match fault {
             None => Ok(response),
             Some(Fault::Refused(refusal)) if call.verb == Verb::Login && !is_from_active => {
                 fail(CallErrorKind::Unconfirmed, Fault::Stale(refusal))

@@ -130,7 +130,8 @@ pub(crate) enum NextLogin {
     /// The next login has not been tested yet.
     #[default]
     Unknown,
-    /// The credentials can be read, and have no secret ID that could be tested.
+    /// The credentials can be read, and have no secret ID that could be tested. No test of a
+    /// new client certificate has failed conclusively.
     Works,
     /// The secret ID cannot be looked up, for the given reason, so its limits are unknown.
     Untested(&'static str),
@@ -339,7 +340,7 @@ impl TokenState {
     }
 
     /// Whether `token` is still the current token, that is, it was neither replaced nor discarded.
-    fn is_current(&self, token: &Token) -> bool {
+    pub(super) fn is_current(&self, token: &Token) -> bool {
         self.token.as_ref().is_some_and(|current| Arc::ptr_eq(&current.value, &token.value))
     }
 }

@@ -143,11 +143,13 @@ pub(super) async fn check_authenticated_requests(
     let probes = endpoints.iter().map(|endpoint| probe(endpoint, tls, &lookup, timeout));
     let results = join_all(probes).await;
 
-    // `Fault::Forbidden` is a 403 without a known Vault error message. If every endpoint returns
-    // one, the cause is a policy or a proxy in front of Vault, not a faulty endpoint. Transit
-    // requests may still work, so only warn.
-    let is_forbidden_everywhere =
-        results.iter().flatten().all(|result| matches!(result, Err(Fault::Forbidden(_))));
+    // These rejections have no known Vault error message. If every endpoint returns one, the cause
+    // is a policy or a proxy in front of Vault, not a faulty endpoint. Transit requests may still
+    // work, so only warn.
+    let is_rejected_everywhere = results
+        .iter()
+        .flatten()
+        .all(|result| matches!(result, Err(Fault::Forbidden(_) | Fault::Unrecognized(_))));
     let all_problems: Option<Vec<_>> =
         results.iter().flatten().map(|result| result.as_ref().err().map(Fault::kind)).collect();
     let outage = all_problems.map(|kinds| ProblemKind::of_outage(kinds).of_vault(cluster.name()));
@@ -163,7 +165,7 @@ pub(super) async fn check_authenticated_requests(
         // The daemon retries these faults. A warning is enough, because the KEK checks fail if
         // retrying does not help.
         let is_transient = matches!(fault, Fault::Redirected { .. } | Fault::RateLimited { .. });
-        if is_transient || is_forbidden_everywhere || faults.len() < results.len() {
+        if is_transient || is_rejected_everywhere || faults.len() < results.len() {
             report.warn(text);
         } else {
             report.fail_once(outage.clone().unwrap_or_else(|| endpoint_down(&endpoint.name)), text);

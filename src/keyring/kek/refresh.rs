@@ -366,10 +366,20 @@ impl Kek {
             Some(VaultRefusal::WrongKey | VaultRefusal::TooNew) => Ok(false),
             // An HSM's error does not indicate whether the key has changed, so probe further.
             Some(VaultRefusal::BadRequest(_)) => {
-                // If the canary's version can encrypt and decrypt a new value, the canary must have
-                // come from a different key.
+                // If the canary's version can encrypt and decrypt a new value, the canary probably
+                // came from a different key.
                 if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
-                    return Ok(false);
+                    // Try the canary again, because the rejection may instead have come from a
+                    // faulty endpoint while the others were briefly down. A slow HSM may have used
+                    // most of the time.
+                    let deadline = Deadline::after(METADATA_TIMEOUT);
+                    return match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
+                        Ok(plaintext) => Ok(plaintext.expose() == TEST_VALUE),
+                        Err(error) => match error.refusal() {
+                            Some(VaultRefusal::BadRequest(_) | VaultRefusal::WrongKey) => Ok(false),
+                            _ => Err(error),
+                        },
+                    };
                 }
                 // If only a newer version works, the canary's version was deleted from the HSM,
                 // and the failure proves nothing.

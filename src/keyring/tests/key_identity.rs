@@ -144,6 +144,26 @@ async fn detects_a_key_that_was_replaced_in_the_hsm() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_single_rejection_of_the_canary_does_not_count_as_a_replaced_key() {
+    let harness = start(IN_HSM).await;
+    {
+        let mut vault = harness.fake_vault(0);
+        vault.latency = Duration::from_millis(100);
+        vault.decrypt_count = 0;
+        vault.decrypt_error = Some(VaultRefusal::BadRequest("a faulty listener".into()));
+    }
+    let recover = async {
+        while harness.fake_vault(0).decrypt_count == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        harness.fake_vault(0).decrypt_error = None;
+    };
+    tokio::join!(harness.keyring.refresh(call_deadline()), recover);
+    // This fails while a loss is suspected.
+    harness.keyring.primary().wait_until_ready(true, call_deadline()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn removing_the_version_of_the_canary_does_not_block_a_rotation() {
     let changes: [(&str, Change); 2] = [
         ("archived", |harness| archive_versions_before(harness, 3)),

@@ -60,8 +60,13 @@ where
                 continue;
             }
 
-            if has_revalidated || !self.revalidate(token, deadline).await {
+            if has_revalidated || !self.revalidate(token.clone(), deadline).await {
                 return Err(self.explain_rejection(error));
+            }
+            // Another endpoint has rejected the request itself, so only a new token can help.
+            let is_refused = matches!(error.kind, CallErrorKind::Refused { .. });
+            if is_refused && self.tokens.state.borrow().is_current(&token) {
+                return Err(error);
             }
             has_revalidated = true;
         }
@@ -94,5 +99,5 @@ where
 /// Whether the token may have caused `error`. A 403 from a proxy counts, because the proxy may have
 /// replaced Vault's response to an invalid token.
 fn is_token_suspect(error: &CallError) -> bool {
-    error.kind == CallErrorKind::TokenRejected || error.first_ambiguous_403().is_some()
+    error.has_token_rejection() || error.first_ambiguous_403().is_some()
 }

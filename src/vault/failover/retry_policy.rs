@@ -34,7 +34,9 @@ impl CallState<'_> {
             Fault::Refused(_) | Fault::Unsendable(_) => false,
             // Do not retry a rejected login, because Vault locks out an auth role after five failed
             // logins.
-            Fault::Stale(VaultRefusal::BadRequest(_)) => verb != Verb::Login,
+            Fault::Stale(VaultRefusal::BadRequest(_) | VaultRefusal::Unexplained) => {
+                verb != Verb::Login
+            }
             Fault::TokenRejected => !self.is_token_rejection_confirmed(&attempt.endpoint),
             // Do not retry, because a proxy in front of Vault may be hiding that Vault rejected the
             // credentials. The failure opens this endpoint's circuit if there are other endpoints,

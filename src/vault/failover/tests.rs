@@ -8,6 +8,7 @@ mod routing;
 mod selection;
 mod silent_connections;
 mod staleness;
+mod unrecognized_errors;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,7 @@ use crate::vault::role::HealthReport;
 use crate::vault::testing::{error, record_clone, static_token};
 use crate::vault::{ClusterService, EndpointName, Transport, stack};
 
-/// An OpenBao `X-Vault-Index` value (see [`forwarding`]): the Base64 encoding of
+/// An OpenBao `X-Vault-Index` value (see `forwarding`): the Base64 encoding of
 /// `{"cluster":"c","value":"40"}`.
 const INDEX: &str = "eyJjbHVzdGVyIjoiYyIsInZhbHVlIjoiNDAifQ==";
 
@@ -59,6 +60,8 @@ enum Behavior {
     RejectsIndex,
     /// Responds with `SUCCESS`, but redirects the requests that it should forward.
     CannotForward,
+    /// Responds with this HTTP status and body.
+    Sends(u16, &'static str),
     /// Responds with 403, but not in Vault's error format.
     Forbids,
     /// Responds with `SUCCESS`, and identifies itself as OpenBao 2.7 in health checks.
@@ -311,6 +314,9 @@ fn transport(
                     }
                     Behavior::RefusesConnection | Behavior::IsDown => {
                         Err(Fault::Unreachable("connection refused".into()))
+                    }
+                    Behavior::Sends(status, body) => {
+                        Ok(response(index, call.verb, status, body, HeaderMap::new()))
                     }
                     Behavior::Forbids => Ok(response(index, call.verb, 403, "", HeaderMap::new())),
                     Behavior::CannotForward => {

@@ -11,6 +11,8 @@ use Verb::{Decrypt, Encrypt, Login, LookupSelf, ReadKey, RenewSelf};
 enum Expect {
     /// A success, or a rejection that every node would repeat.
     Final,
+    /// A rejection that is final unless another endpoint serves the request.
+    Unrecognized,
     /// The token was rejected.
     Token,
     /// A rejection that the active node must confirm.
@@ -25,11 +27,12 @@ enum Expect {
     Forbidden,
 }
 
-use Expect::{CannotServe, Declined, Failure, Final, Forbidden, Stale, Token};
+use Expect::{CannotServe, Declined, Failure, Final, Forbidden, Stale, Token, Unrecognized};
 
 fn classification(fault: Option<&Fault>) -> Expect {
     match fault {
         None | Some(Fault::Refused(_)) => Final,
+        Some(Fault::Unrecognized(_)) => Unrecognized,
         Some(Fault::TokenRejected) => Token,
         Some(Fault::Stale(_)) => Stale,
         Some(Fault::Declined { .. } | Fault::Locked(_)) => Declined,
@@ -120,13 +123,19 @@ fn errors_are_classified_by_status_and_message() {
         ("wrong key, or corrupted ciphertext", Decrypt, 400, WRONG_KEY, Stale),
         ("too old", Decrypt, 400, TOO_OLD, Stale),
         ("soft-deleted", Decrypt, 400, "soft-deleted key cannot be used", Stale),
-        ("bad base64", Decrypt, 400, "invalid ciphertext: could not decode base64", Final),
-        ("no prefix", Decrypt, 400, "invalid ciphertext: no prefix", Final),
-        ("derived key", Encrypt, 400, "missing 'context' for key derivation", Final),
+        ("bad base64", Decrypt, 400, "invalid ciphertext: could not decode base64", Unrecognized),
+        ("no prefix", Decrypt, 400, "invalid ciphertext: no prefix", Unrecognized),
+        ("derived key", Encrypt, 400, "missing 'context' for key derivation", Unrecognized),
         ("too many items", Encrypt, 500, "JSON array exceeds allowed element count", Final),
         ("a long string", Encrypt, 500, "JSON string value exceeds allowed length", Final),
-        ("too many strings", Encrypt, 400, "refused JSON input due to high complexity", Final),
-        ("too large", Encrypt, 413, "request body too large", Final),
+        (
+            "too many strings",
+            Encrypt,
+            400,
+            "refused JSON input due to high complexity",
+            Unrecognized,
+        ),
+        ("too large", Encrypt, 413, "request body too large", Unrecognized),
         ("malformed batch", Encrypt, 500, "failed to parse batch input: 1 error", Final),
         ("malformed batch item", Decrypt, 500, "'[0].associated_data' expected string", Final),
         ("deleted AppRole", Verb::LookupSecretId, 500, "role \"kms\" does not exist", Final),
@@ -138,15 +147,15 @@ fn errors_are_classified_by_status_and_message() {
         ("method not allowed", Encrypt, 405, "unsupported operation", Stale),
         ("no such namespace", Encrypt, 404, "namespace not found", Stale),
         ("locked namespace", Decrypt, 503, LOCKED_NAMESPACE, Declined),
-        ("rejected secret id", Login, 400, "invalid role or secret ID", Final),
+        ("rejected secret id", Login, 400, "invalid role or secret ID", Unrecognized),
         ("wrong mount of a login, or not replicated yet", Login, 403, "permission denied", Stale),
-        ("not renewable", RenewSelf, 400, "lease is not renewable", Final),
-        ("batch token", RenewSelf, 400, "batch tokens cannot be renewed", Final),
+        ("not renewable", RenewSelf, 400, "lease is not renewable", Unrecognized),
+        ("batch token", RenewSelf, 400, "batch tokens cannot be renewed", Unrecognized),
         ("sealed, wrapped", RenewSelf, 500, "failed to renew entry: Vault is sealed", CannotServe),
         ("election, wrapped", RenewSelf, 500, "failed to renew entry: leadership lost", Declined),
         ("token, wrapped", Decrypt, 403, "1 error occurred: permission denied: bad token", Token),
         ("request timeout", Decrypt, 408, "", Declined),
-        ("another 4xx", Decrypt, 418, "", Final),
+        ("another 4xx", Decrypt, 418, "", Unrecognized),
         ("soft deleted", Decrypt, 400, "the key is soft deleted", Stale),
         ("no such version", Decrypt, 400, "no such key version", Stale),
         ("expired token", Decrypt, 403, "token is expired", Token),
@@ -158,13 +167,13 @@ fn errors_are_classified_by_status_and_message() {
         ("client certificate", Login, 500, "invalid certificate", Final),
         ("renewal", RenewSelf, 500, "failed to renew entry: policies have changed", Final),
         // A known message counts only with the status and the verb that it belongs to.
-        ("sealed, with 400", Decrypt, 400, "Vault is sealed", Final),
+        ("sealed, with 400", Decrypt, 400, "Vault is sealed", Unrecognized),
         ("key not found, with 403", Decrypt, 403, NOT_FOUND, Forbidden),
         ("key not found, login", Login, 500, NOT_FOUND, Failure),
         ("certificate, with 403", RenewSelf, 403, "invalid certificate", Forbidden),
         ("certificate, decrypt", Decrypt, 500, "invalid certificate", Failure),
         ("invalid token, with 500", Decrypt, 500, "invalid token", Failure),
-        ("expired JWT", Login, 403, "token is expired", Final),
+        ("expired JWT", Login, 403, "token is expired", Unrecognized),
         ("permission denied, with 500", Login, 500, "permission denied", Failure),
     ];
     for (name, verb, status, text, expected) in rows {
@@ -180,7 +189,7 @@ fn bodies_without_an_error_message_are_classified() {
         ("batch with failed items", Decrypt, 400, batch, Final),
         ("batch with failed items, 500", Decrypt, 500, batch, Final),
         ("batch with another status", Decrypt, 502, batch, Failure),
-        ("413 from a proxy", Encrypt, 413, "<html>Too Large</html>", Final),
+        ("413 from a proxy", Encrypt, 413, "<html>Too Large</html>", Unrecognized),
         ("success of a revocation", Verb::RevokeSelf, 204, "", Final),
         ("key not replicated yet, read", ReadKey, 404, r#"{"errors":[]}"#, Stale),
         ("index not reached", Decrypt, 429, r#"{"errors":[]}"#, Declined),

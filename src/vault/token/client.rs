@@ -87,7 +87,9 @@ impl Client {
         match self.send(self.lookup_request(token)).await {
             Ok(response) => Ok(Lease::parse(&response.body["data"])),
             Err(error) => match error.kind {
-                CallErrorKind::TokenRejected => Err(AuthError::invalid_token(&self.settings.auth)),
+                _ if error.has_token_rejection() => {
+                    Err(AuthError::invalid_token(&self.settings.auth))
+                }
                 CallErrorKind::Refused { refusal: VaultRefusal::PolicyDenied, .. } => Ok(None),
                 _ => Err(AuthError::Unavailable(error)),
             },

@@ -10,6 +10,7 @@ use crate::clock::{backoff, jitter};
 use crate::config::settings::AuthSettings;
 use crate::health::diagnosis::ProblemKind;
 use crate::vault::auth_method::AuthError;
+use crate::vault::clone_detection;
 
 /// The maximum backoff after a failed login, unless the secret ID or password was wrong.
 const MAX_LOGIN_BACKOFF: Duration = Duration::from_secs(5);
@@ -35,10 +36,16 @@ impl TokenManager {
     pub(super) async fn log_in_until_accepted(&self) -> Login {
         let mut failures = 0;
         let mut last_wrong_secret = None;
+        let mut last_digest = None;
         loop {
             let mut reloads = self.reloads.subscribe();
             let started_at = Instant::now();
             let (credentials, digest) = self.credentials().await;
+            if digest != last_digest {
+                // Start at the active node again, whose rejection needs no second login to confirm.
+                self.endpoints.forget_rejected_logins();
+                last_digest = digest;
+            }
             let error = match self.log_in(credentials, digest).await {
                 Ok(login) => return login,
                 Err(error) => error,
@@ -69,6 +76,11 @@ impl TokenManager {
             self.state.send_modify(|state| state.login_failure = Some(failure));
 
             let retry_is_due = async {
+                if was_rejected {
+                    // The next login prefers another endpoint unless a clone is suspected. Right
+                    // after the start, nothing else has checked that yet.
+                    clone_detection::is_suspected(&self.endpoints).await;
+                }
                 sleep_until(retry_at).await;
                 // A rejected login is not retried while renewals keep the old token alive.
                 if was_rejected && matches!(self.auth(), AuthSettings::Login(_)) {

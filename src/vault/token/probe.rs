@@ -14,12 +14,12 @@ use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
 use crate::clock::{Deadline, backoff, jitter};
-use crate::vault::RECOVERY_INTERVAL;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::Fault;
 use crate::vault::request::Call;
 use crate::vault::role::Role;
+use crate::vault::{RECOVERY_INTERVAL, clone_detection};
 
 /// The longest time between two probes. It is long, because each probe adds one request per
 /// endpoint to Vault's audit log. A probe also follows each login.
@@ -36,23 +36,27 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Problem {
     RejectsToken,
+    /// The endpoint sent an [unrecognized](Fault::Unrecognized) rejection.
+    RejectsRequest,
     Unresponsive,
 }
 
 // === impl Problem ===
 
 impl Problem {
-    fn fault(self) -> Fault {
-        Fault::Unusable(match self {
-            Self::RejectsToken => {
+    /// Describes the problem of an endpoint whose probe has failed with `cause`.
+    fn fault(self, cause: &Fault) -> Fault {
+        match self {
+            Self::RejectsToken => Fault::Unusable(
                 "rejects a token that another endpoint accepts. Check token_bound_cidrs, and \
-                 whether there is a proxy in front of Vault"
-            }
-            Self::Unresponsive => {
+                 whether there is a proxy in front of Vault",
+            ),
+            Self::RejectsRequest => Fault::Overruled(cause.to_string()),
+            Self::Unresponsive => Fault::Unusable(
                 "responds to health checks, but not to other requests. Check its log, audit \
-                 devices and storage"
-            }
-        })
+                 devices and storage",
+            ),
+        }
     }
 }
 
@@ -124,12 +128,15 @@ impl TokenManager {
         let results = join_all(endpoints.iter().map(|endpoint| self.probe(endpoint, token))).await;
         let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint.health.state().role).collect();
 
-        let problems = diagnose(&roles, &results);
+        let may_have_clone = clone_detection::is_detected_or_suspected(&self.endpoints);
+        let problems = diagnose(&roles, &results, may_have_clone);
         for ((endpoint, result), problem) in endpoints.iter().zip(&results).zip(&problems) {
-            if let Some(problem) = *problem {
-                endpoint.health.record_failure(problem.fault(), OpenCircuit::Immediately);
-            } else if result.is_ok() {
-                endpoint.health.record_probe_success();
+            match (result, problem) {
+                (Ok(()), _) => endpoint.health.record_probe_success(),
+                (Err(cause), Some(problem)) => {
+                    endpoint.health.record_failure(problem.fault(cause), OpenCircuit::Immediately);
+                }
+                (Err(_), None) => {}
             }
         }
         problems
@@ -150,8 +157,12 @@ impl TokenManager {
 /// Determines which endpoints are at fault, given each one's role (such as active or standby) and
 /// probe result. If all of them reject the token, the token is the problem. If the active node is
 /// unresponsive, a standby that times out is not reported, because it might just be waiting for the
-/// active node.
-fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Option<Problem>> {
+/// active node. A clone of the Vault cluster cannot overrule an unrecognized rejection.
+fn diagnose(
+    roles: &[Role],
+    results: &[Result<(), Fault>],
+    may_have_clone: bool,
+) -> Vec<Option<Problem>> {
     let probes = || roles.iter().zip(results);
     let is_token_accepted = results.iter().any(Result::is_ok);
     let is_active_unresponsive =
@@ -163,6 +174,9 @@ fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Option<Problem
             Err(Fault::TokenRejected | Fault::Forbidden(_)) if is_token_accepted => {
                 Some(Problem::RejectsToken)
             }
+            Err(Fault::Unrecognized(_)) if is_token_accepted && !may_have_clone => {
+                Some(Problem::RejectsRequest)
+            }
             Err(Fault::Deadline) if *role == Role::Active || can_blame_standby => {
                 Some(Problem::Unresponsive)
             }
@@ -173,7 +187,7 @@ fn diagnose(roles: &[Role], results: &[Result<(), Fault>]) -> Vec<Option<Problem
 
 #[cfg(test)]
 mod tests {
-    use super::Problem::{RejectsToken, Unresponsive};
+    use super::Problem::{RejectsRequest, RejectsToken, Unresponsive};
     use super::*;
 
     #[test]
@@ -183,7 +197,11 @@ mod tests {
         let rejected = || Err(Fault::TokenRejected);
         let timed_out = || Err(Fault::Deadline);
         let other = || Err(Fault::Broken("not HTTP".to_owned()));
+        let unrecognized = || Err(Fault::Unrecognized("no".to_owned()));
         for (results, expected) in [
+            ([unrecognized(), accepted(), other()], [Some(RejectsRequest), None, None]),
+            ([unrecognized(), unrecognized(), unrecognized()], [None; 3]),
+            ([unrecognized(), rejected(), timed_out()], [None; 3]),
             ([accepted(), accepted(), accepted()], [None; 3]),
             ([accepted(), rejected(), other()], [None, Some(RejectsToken), None]),
             ([rejected(), rejected(), rejected()], [None; 3]),
@@ -192,7 +210,9 @@ mod tests {
             ([timed_out(), timed_out(), timed_out()], [Some(Unresponsive), None, None]),
             ([other(), timed_out(), timed_out()], [None; 3]),
         ] {
-            assert_eq!(diagnose(&roles, &results), expected, "{results:?}");
+            assert_eq!(diagnose(&roles, &results, false), expected, "{results:?}");
         }
+        let with_clone = diagnose(&roles, &[unrecognized(), accepted(), accepted()], true);
+        assert_eq!(with_clone, [None; 3]);
     }
 }

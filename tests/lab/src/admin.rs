@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::Method;
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +16,9 @@ mod operations;
 pub use self::operations::{AppRole, KeyInfo, policy_for, policy_for_mount};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const LOOPBACK: HeaderValue = HeaderValue::from_static("127.0.0.1");
 
 /// An authenticated API client. It sends requests to the active node, and waits while a leader
 /// election is in progress.
@@ -36,7 +40,7 @@ pub struct ApiResponse {
     /// The HTTP status.
     pub status: u16,
     /// The response headers.
-    pub headers: http::HeaderMap,
+    pub headers: HeaderMap,
     /// The JSON body; `Null` if it is empty or not JSON.
     pub body: Value,
 }
@@ -51,6 +55,8 @@ impl Admin {
             // Do not pool connections: a pooled connection dies with the runtime of the test that
             // opened it, and tests share clusters.
             .pool_max_idle_per_host(0)
+            // A test can make a listener reject all requests without this header.
+            .default_headers(HeaderMap::from_iter([(X_FORWARDED_FOR, LOOPBACK)]))
             .timeout(REQUEST_TIMEOUT)
             .no_proxy()
             .build()?;

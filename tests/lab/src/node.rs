@@ -146,6 +146,17 @@ impl Node {
         Ok(is_change)
     }
 
+    /// Restarts a node of a [`Cluster`](crate::Cluster) with additional lines in the configuration
+    /// of its listener.
+    pub async fn restart_with_listener(&self, lines: &str) -> Result {
+        let file = self.launch.directory.join("server.hcl");
+        let listener = "listener \"tcp\" {\n";
+        let text = std::fs::read_to_string(&file)?;
+        crate::tls::replace_file(&file, &text.replace(listener, &format!("{listener}{lines}\n")))?;
+        self.terminate().await?;
+        self.start().await
+    }
+
     fn spawn(&self) -> Result {
         let mut process = self.process();
         if process.as_ref().is_some_and(|running| running.exited().is_none()) {

@@ -122,3 +122,12 @@ async fn the_circuit_of_an_endpoint_that_rejects_the_token_is_open_until_it_acce
         assert_eq!(health.is_circuit_open(), is_open);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_alone_rejects_the_probe_is_reported_with_its_message() {
+    let fault = |_| testing::response(Verb::LookupSelf, 400, &testing::error("bad proxy")).fault;
+    let harness = Harness::start(STANDBY, fault).await;
+    harness.run(1).await;
+    let findings = format!("{:?}", harness.tokens.endpoints.findings());
+    assert!(findings.contains("127.0.0.1:2") && findings.contains("bad proxy"), "{findings}");
+}

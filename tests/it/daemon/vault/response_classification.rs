@@ -59,7 +59,12 @@ fn check(name: &str, verb: Verb, response: &ApiResponse, (status, expected): (u1
     println!("{name}: {response}");
     assert_eq!(response.status, status, "row `{name}`: {response}");
     let fault = fault_of(response, verb);
-    let found = match fault.clone() {
+    // No other endpoint overrules the rejection of an invalid request, so it becomes final.
+    let final_fault = fault.clone().map(|fault| match fault {
+        Fault::Unrecognized(message) => Fault::Refused(VaultRefusal::BadRequest(message)),
+        fault => fault,
+    });
+    let found = match final_fault {
         Some(Fault::TokenRejected) => Token,
         Some(Fault::CannotServe { .. }) => CannotServe,
         Some(Fault::Declined { .. } | Fault::Locked(_)) => Retry,

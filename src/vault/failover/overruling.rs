@@ -1,0 +1,108 @@
+//! Decides whether an [unrecognized](Fault::Unrecognized) rejection is about the request or about
+//! the endpoint.
+//!
+//! The response does not show that, so the rejection stays *pending* while the request is repeated
+//! at the other endpoints:
+//!
+//! - If one of them serves the request, it has *overruled* the rejection. That counts as a failure
+//!   of the endpoint that sent the rejection.
+//! - If one of them sends a final rejection with a known message, the call fails with that message.
+//! - Otherwise, the pending rejection becomes final, and no endpoint is blamed for it.
+//!
+//! An invalid request must fail quickly, and as a rejection instead of an outage. For example, a
+//! batch that is too large needs its remaining time to be split. So the request is repeated only
+//! once at each endpoint, only if that endpoint's circuit is closed, and only for a short time.
+//! Within that time, hedging and the active node's confirmation work as usual. These limits do not
+//! apply to an endpoint that is already [known to reject everything](CallState::is_discredited).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{AttemptRecord, CallState, Failure};
+use crate::vault::endpoints::Endpoint;
+use crate::vault::{EndpointName, Fault};
+
+/// The longest time for which a rejection stays pending.
+const OVERRULING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The first unrecognized rejection of a call.
+pub(super) struct PendingRejection {
+    pub(super) endpoint: EndpointName,
+    pub(super) message: String,
+    /// When the call stops waiting for the other endpoints.
+    pub(super) final_at: Instant,
+    /// The number of attempts that the call had started when the rejection arrived.
+    earlier_attempts: usize,
+}
+
+impl CallState<'_> {
+    /// Whether `endpoint` is known to reject everything, and another endpoint may still work. Its
+    /// rejection then counts as an ordinary failure, so that a slow response or an election at the
+    /// other endpoints does not end the call.
+    ///
+    /// An endpoint qualifies only if it rejects health checks too. Otherwise, it may reject only
+    /// some requests, such as large batches.
+    pub(super) fn is_discredited(&self, endpoint: &Endpoint) -> bool {
+        let health = endpoint.health.state();
+        let is_closed = |other: &Arc<Endpoint>| !other.health.state().is_circuit_open();
+        health.is_overruled()
+            && health.proxy_rejects_client
+            && self.endpoints.current().iter().any(is_closed)
+    }
+
+    /// Records that the attempt at `index` was rejected with `message`, and schedules the next one.
+    pub(super) fn hold_rejection(&mut self, index: usize, message: String) {
+        let now = Instant::now();
+        self.pending_rejection.get_or_insert_with(|| PendingRejection {
+            endpoint: self.attempts[index].endpoint.name.clone(),
+            message: message.clone(),
+            final_at: now + OVERRULING_TIMEOUT.min(self.call.deadline.remaining() / 2),
+            earlier_attempts: self.attempts.len(),
+        });
+        let fault = Fault::Unrecognized(message);
+        self.attempts[index].failure = Some(Failure { fault, retry_at: now });
+        self.next_attempt_at = now;
+        self.next_is_hedge = false;
+    }
+
+    /// Whether `endpoint` may still overrule the pending rejection. Always true if there is none.
+    pub(super) fn may_overrule(&self, endpoint: &Arc<Endpoint>) -> bool {
+        let Some(rejection) = &self.pending_rejection else { return true };
+        let has_had_its_turn = self.attempts[rejection.earlier_attempts..]
+            .iter()
+            .filter(|attempt| Arc::ptr_eq(&attempt.endpoint, endpoint))
+            .filter_map(|attempt| attempt.failure.as_ref())
+            // A lagging standby may still forward the request to the active node.
+            .any(|failure| !matches!(failure.fault, Fault::Stale(_)));
+        !has_had_its_turn
+            && !self.has_failed_with(endpoint, |fault| matches!(fault, Fault::Unrecognized(_)))
+            && !endpoint.health.state().is_circuit_open()
+    }
+
+    /// Whether an attempt in flight, or one that starts at `next_eligible_at`, may still overrule
+    /// the pending rejection. Always true if there is none.
+    pub(super) fn is_overruling_possible(&self, next_eligible_at: Option<Instant>) -> bool {
+        let Some(rejection) = &self.pending_rejection else { return true };
+        let is_promising = |attempt: &AttemptRecord| {
+            attempt.failure.is_none() && self.may_overrule(&attempt.endpoint)
+        };
+        self.attempts.iter().any(is_promising)
+            || next_eligible_at.is_some_and(|eligible_at| eligible_at < rejection.final_at)
+    }
+
+    /// Records a failure for each unrecognized rejection, because `winner` has served the request.
+    pub(super) fn record_overruled_by(&self, winner: &Arc<Endpoint>) {
+        for attempt in &self.attempts {
+            let fault = attempt.failure.as_ref().map(|failure| &failure.fault);
+            // The winner may be a clone. An open circuit at the original would let it encrypt.
+            if let Some(Fault::Unrecognized(message) | Fault::Overruled(message)) = fault
+                && !Arc::ptr_eq(&attempt.endpoint, winner)
+                && !self.may_have_clone()
+            {
+                attempt.endpoint.health.record_overruled(message.clone());
+            }
+        }
+    }
+}
