@@ -46,8 +46,8 @@ pub(super) async fn connection(
     let (client_read, client_write) = client.into_split();
     let (node_read, node_write) = node.into_split();
 
-    let up = pump(client_read, node_write, plan.clone(), Direction::ToNode);
-    let down = pump(node_read, client_write, plan.clone(), Direction::ToClient);
+    let up = pump(client_read, Writer(Some(node_write)), plan.clone(), Direction::ToNode);
+    let down = pump(node_read, Writer(Some(client_write)), plan.clone(), Direction::ToClient);
     tokio::pin!(up, down);
     // Leaving the loop early drops the pumps, which resets both connections.
     let mut up_done = None;
@@ -108,11 +108,10 @@ async fn connect(from: IpAddr, target: &str) -> io::Result<TcpStream> {
 /// directions have ended.
 async fn pump(
     mut read: OwnedReadHalf,
-    write: OwnedWriteHalf,
+    mut writer: Writer,
     plan: watch::Receiver<Plan>,
     direction: Direction,
 ) -> (End, OwnedReadHalf) {
-    let mut writer = Writer(Some(write));
     let (queue, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(64);
     let write_all = async {
         while let (Some((at, bytes)), Some(half)) = (due.recv().await, writer.0.as_mut()) {
