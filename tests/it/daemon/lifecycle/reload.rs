@@ -225,8 +225,8 @@ async fn repeated_reloads_cause_no_failures_or_leaks() -> lab::Result {
     Ok(())
 }
 
-/// Every 100 ms: from 1 s before the leader is killed until 3 s after another node leads, and until ten
-/// reloads have finished.
+/// Ten reloads precede the kill. After it, one follows every 100 ms, until another node has led for
+/// 3 s and ten more have finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs OpenBao"]
 async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() -> lab::Result {
@@ -241,26 +241,37 @@ async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() ->
         daemon.metric("vault_kms_proxy_reloads_total", &format!("result=\"{result}\"")).await
     };
 
-    let (began, mut warm, mut elected_at) = (Instant::now(), None, None);
-    for sent in 1.. {
+    let changed_config = |reload: usize| {
         let mut addresses = cluster.addresses();
-        addresses.rotate_left(sent / 5 % 3);
-        let order = if sent % 2 == 0 { OLD_FIRST } else { NEW_FIRST };
-        daemon.write_config(config.clone().keys(&order).addresses(&addresses))?;
+        addresses.rotate_left(reload / 5 % 3);
+        let order = if reload.is_multiple_of(2) { OLD_FIRST } else { NEW_FIRST };
+        config.clone().keys(&order).addresses(&addresses)
+    };
+
+    for reload in 1..=10 {
+        daemon.reload(changed_config(reload), RELOAD_SUCCEEDED).await?;
+    }
+    // New addresses cause a login. If the leader died before that token had reached the standbys,
+    // no node would accept it until the election ends, and the daemon would reject the reload.
+    cluster.create_keys(&["replicated"]).await?;
+    let warm = daemon.resource_usage()?;
+    cluster.leader().await?.kill();
+
+    let killed_at = Instant::now();
+    let mut elected_at = None;
+    for reload in 11.. {
+        daemon.write_config(changed_config(reload))?;
         daemon.sighup()?;
         sleep(Duration::from_millis(100)).await;
-        if warm.is_none() && began.elapsed() > Duration::from_secs(1) {
-            warm = Some(daemon.resource_usage()?);
-            cluster.leader().await?.kill();
-        } else if warm.is_some() && elected_at.is_none() && cluster.leader_index().await.is_some() {
+        if elected_at.is_none() && cluster.leader_index().await.is_some() {
             elected_at = Some(Instant::now());
         }
         let is_over =
             elected_at.is_some_and(|elected_at| elected_at.elapsed() > Duration::from_secs(3));
-        if is_over && reloads("ok").await? >= 10.0 {
+        if is_over && reloads("ok").await? >= 20.0 {
             break;
         }
-        assert!(began.elapsed() < WAIT_TIMEOUT, "too few reloads:\n{}", daemon.log());
+        assert!(killed_at.elapsed() < WAIT_TIMEOUT, "too few reloads:\n{}", daemon.log());
     }
     callers.wait_for_successes(100, WAIT_TIMEOUT).await?;
     eventually("the last reload has finished", WAIT_TIMEOUT, || async {
@@ -271,7 +282,7 @@ async fn calls_succeed_during_reloads_while_the_leader_is_killed_on_openbao() ->
     .await?;
     callers.expect_no_failure().await?;
     assert_eq!(reloads("failed").await?, 0.0, "{}", daemon.log());
-    assert_no_growth(warm.expect("it was measured"), settled(&daemon).await?);
+    assert_no_growth(warm, settled(&daemon).await?);
     Ok(())
 }
 
