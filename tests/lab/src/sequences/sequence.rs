@@ -302,6 +302,11 @@ impl<'a> Sequence<'a> {
                 self.wait_newest_versions().await?;
                 let latest = self.admin.key(&self.names[key]).await?.latest_version;
                 self.trim(key, latest).await?;
+                // A daemon reports that a trimmed version is needed only if it has noticed the trim
+                // before the Decrypt. This request makes it read the key.
+                for node in 0..NODES {
+                    self.plane.daemon(node).admin_get("/statusz").await?;
+                }
             }
             Step::OffForWeeks(node) => return self.be_off_for_weeks(node).await,
             Step::PersistStateKey(node) => {
