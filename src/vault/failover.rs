@@ -642,10 +642,11 @@ impl CallState<'_> {
         }
 
         // If every node reports an HSM error, the cause is not one node's connection to the HSM, so
-        // report a final rejection.
-        let are_all_hsm_errors = errors.iter().all(|error| matches!(error.fault, Fault::Hsm(_)));
-        if let Some(AttemptError { endpoint, fault: Fault::Hsm(message) }) = errors.first()
-            && are_all_hsm_errors
+        // report a final rejection. An overruled endpoint has not passed the request to an HSM.
+        let mut relevant =
+            errors.iter().filter(|error| !matches!(error.fault, Fault::Overruled(_)));
+        if let Some(AttemptError { endpoint, fault: Fault::Hsm(message) }) = relevant.next()
+            && relevant.all(|error| matches!(error.fault, Fault::Hsm(_)))
             && self.call.node == RequiredNode::Any
         {
             return self.refusal_error(VaultRefusal::BadRequest(message.clone()), endpoint);

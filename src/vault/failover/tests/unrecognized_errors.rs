@@ -1,5 +1,7 @@
 //! Tests 4xx errors that do not show whether the request or the endpoint is at fault.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use super::Behavior::{
     Forbids, Hangs, IsDown, Lags, RefusesConnection, ResetsConnection, Responds, Sends,
     SucceedsAfter,
@@ -139,6 +141,27 @@ async fn an_overruled_endpoint_cannot_end_a_call_that_another_one_may_still_serv
     let election = with_overruled_endpoint(script).await;
     election.call().await.unwrap();
     assert!(election.take_requested().contains(&0));
+}
+
+/// The keyring relies on this rejection to notice a key that was replaced in the HSM.
+#[tokio::test(start_paused = true)]
+async fn an_overruled_endpoint_does_not_turn_an_hsm_error_into_an_outage() {
+    let vault = with_overruled_endpoint(|| Responds(HSM_ERROR)).await;
+    let message = rejection(vault.call().await);
+    assert!(!message.contains("x-forwarded-for"), "{message}");
+    assert_eq!(vault.take_requested(), [1, 0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overruled_endpoint_does_not_turn_an_outage_after_an_hsm_error_into_a_rejection() {
+    let is_first = AtomicBool::new(true);
+    let script = move || match is_first.swap(false, Ordering::Relaxed) {
+        true => Responds(HSM_ERROR),
+        false => Responds(NO_LEADER),
+    };
+    let vault = with_overruled_endpoint(script).await;
+    let error = vault.call().await.unwrap_err();
+    assert_eq!(error.kind, CallErrorKind::Unavailable, "{error}");
 }
 
 /// The endpoint may have been repaired, and a batch that it rejects must still be split.
