@@ -62,8 +62,7 @@ const WORKER_THREADS: usize = 4;
     version = env!("VERSION_AND_COMMIT"),
     // A `help` subcommand would duplicate --help, and the top-level help must fit in 24 lines.
     disable_help_subcommand = true,
-    after_help = "Examples:\n  \
-        vault-kms-proxy check --online\n\
+    after_help = "Example: vault-kms-proxy check --online\n\n\
         Also accepts the flags of Oracle's plugin: -socketFile PATH -vaultConfig FILE\n\
         Exit codes: 0 success, 1 error, 2 problem found, 3 nothing done, 64 bad usage.\n\
         The pages that messages refer to are in /usr/share/doc/vault-kms-proxy."

@@ -269,7 +269,7 @@ const fn drift(kind: DriftKind) -> (&'static str, &'static str, &'static str) {
             "Restore the flags now, as the details describe.",
         ),
         DriftKind::KubeadmLostFlags => (
-            "kubeadm's ConfigMap has lost the encryption flags.",
+            "kubeadm's ConfigMap lacks the encryption flags.",
             "The next `kubeadm upgrade` or `kubeadm join` would start a kube-apiserver that cannot \
              read Secrets.",
             "Run `vault-kms-proxy enable --apply` on any control plane node.",

@@ -392,9 +392,9 @@ impl fmt::Display for Drift {
             ),
             Self::KubeadmLostFlags => write!(
                 f,
-                "The ConfigMap kube-system/kubeadm-config has lost the encryption flags, so the \
-                 next `kubeadm upgrade` or `kubeadm join` would start a kube-apiserver that cannot \
-                 read Secrets. To repair it, run {ENABLE_COMMAND} on any control plane node."
+                "The ConfigMap kube-system/kubeadm-config lacks the encryption flags, so the next \
+                 `kubeadm upgrade` or `kubeadm join` would start a kube-apiserver that cannot read \
+                 Secrets. To repair it, run {ENABLE_COMMAND} on any control plane node."
             ),
             Self::FilesDiffer(nodes) => write!(
                 f,

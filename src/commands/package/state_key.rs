@@ -97,10 +97,13 @@ pub(crate) enum Persisted {
 /// Why [`persist`] failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PersistError {
+    // The advice begins with the libraries, because without them, systemd 257 reports that the TPM
+    // lacks a cipher.
     #[error(
         "cannot store the state key with the TPM: {0}. Outage protection still does not survive a \
-         reboot. This command requires a TPM 2.0, systemd 250 or later, and the tpm2-tss libraries \
-         (libtss2). See docs/operate/outage-protection.md"
+         reboot. First check that the tpm2-tss libraries (libtss2) are installed, because systemd \
+         can report missing libraries as a fault of the TPM. This command also requires a TPM 2.0 \
+         and systemd 250 or later. See docs/operate/outage-protection.md"
     )]
     CannotCreate(#[source] Error),
     #[error(

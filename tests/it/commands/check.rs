@@ -44,16 +44,25 @@ async fn usage_errors_exit_with_64_and_help_has_examples() -> lab::Result {
     for (command, parts) in [
         (
             &["--help"][..],
-            &["Exit codes: 0 success, 1 error, 2 problem found", "-socketFile PATH"][..],
+            &[
+                "\n\nExample: vault-kms-proxy check --online\n\n",
+                "Exit codes: 0 success, 1 error, 2 problem found",
+                "-socketFile PATH",
+            ][..],
         ),
-        (&["status", "--help"], &["vault-kms-proxy status", "Exit codes"]),
-        (&["serve", "--help"], &["vault-kms-proxy serve --config", "SIGHUP", "Environment"]),
-        (&["check", "--help"], &["vault-kms-proxy check --config", "--online", "Exit codes"]),
+        (&["status", "--help"], &["Examples:\n  vault-kms-proxy status", "Exit codes"]),
+        (
+            &["serve", "--help"],
+            &["Examples:\n  vault-kms-proxy serve --config", "SIGHUP", "Environment"],
+        ),
+        (
+            &["check", "--help"],
+            &["Examples:\n  vault-kms-proxy check --config", "--online", "Exit codes"],
+        ),
     ] {
         let ran = cli(command).run().await?;
         assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
         assert_contains(&ran.stdout, parts);
-        assert_contains(&ran.stdout, &["Examples:\n"]);
     }
     Ok(())
 }

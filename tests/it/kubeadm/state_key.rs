@@ -165,7 +165,7 @@ async fn the_state_key_is_persisted_only_if_it_can_be_decrypted() -> lab::Result
         install(&node).await?;
         node.run("dpkg-query --show --showformat '${Suggests}' vault-kms-proxy | grep libtss2")
             .await?;
-        persist_fails(&node, "requires a TPM 2.0").await?;
+        persist_fails(&node, "First check that the tpm2-tss libraries").await?;
 
         node.add_tpm().await?;
         node.run("systemctl mask --now vault-kms-proxy-state-key").await?;

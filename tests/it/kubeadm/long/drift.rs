@@ -153,7 +153,7 @@ async fn a_restored_or_external_etcd_is_handled() -> lab::Result {
         wait_for(&node, READY).await?;
         assert!(!node.run(KUBEADM).await?.contains("encryption-provider-config"));
         assert_ne!(node.exit_code(TIMER).await?.0, 0);
-        wait_for_status(&node, "kubeadm-config has lost the encryption flags").await?;
+        wait_for_status(&node, "kubeadm-config lacks the encryption flags").await?;
         assert!(!etcdctl(&node, "get --prefix /registry/secrets/ | strings").await?.contains("hunter2"));
         node.run(REPAIR).await?;
         assert!(node.run(KUBEADM).await?.contains("encryption-provider-config"));
