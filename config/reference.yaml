@@ -111,10 +111,13 @@ status:
   grace: 120s
 
 # Outage protection keeps kube-apiserver working while Vault is unavailable. The daemon derives a
-# local key from each Transit key version, and uses it to encrypt and decrypt. Enable this only
-# after every control plane node runs vault-kms-proxy, because other KMS plugins cannot
-# decrypt the resulting ciphertexts. See docs/concepts/security-model.md for the trade-offs.
+# local key from each Transit key version, and uses it to encrypt and decrypt. See
+# docs/concepts/security-model.md for the trade-offs. If you replace another KMS plugin in place,
+# keep this disabled until the migration is finished, because that plugin cannot decrypt the
+# resulting ciphertexts.
 outage:
+  # Off if the setting is absent. The package's file, and the files that vault.sh and the Terraform
+  # module write, turn it on.
   enabled: false
   # How long a local key remains usable after Vault last verified it.
   maxAge: 12h

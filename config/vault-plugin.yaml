@@ -12,6 +12,6 @@ auth:
     roleID: prod-1
     secretIDFile: /etc/vault-kms-proxy/secret-id
 # Outage protection keeps Secrets usable while Vault is down. See docs/concepts/security-model.md for the
-# trade-offs. Keep it disabled as long as any node in this cluster runs another KMS plugin, because
-# that plugin cannot decrypt Secrets that are written with it enabled.
+# trade-offs. If you replace another KMS plugin in place, keep it disabled until the migration is
+# finished, because that plugin cannot decrypt Secrets that are written with it enabled.
 outage: { enabled: true }

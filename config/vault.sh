@@ -423,7 +423,7 @@ rotation:
 END
     cat <<END
 # Outage protection keeps Secrets usable while Vault is down. See docs/concepts/security-model.md for the trade-offs.
-# Disable it while another KMS plugin runs in this cluster.
+# If you replace another KMS plugin in place, disable it until the migration is finished.
 outage:
   enabled: true
 END
