@@ -25,7 +25,7 @@ keyNames:
 
 # The address of every Vault node, or of the load balancer in front of them. If one Vault node
 # fails, the daemon fails over to another. If one is slow, the daemon tries the next one in
-# parallel.
+# parallel. Never list a restored copy of Vault, because the Secrets that it encrypts can be lost.
 addr:
   - https://vault-0.example:8200
   - https://vault-1.example:8200

@@ -73,6 +73,10 @@ pub mod transit;
 mod validity;
 pub mod vault;
 
+/// The `User-Agent` of requests to Vault and kube-apiserver. Common firewall rules block a request
+/// that has none.
+const USER_AGENT: &str = concat!("vault-kms-proxy/", env!("CARGO_PKG_VERSION"));
+
 /// Code generated from `proto/`: the KMS plugin API, and the part of etcd's API that we use.
 pub mod proto {
     /// The KMS v1 `KeyManagementService`.

@@ -11,7 +11,9 @@
 //! `active_time`s.
 //!
 //! A leader election can briefly look the same, so a clone is only *suspected* at first. That
-//! delays the activation of new key versions, but does not affect where requests are sent.
+//! delays the activation of new key versions, and limits which rejections another endpoint may
+//! overrule. It does not restrict the first attempt of a call, its hedges, or its retries after a
+//! failure, because elections depend on those.
 
 use std::sync::Arc;
 use std::time::Duration;

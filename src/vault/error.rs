@@ -167,7 +167,8 @@ pub enum Fault {
     /// another endpoint serves such requests.
     #[error(
         "rejects requests that another endpoint serves: {0}. Check its listener, and any proxy in \
-         front of it"
+         front of it. Do not remove this address without checking which Vault is the original, \
+         because the other endpoint may be a restored copy"
     )]
     Overruled(String),
     /// The endpoint cannot use the hardware security module (HSM) that holds the Transit key.
@@ -372,7 +373,7 @@ impl Fault {
         match self {
             Self::Connection(_) | Self::Deadline | Self::Broken(_) => true,
             Self::Declined { status, .. } => *status == 408,
-            Self::Failed { status, .. } => *status >= 500,
+            Self::Failed { status, .. } => *status >= 400,
             Self::CannotServe { .. } | Self::Locked(_) | Self::Unusable(_) => false,
             Self::Redirected { .. } | Self::RateLimited { .. } | Self::Forbidden(_) => false,
             Self::Unreachable(_) | Self::Tls(_) | Self::Unsendable(_) | Self::NotTried(_) => false,

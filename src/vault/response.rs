@@ -185,9 +185,13 @@ impl Response {
         }
     }
 
-    /// Looks up the error message in [`KNOWN_ERRORS`]. Returns `None` if no row matches.
+    /// Looks up the error message in [`KNOWN_ERRORS`], unless it is a storage error. Returns `None`
+    /// if no row matches.
     fn classify_by_message(&self, verb: Verb) -> Option<Fault> {
         let message = self.errors().unwrap_or_default().to_ascii_lowercase();
+        if self.status == StatusCode::FORBIDDEN && is_storage_error(&message) {
+            return Some(self.server_error());
+        }
         KNOWN_ERRORS
             .iter()
             .filter(|(scope, ..)| scope(self.status.as_u16(), verb))
@@ -254,10 +258,7 @@ impl Response {
                 "the response is not in Vault's format; a load balancer may have no working node, \
                  limit the request rate, or replace Vault's error responses",
             ),
-            (500.., true) => {
-                let errors = redact(errors.as_deref().unwrap_or_default());
-                failed(&format!("reports a server error (see its log): {errors}"))
-            }
+            (500.., true) => self.server_error(),
             (500.., false) => failed("reports a server error (see its log)"),
             (_, false) => {
                 Fault::Declined { status, reason: Explanation::NotFromVault, delay: ELECTION_DELAY }
@@ -277,6 +278,12 @@ impl Response {
     /// Returns the error messages with secrets redacted, followed by the HTTP status.
     fn error_summary(&self) -> String {
         format!("{} (HTTP {})", redact(&self.errors().unwrap_or_default()), self.status.as_u16())
+    }
+
+    fn server_error(&self) -> Fault {
+        let errors = redact(&self.errors().unwrap_or_default());
+        let reason = Explanation::Other(format!("reports a server error (see its log): {errors}"));
+        Fault::Failed { status: self.status.as_u16(), reason }
     }
 
     fn bad_request(&self, _: Verb) -> Fault {
@@ -330,6 +337,18 @@ impl fmt::Debug for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "HTTP {} from {}", self.status.as_u16(), self.endpoint) // the body is sensitive
     }
+}
+
+/// Whether `message` contains `open PATH: permission denied`, which means that the operating system
+/// denies Vault a file of its storage. Vault sends that with status 403, like a policy denial.
+///
+/// Returns `false` if the file is the token's own, because a new login then helps.
+fn is_storage_error(message: &str) -> bool {
+    let is_denied_open = |line: &str| {
+        line.rsplit_once(": permission denied")
+            .is_some_and(|(operation, _)| operation.split(' ').any(|word| word == "open"))
+    };
+    message.lines().any(is_denied_open) && !message.contains("invalid token")
 }
 
 /// Ranks a fault by how final it is. If a response matches several faults, the lowest rank wins, so

@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{CONTENT_TYPE, HOST, PROXY_AUTHORIZATION};
+use http::header::{CONTENT_TYPE, HOST, PROXY_AUTHORIZATION, USER_AGENT};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Full, Limited};
@@ -282,6 +282,7 @@ impl Shared {
         *request.uri_mut() = uri;
 
         let headers = request.headers_mut();
+        headers.insert(USER_AGENT, HeaderValue::from_static(crate::USER_AGENT));
         headers.insert(X_VAULT_REQUEST, HeaderValue::from_static("true"));
         if call.body.is_some() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -393,7 +394,8 @@ async fn connect_tcp(
     tokio::spawn(connection.with_upgrades());
 
     let target = format!("{}:{}", uri.host().unwrap_or_default(), port(&uri));
-    let mut request = http::Request::connect(&target).header(HOST, &target);
+    let mut request =
+        http::Request::connect(&target).header(HOST, &target).header(USER_AGENT, crate::USER_AGENT);
     if let Some(authorization) = proxy.basic_auth() {
         request = request.header(PROXY_AUTHORIZATION, authorization);
     }

@@ -409,8 +409,11 @@ impl Client {
         let invalid = || ApiError::no_response(format!("{path} is not a valid URL path"));
         // `Url` escapes the characters that `Request` would reject.
         let url = Url::parse(&format!("{}{path}", self.url)).map_err(|_| invalid())?;
-        let mut builder =
-            Request::builder().method(method).uri(url.as_str()).header(header::ACCEPT, accept);
+        let mut builder = Request::builder()
+            .method(method)
+            .uri(url.as_str())
+            .header(header::ACCEPT, accept)
+            .header(header::USER_AGENT, crate::USER_AGENT);
         if let Some(body) = body {
             builder = builder.header(header::CONTENT_TYPE, body.content_type);
         }

@@ -14,6 +14,10 @@
 //! once at each endpoint, only if that endpoint's circuit is closed, and only for a short time.
 //! Within that time, hedging and the active node's confirmation work as usual. These limits do not
 //! apply to an endpoint that is already [known to reject everything](CallState::is_discredited).
+//!
+//! While a [clone](crate::vault::clone_detection) is suspected or detected, a pending rejection can
+//! be overruled only if the call [may reach it](crate::vault::Call::may_reach_clone). Otherwise,
+//! the clone could encrypt with a key version that the original does not have.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +83,7 @@ impl CallState<'_> {
         !has_had_its_turn
             && !self.has_failed_with(endpoint, |fault| matches!(fault, Fault::Unrecognized(_)))
             && !endpoint.health.state().is_circuit_open()
+            && (self.call.may_reach_clone() || !self.may_have_clone())
     }
 
     /// Whether an attempt in flight, or one that starts at `next_eligible_at`, may still overrule

@@ -55,6 +55,8 @@ fn retry_delay(response: &Response) -> Option<Duration> {
 
 const DR_SECONDARY: &str = "path disabled in replication DR secondary mode";
 const POLICY_DENIED: &str = "1 error occurred:\n\t* permission denied\n\n";
+const UNREADABLE_KEY: &str =
+    "1 error occurred:\n\t* open /srv/vault data/policy/_prod-1: permission denied\n\n";
 const LEADERLESS: &str = "local node not active but active cluster node not found";
 const LEADERSHIP_LOST: &str = "error performing token check: leadership lost";
 const LOCKED_NAMESPACE: &str = "API access to this namespace has been locked by an administrator. \
@@ -183,6 +185,36 @@ fn errors_are_classified_by_status_and_message() {
 }
 
 #[test]
+fn a_file_that_vault_may_not_open_is_a_server_error() {
+    for verb in [Encrypt, Decrypt, Verb::Hmac, ReadKey, LookupSelf, Login] {
+        for text in [UNREADABLE_KEY, "failed to read: open data/policy/_prod-1: permission denied"]
+        {
+            let fault = fault_of(verb, 403, &error(text)).unwrap();
+            assert_eq!(classification(Some(&fault)), Failure, "{verb:?}: {fault:?}");
+            assert!(
+                fault.to_string().ends_with("_prod-1: permission denied (HTTP 403)"),
+                "{fault}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_403_that_only_resembles_a_storage_error_keeps_its_meaning() {
+    for (text, expected) in [
+        ("2 errors occurred:\n\t* open /srv/token: permission denied\n\t* invalid token\n", Token),
+        ("1 error occurred: permission denied", Final),
+        ("1 error occurred: permission denied, so open a ticket", Final),
+        ("1 error occurred:\n\t* open a ticket\n\t* policy: permission denied", Final),
+        ("1 error occurred:\n\t* rule reopen failed: permission denied", Final),
+        ("open /srv/policy: no such file or directory", Forbidden),
+    ] {
+        let fault = fault_of(Decrypt, 403, &error(text));
+        assert_eq!(classification(fault.as_ref()), expected, "{text}");
+    }
+}
+
+#[test]
 fn bodies_without_an_error_message_are_classified() {
     let batch = r#"{"data":{"batch_results":[{"error":"encryption key not found"}]}}"#;
     let rows: &[(&str, Verb, u16, &str, Expect)] = &[
@@ -242,6 +274,8 @@ fn a_gateway_error_does_not_show_whether_vault_processed_the_request() {
     let rows = [
         (408, "", true),
         (500, "no such words", true),
+        (403, UNREADABLE_KEY, true),
+        (403, POLICY_DENIED, false),
         (502, "", true),
         (503, "", true),
         (504, "", true),

@@ -16,7 +16,7 @@ use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
 use crate::clock::{Deadline, backoff, jitter};
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
-use crate::vault::error::Fault;
+use crate::vault::error::{Explanation, Fault};
 use crate::vault::request::Call;
 use crate::vault::role::Role;
 use crate::vault::{RECOVERY_INTERVAL, clone_detection};
@@ -38,6 +38,8 @@ enum Problem {
     RejectsToken,
     /// The endpoint sent an [unrecognized](Fault::Unrecognized) rejection.
     RejectsRequest,
+    /// Neither the health check nor the probe got a response in Vault's format.
+    NotVault,
     Unresponsive,
 }
 
@@ -49,9 +51,17 @@ impl Problem {
         match self {
             Self::RejectsToken => Fault::Unusable(
                 "rejects a token that another endpoint accepts. Check token_bound_cidrs, and \
-                 whether there is a proxy in front of Vault",
+                 whether there is a proxy in front of Vault. Do not remove this address without \
+                 checking which Vault is the original, because the other endpoint may be a \
+                 restored copy",
             ),
             Self::RejectsRequest => Fault::Overruled(cause.to_string()),
+            Self::NotVault => Fault::Unusable(
+                "does not respond in Vault's format, although another endpoint does. Check its DNS \
+                 record, any proxy in front of it, and whether Vault is in recovery mode. Do not \
+                 remove this address without checking which Vault is the original, because the \
+                 other endpoint may be a restored copy",
+            ),
             Self::Unresponsive => Fault::Unusable(
                 "responds to health checks, but not to other requests. Check its log, audit \
                  devices and storage",
@@ -157,7 +167,8 @@ impl TokenManager {
 /// Determines which endpoints are at fault, given each one's role (such as active or standby) and
 /// probe result. If all of them reject the token, the token is the problem. If the active node is
 /// unresponsive, a standby that times out is not reported, because it might just be waiting for the
-/// active node. A clone of the Vault cluster cannot overrule an unrecognized rejection.
+/// active node. If the endpoint that accepts the token may be a clone of the Vault cluster, an
+/// unknown response blames no endpoint, because an open circuit would send Encrypt to the clone.
 fn diagnose(
     roles: &[Role],
     results: &[Result<(), Fault>],
@@ -168,14 +179,16 @@ fn diagnose(
     let is_active_unresponsive =
         probes().any(|(role, result)| *role == Role::Active && *result == Err(Fault::Deadline));
     let can_blame_standby = is_token_accepted && !is_active_unresponsive;
+    let can_overrule = is_token_accepted && !may_have_clone;
 
     probes()
         .map(|(role, result)| match result {
             Err(Fault::TokenRejected | Fault::Forbidden(_)) if is_token_accepted => {
                 Some(Problem::RejectsToken)
             }
-            Err(Fault::Unrecognized(_)) if is_token_accepted && !may_have_clone => {
-                Some(Problem::RejectsRequest)
+            Err(Fault::Unrecognized(_)) if can_overrule => Some(Problem::RejectsRequest),
+            Err(fault) if can_overrule && *role == Role::Unknown && is_from_other_server(fault) => {
+                Some(Problem::NotVault)
             }
             Err(Fault::Deadline) if *role == Role::Active || can_blame_standby => {
                 Some(Problem::Unresponsive)
@@ -185,9 +198,20 @@ fn diagnose(
         .collect()
 }
 
+/// Whether `fault` is a page or a redirect that Vault does not send. A status that a proxy uses for
+/// a temporary condition, such as 429 or 5xx, does not count.
+const fn is_from_other_server(fault: &Fault) -> bool {
+    matches!(
+        fault,
+        Fault::Failed { reason: Explanation::NotFromVault, .. }
+            | Fault::Declined { reason: Explanation::NotFromVault, .. }
+            | Fault::Declined { status: 300..=399, .. }
+    )
+}
+
 #[cfg(test)]
 mod tests {
-    use super::Problem::{RejectsRequest, RejectsToken, Unresponsive};
+    use super::Problem::{NotVault, RejectsRequest, RejectsToken, Unresponsive};
     use super::*;
 
     #[test]
@@ -214,5 +238,15 @@ mod tests {
         }
         let with_clone = diagnose(&roles, &[unrecognized(), accepted(), accepted()], true);
         assert_eq!(with_clone, [None; 3]);
+    }
+
+    #[test]
+    fn a_web_page_is_reported_only_if_another_endpoint_accepts_the_token() {
+        let page = || Err(Fault::Failed { status: 200, reason: Explanation::NotFromVault });
+        for (other, expected) in
+            [(Ok(()), Some(NotVault)), (page(), None), (Err(Fault::TokenRejected), None)]
+        {
+            assert_eq!(diagnose(&[Role::Unknown; 2], &[page(), other], false), [expected, None]);
+        }
     }
 }

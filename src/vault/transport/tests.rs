@@ -17,6 +17,9 @@ use crate::tls::testing::{Authority, Identity, ValidityPeriod};
 use crate::vault::request::Verb;
 use crate::vault::testing::{BARE_403, response};
 
+const USER_AGENT_LINE: &str =
+    concat!("user-agent: vault-kms-proxy/", env!("CARGO_PKG_VERSION"), "\r\n");
+
 const OK_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
 
 /// Vault's response to plain HTTP on a TLS port.
@@ -116,6 +119,7 @@ async fn sets_vault_headers_and_marks_the_token_header_sensitive() {
     let text = requests.recv().await.unwrap();
     for expected in [
         "POST /v1/transit/decrypt/kube HTTP/1.1\r\n",
+        USER_AGENT_LINE,
         "x-vault-request: true\r\n",
         "x-vault-token: s.secret\r\n",
         "x-vault-namespace: ops\r\n",
@@ -627,6 +631,7 @@ async fn a_failed_proxy_tunnel_makes_the_endpoint_unreachable() {
         let (port, _server) = server(move |_, mut stream| async move {
             let text = read_request(&mut stream).await.unwrap();
             assert!(text.starts_with("CONNECT vault.example:80 HTTP/1.1\r\n"), "{text}");
+            assert!(text.contains(USER_AGENT_LINE), "{text}");
             match response {
                 Some(line) => {
                     respond(&mut stream, format!("HTTP/1.1 {line}\r\n\r\n").as_bytes()).await

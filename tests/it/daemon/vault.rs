@@ -10,6 +10,7 @@ mod chaos;
 mod connectivity;
 mod failing_address;
 mod failover;
+mod file_storage;
 mod postgresql;
 mod response_classification;
 mod transit_responses;

@@ -53,7 +53,7 @@ impl Cluster {
             replication_proxy: false,
             program: install::server,
             time_zone: None,
-            database: None,
+            storage: builder::Storage::Raft,
         }
     }
 

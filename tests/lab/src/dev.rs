@@ -96,6 +96,7 @@ impl DevNode {
             directory: directory.path().to_owned(),
             log,
             time_zone,
+            is_unprivileged: false,
         };
         let mut node = Node::new("dev", format!("https://127.0.0.1:{tls}"), launch, &authority)?;
         node.set_root_token(ROOT);

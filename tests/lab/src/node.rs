@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::admin::{Admin, ApiResponse};
-use crate::process::{Process, tail};
+use crate::process::{Process, tail, unprivileged};
 use crate::tls::Authority;
 use crate::{Context, Result, WAIT_TIMEOUT, eventually, fail};
 
@@ -33,6 +33,8 @@ pub(crate) struct Launch {
     pub(crate) log: PathBuf,
     /// The value of `TZ`. `None` keeps this machine's time zone.
     pub(crate) time_zone: Option<&'static str>,
+    /// Whether file permissions apply to the server even if the test runs as root.
+    pub(crate) is_unprivileged: bool,
 }
 
 /// An audit log entry: a request that this node handled itself. A forwarded request is in the
@@ -162,7 +164,9 @@ impl Node {
         if process.as_ref().is_some_and(|running| running.exited().is_none()) {
             fail!("{} is already running", self.name);
         }
-        let mut command = Command::new(&self.launch.program);
+        let program = &self.launch.program;
+        let mut command =
+            if self.launch.is_unprivileged { unprivileged(program) } else { Command::new(program) };
         command.args(&self.launch.args).current_dir(&self.launch.directory);
         if let Some(time_zone) = self.launch.time_zone {
             command.env("TZ", time_zone);

@@ -1,16 +1,18 @@
 //! Starts a real PostgreSQL server, in which OpenBao can store its data.
 
-use std::path::Path;
-use std::process::Command;
+use std::path::PathBuf;
 
-use crate::process::{Process, storage_directory};
-use crate::{Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
+use tokio::process::Command;
+
+use crate::process::{Process, storage_directory, unprivileged};
+use crate::{Context as _, Result, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
 /// A PostgreSQL server on loopback that needs no password. It is killed when dropped.
 #[derive(Debug)]
 pub struct Postgres {
     _process: Process,
     port: u16,
+    psql: PathBuf,
     // Keep this field last, so that the directory is removed after the process has ended.
     _directory: tempfile::TempDir,
 }
@@ -23,6 +25,7 @@ impl Postgres {
         let data = directory.path().join("data");
         let log = directory.path().join("postgres.log");
 
+        // PostgreSQL refuses to run as root.
         let mut command = unprivileged(&program.with_file_name("initdb"));
         command.args(["--username=lab", "--auth=trust", "--no-locale", "--no-sync"]).arg(&data);
         let initdb = Process::spawn("initdb", command, &log)?;
@@ -40,19 +43,24 @@ impl Postgres {
             Ok(process.output().contains("ready to accept connections").then_some(()))
         })
         .await?;
-        Ok(Self { _process: process, port, _directory: directory })
+        let psql = program.with_file_name("psql");
+        Ok(Self { _process: process, port, psql, _directory: directory })
     }
 
     /// The connection URL of the database.
     pub fn url(&self) -> String {
         format!("postgres://lab@127.0.0.1:{}/postgres?sslmode=disable", self.port)
     }
-}
 
-/// Runs `program` as an ordinary user of a new user namespace, because PostgreSQL refuses to run as
-/// root.
-fn unprivileged(program: &Path) -> Command {
-    let mut command = Command::new("unshare");
-    command.args(["--map-user=nobody", "--map-group=65534"]).arg(program);
-    command
+    /// Runs SQL statements in one transaction.
+    pub async fn execute(&self, sql: &str) -> Result {
+        let mut command = Command::new(&self.psql);
+        command.args(["--no-psqlrc", "--command", sql, &self.url()]).kill_on_drop(true);
+        let output =
+            tokio::time::timeout(WAIT_TIMEOUT, command.output()).await.context("psql")??;
+        if !output.status.success() {
+            fail!("psql has failed:\n{}", String::from_utf8_lossy(&output.stderr));
+        }
+        Ok(())
+    }
 }

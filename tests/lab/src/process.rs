@@ -115,6 +115,14 @@ impl Drop for Process {
     }
 }
 
+/// Runs `program` as an ordinary user of a new user namespace. That user owns this user's files, but
+/// cannot override their permissions.
+pub(crate) fn unprivileged(program: &Path) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--map-user=nobody", "--map-group=65534"]).arg(program);
+    command
+}
+
 pub(crate) fn tail(output: &str) -> String {
     let lines: Vec<&str> = output.lines().collect();
     let from = lines.len().saturating_sub(15);

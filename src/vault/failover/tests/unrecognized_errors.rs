@@ -398,6 +398,46 @@ async fn a_suspected_clone_blames_nobody() {
     assert!(!is_blamed(&vault, 0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_decrypt_is_overruled_while_a_clone_is_suspected() {
+    for (verb, node) in [
+        (Verb::Encrypt, RequiredNode::Any),
+        (Verb::Hmac, RequiredNode::Any),
+        (Verb::ReadKey, RequiredNode::Any),
+        (Verb::ReadKey, RequiredNode::Active),
+        (Verb::Decrypt, RequiredNode::Active),
+    ] {
+        let script = |index, _| if index == 0 { BAD_ADDRESS } else { WORKS };
+        let vault = ScriptedCluster::with_roles(&[Role::Active, Role::Active], script).await;
+        *vault.endpoints.last_leader_conflict.lock() = Some(Instant::now());
+        assert!(rejection(vault.send(new_call(verb, node)).await).contains("x-forwarded-for"));
+        assert_eq!(vault.take_requested(), [0], "{verb:?}");
+        vault.send(new_call(Verb::Decrypt, RequiredNode::Any)).await.unwrap();
+        assert_eq!(vault.take_requested(), [0, 1]);
+
+        tokio::time::sleep(ms(60_000)).await; // the suspicion ends
+        vault.send(new_call(verb, node)).await.unwrap();
+        assert_eq!(vault.take_requested(), [0, 1], "{verb:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_in_flight_at_a_suspected_clone_does_not_overrule_encrypt() {
+    let vault = ScriptedCluster::with_behaviors([SucceedsAfter(900), BAD_ADDRESS]).await;
+    *vault.endpoints.last_leader_conflict.lock() = Some(Instant::now());
+    rejection(vault.send(new_call(Verb::Encrypt, RequiredNode::Any)).await);
+}
+
+/// A leader election can raise the same suspicion.
+#[tokio::test(start_paused = true)]
+async fn encrypt_still_passes_a_failed_node_while_a_clone_is_suspected() {
+    for first in [Hangs, RefusesConnection, Responds(NO_LEADER)] {
+        let vault = ScriptedCluster::with_behaviors([first, WORKS]).await;
+        *vault.endpoints.last_leader_conflict.lock() = Some(Instant::now());
+        vault.send(new_call(Verb::Encrypt, RequiredNode::Any)).await.unwrap();
+    }
+}
+
 // === The whole client ===
 
 /// Starts a client with two endpoints in front of `vault`. The second one is a standby of Vault

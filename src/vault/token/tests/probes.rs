@@ -9,6 +9,7 @@ const STANDBY: &str = r#"{"initialized":true,"sealed":false,"standby":true,"clus
 const OTHER_CLUSTER: &str = r#"{"initialized":true,"sealed":false,"cluster_id":"b"}"#;
 const UNKNOWN_CLUSTER: &str = r#"{"initialized":true,"sealed":false,"standby":true}"#;
 const SEALED: &str = r#"{"initialized":true,"sealed":true}"#;
+const NOT_VAULT: &str = r#"{"status":"ok"}"#;
 
 /// A token manager that only probes. Its first endpoint is an active node that always works.
 struct Harness {
@@ -20,7 +21,10 @@ struct Harness {
 impl Harness {
     /// The second endpoint responds to health checks with `health`. `fault` maps the elapsed
     /// seconds to the fault in its response to a probe.
-    async fn start(health: &'static str, fault: fn(u64) -> Option<Fault>) -> Self {
+    async fn start(
+        health: &'static str,
+        fault: impl Fn(u64) -> Option<Fault> + Copy + Send + Sync + 'static,
+    ) -> Self {
         let start = Instant::now();
         let (sender, probe_times) = std::sync::mpsc::channel();
         let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
@@ -130,4 +134,55 @@ async fn an_endpoint_that_alone_rejects_the_probe_is_reported_with_its_message()
     harness.run(1).await;
     let findings = format!("{:?}", harness.tokens.endpoints.findings());
     assert!(findings.contains("127.0.0.1:2") && findings.contains("bad proxy"), "{findings}");
+}
+
+/// The fault of a probe that gets a web page with this `status`.
+fn web_page(status: u16) -> Option<Fault> {
+    testing::response(Verb::LookupSelf, status, "<html>").fault
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_is_not_vault_is_reported_until_it_works() {
+    for status in [200, 301, 302, 400, 401, 404] {
+        let fault = move |now| web_page(status).filter(|_| now < 600);
+        let harness = Harness::start(NOT_VAULT, fault).await;
+        let observe = async {
+            let started = Instant::now();
+            while started.elapsed().as_secs() < 599 {
+                wait_seconds(1).await;
+                let findings = format!("{:?}", harness.tokens.endpoints.findings());
+                assert!(findings.contains("does not respond in Vault"), "{status}: {findings}");
+            }
+        };
+        tokio::join!(harness.run(650), observe);
+        assert!(harness.tokens.endpoints.findings().is_empty(), "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_may_lead_to_vault_is_neither_reported_nor_probed_more_often() {
+    for (health, status) in [
+        (STANDBY, Some(200)),
+        (STANDBY, Some(404)),
+        (NOT_VAULT, None),
+        // A standby's redirect, a timeout, replication lag and a rate limit are temporary.
+        (NOT_VAULT, Some(307)),
+        (NOT_VAULT, Some(408)),
+        (NOT_VAULT, Some(412)),
+        (NOT_VAULT, Some(429)),
+        (NOT_VAULT, Some(500)),
+        (NOT_VAULT, Some(503)),
+    ] {
+        let harness = Harness::start(health, move |_| status.and_then(web_page)).await;
+        assert_eq!(harness.run(320).await, [0, 5, 15, 35, 75, 155, 315], "{health} {status:?}");
+        assert!(harness.tokens.endpoints.findings().is_empty(), "{health} {status:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_is_not_vault_is_not_blamed_while_a_clone_is_suspected() {
+    let harness = Harness::start(NOT_VAULT, |_| web_page(404)).await;
+    *harness.tokens.endpoints.last_leader_conflict.lock() = Some(Instant::now());
+    assert_eq!(harness.run(1).await, [0]);
+    assert!(harness.tokens.endpoints.findings().is_empty());
 }

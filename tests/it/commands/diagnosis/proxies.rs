@@ -7,7 +7,7 @@ use super::{
     APPROLE_LOGIN, DEK, KEY, Printed, check, check_beside, ready_daemon, round_trip, status_with,
     vault, wait_for_round_trip, with_admin_port,
 };
-use crate::support::cli;
+use crate::support::{Run as _, cli};
 use crate::{DAEMON, replace};
 
 /// nginx directives that replace Vault's responses with these statuses by `body`.
@@ -192,5 +192,19 @@ async fn a_token_that_cannot_be_looked_up_is_not_reported_as_expired() -> lab::R
         .await?
         .expect(2, &["The token could not be verified", "HTTP 403"])
         .expect_none_of(&["has expired"]);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn a_proxy_that_requires_a_user_agent_passes_every_request() -> lab::Result {
+    let (vault, config) = vault().await?;
+    let version = env!("CARGO_PKG_VERSION");
+    let rule = format!("if ($http_user_agent != vault-kms-proxy/{version}) {{ return 403; }}");
+    let nginx = ReverseProxy::nginx(vault.address(), &rule).await?;
+    let daemon = ready_daemon(config.addresses(&[nginx.address()])).await?;
+    round_trip(&daemon).await?;
+    let check = daemon.command("check").arg("--online").run().await?;
+    assert!(check.code == 0 && !check.stdout.contains("HTTP 403"), "{check}");
     Ok(())
 }

@@ -15,8 +15,8 @@ use crate::{DAEMON, write_private};
 
 const KEY: &str = "kube";
 /// The name of the daemons' AppRole and of its policy.
-const ROLE: &str = "protected";
-const READY: &str = "outage protection kube: ready, with the local keys of v1";
+pub(crate) const ROLE: &str = "protected";
+pub(crate) const READY: &str = "outage protection kube: ready, with the local keys of v1";
 const SEED: [u8; 32] = [7; 32];
 
 /// A daemon with outage protection, and a ciphertext that it made.

@@ -9,10 +9,12 @@ use lab::{
 use serde_json::json;
 use tonic::Code;
 
-use crate::support::{Run as _, problem_kinds};
+use crate::support::{Output, Run as _, problem_kinds};
 use crate::{DAEMON, replace};
 
 const DEK: [u8; 32] = [7; 32];
+
+const COPY_WARNING: &str = "the other endpoint may be a restored copy";
 
 /// With these lines, a listener serves only requests from 127.0.0.1 that have `X-Forwarded-For`.
 const REQUIRE_LOCAL_PROXY: &str = r#"
@@ -48,6 +50,7 @@ async fn an_address_that_rejects_the_token_is_reported() -> lab::Result {
         report.contains(&format!("endpoint {}: has been failing for ", proxy.https())),
         "{report}"
     );
+    assert!(report.contains(COPY_WARNING), "{report}");
     let before = bao.count_requests("transit/encrypt");
     for _ in 0..20 {
         daemon.kms().v1().encrypt(&DEK).await?;
@@ -122,10 +125,7 @@ async fn a_proxy_that_vault_rejects_fails_no_call() -> lab::Result {
         assert!(check.stdout.contains(&failure), "{check}");
 
         std::fs::remove_file(&has_moved)?;
-        eventually("the problem has ended", WAIT_TIMEOUT, || async {
-            Ok(problem_kinds(&rebooted.metrics().await?).is_empty().then_some(()))
-        })
-        .await?;
+        wait_until_healthy(&rebooted).await?;
     }
     Ok(())
 }
@@ -174,6 +174,65 @@ async fn a_malformed_ciphertext_blames_no_address() -> lab::Result {
     Ok(())
 }
 
+/// The second address serves a web page, as after a stale DNS record. The third one blocks only
+/// `sys/health`, and the fourth one only the token lookup. Those two still serve calls.
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn a_proxy_that_does_not_lead_to_vault_is_reported_until_it_does() -> lab::Result {
+    let play = async |response: &str| {
+        let bao = DevNode::start().await?;
+        bao.create_keys(&["kube"]).await?;
+        let is_repaired = bao.directory().join("repaired");
+        let nginx = async |condition: &str| {
+            let rule = format!("if ({condition}) {{ return {response}; }}");
+            ReverseProxy::nginx(bao.address(), &rule).await
+        };
+        let web_server = nginx(&format!("!-f {}", is_repaired.display())).await?;
+        let without_health = nginx("$uri = /v1/sys/health").await?;
+        let without_lookup = nginx("$uri = /v1/auth/token/lookup-self").await?;
+        let addresses = [
+            bao.address().to_owned(),
+            web_server.address(),
+            without_health.address(),
+            without_lookup.address(),
+        ];
+        let daemon =
+            Daemon::start(DAEMON, bao.config(&["kube"]).await?.addresses(&addresses)).await?;
+        daemon.wait_ready(WAIT_TIMEOUT).await?;
+
+        let problem = format!("endpoint {}: has been failing", web_server.address());
+        daemon.wait_readyz("does not respond in Vault's format", WAIT_TIMEOUT).await?;
+        daemon.wait_readyz(COPY_WARNING, WAIT_TIMEOUT).await?;
+        let status = run_status(&daemon).await?;
+        assert!(status.code == 2 && status.stdout.contains(&problem), "{status}");
+        assert_eq!(status.stdout.matches("has been failing").count(), 1, "{status}");
+        assert_eq!(Vec::from_iter(problem_kinds(&daemon.metrics().await?)), ["endpoint_down"]);
+        daemon.kms().v1().encrypt(&DEK).await?;
+
+        replace(&is_repaired, "")?;
+        wait_until_healthy(&daemon).await?;
+        assert_eq!(run_status(&daemon).await?.code, 0);
+        lab::Result::Ok(())
+    };
+    tokio::try_join!(
+        Box::pin(play("404")),
+        Box::pin(play("200 '<html>Welcome</html>'")),
+        Box::pin(play("302 https://www.example/")),
+    )
+    .map(drop)
+}
+
+async fn run_status(daemon: &Daemon) -> lab::Result<Output> {
+    daemon.command("status").args(["--running", &daemon.admin_url().await?]).run().await
+}
+
+async fn wait_until_healthy(daemon: &Daemon) -> lab::Result {
+    eventually("the problem has ended", WAIT_TIMEOUT, || async {
+        Ok(problem_kinds(&daemon.metrics().await?).is_empty().then_some(()))
+    })
+    .await
+}
+
 /// Replaces `daemon` with one that has neither its token nor its local keys.
 async fn reboot(daemon: Daemon, config: &Config) -> lab::Result<Daemon> {
     daemon.stop().await?;
@@ -196,15 +255,11 @@ async fn expect_failover(daemon: &Daemon, bad_address: &str, ciphertext: &[u8]) 
     assert!(stats.failures.is_empty(), "{}", stats.describe_failures());
     waits?;
 
-    let status = daemon
-        .command("status")
-        .args(["--running", &daemon.admin_url().await?])
-        .run()
-        .await?
-        .stdout;
+    let status = run_status(daemon).await?.stdout;
     assert!(status.to_lowercase().contains("x-forwarded-for"), "{status}");
     let (_, report) = daemon.admin_get("/readyz").await?;
     assert!(report.contains(&format!("endpoint {bad_address}: has been failing")), "{report}");
     assert_eq!(report.matches("rejects requests that another").count(), 1, "{report}");
+    assert!(report.contains(COPY_WARNING), "{report}");
     Ok(())
 }

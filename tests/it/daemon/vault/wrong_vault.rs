@@ -1,11 +1,16 @@
 //! Addresses that lead to a different Vault from the one that holds the key, either alongside the
 //! correct addresses in `addr` or instead of them.
 
-use lab::{Cluster, Config, Daemon, DevNode, RELOAD_SUCCEEDED, WAIT_TIMEOUT, eventually};
+use std::time::Duration;
+
+use lab::{
+    Cluster, Config, Daemon, DevNode, FaultProxy, RELOAD_SUCCEEDED, ReverseProxy, WAIT_TIMEOUT,
+    eventually,
+};
 use serde_json::json;
 
-use crate::DAEMON;
 use crate::support::{Run as _, cli};
+use crate::{DAEMON, replace};
 
 const DEK: [u8; 32] = [7; 32];
 
@@ -133,6 +138,54 @@ async fn no_version_is_activated_while_a_copy_is_suspected() -> lab::Result {
 
     daemon.reload(&config, RELOAD_SUCCEEDED).await?;
     daemon.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+    Ok(())
+}
+
+/// Each Vault has its own version 2. A proxy in front of the original rejects POST requests, but
+/// passes the read of the key, so the daemon's check of the version would not notice the copy.
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn a_suspected_copy_does_not_encrypt_what_the_original_rejects() -> lab::Result {
+    let (original, copy, config) = vault_and_copy().await?;
+    let config = config.token(original.root_token());
+    let witness = Daemon::start(DAEMON, &config).await?;
+    witness.wait_ready(WAIT_TIMEOUT).await?;
+    let old_ciphertext = witness.kms().v1().encrypt(&DEK).await?;
+    for vault in [&copy, &original] {
+        vault.rotate("kube").await?;
+    }
+    witness.wait_readyz("kube:v2:", WAIT_TIMEOUT).await?;
+
+    let rejects_post = original.directory().join("rejects-POST");
+    let rule = format!(
+        r#"if (-f {}/rejects-$request_method) {{ return 400 '{{"errors":["blocked"]}}'; }}"#,
+        original.directory().display()
+    );
+    let to_original = ReverseProxy::nginx(original.node(0).address(), &rule).await?;
+    // With this delay, the copy is not the first choice, and does not win a hedge. nginx terminates
+    // TLS, so that no handshake doubles the delay.
+    let copy_without_tls = ReverseProxy::nginx(copy.node(0).address(), "").await?;
+    let to_copy = FaultProxy::start(&copy_without_tls.address()).await?;
+    to_copy.delay(Duration::from_millis(500));
+    let both = config.addresses(&[to_original.address(), to_copy.url("http")]);
+    let daemon = Daemon::start(DAEMON, both).await?;
+    daemon.wait_for_log("Two Vault nodes claim to be active.", WAIT_TIMEOUT).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+
+    replace(&rejects_post, "")?;
+    let v1 = daemon.kms().v1();
+    assert_eq!(v1.decrypt(&old_ciphertext).await?, DEK, "the copy still decrypts");
+    for _ in 0..20 {
+        let error = v1.encrypt(&DEK).await.map(drop).expect_err("the copy has encrypted");
+        assert!(error.message().contains("blocked (HTTP 400)"), "{error}");
+    }
+    let (_, report) = daemon.admin_get("/readyz").await?;
+    assert!(!report.contains("one is a copy"), "the copy must only be suspected:\n{report}");
+
+    std::fs::remove_file(&rejects_post)?;
+    let ciphertext = v1.encrypt(&DEK).await?;
+    assert!(ciphertext.starts_with(b"kube:v2:"));
+    assert_eq!(witness.kms().v1().decrypt(&ciphertext).await?, DEK);
     Ok(())
 }
 

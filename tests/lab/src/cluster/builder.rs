@@ -20,8 +20,15 @@ pub struct ClusterBuilder {
     pub(super) replication_proxy: bool,
     pub(super) program: fn() -> Result<PathBuf>,
     pub(super) time_zone: Option<&'static str>,
-    /// The URL of the PostgreSQL database that replaces raft.
-    pub(super) database: Option<String>,
+    pub(super) storage: Storage,
+}
+
+/// The storage backend of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Storage {
+    Raft,
+    Postgres { url: String },
+    File,
 }
 
 /// The ports for the traffic between nodes. They differ if a proxy is in front of the node.
@@ -86,8 +93,16 @@ impl ClusterBuilder {
     /// Stores the data in PostgreSQL instead of raft.
     #[must_use]
     pub fn postgres(mut self, postgres: &Postgres) -> Self {
-        self.database = Some(postgres.url());
+        self.storage = Storage::Postgres { url: postgres.url() };
         self
+    }
+
+    /// Runs one node, which stores its data in `data` in [its directory](Node::directory). It runs
+    /// in a user namespace, so that the permissions of those files apply.
+    #[must_use]
+    pub fn file_storage(mut self) -> Self {
+        self.storage = Storage::File;
+        self.nodes(1)
     }
 
     /// Starts the cluster and waits until all nodes have joined it.
@@ -144,9 +159,9 @@ impl ClusterBuilder {
         let cluster =
             Cluster { nodes, authority, admin, ca, root_token, replication_proxy, directory };
         crate::tls::replace_file(&cluster.root_token_file(), &cluster.root_token)?;
-        match self.database {
-            Some(_) => cluster.heal().await?,
-            None => cluster.join_all().await?,
+        match self.storage {
+            Storage::Raft => cluster.join_all().await?,
+            Storage::Postgres { .. } | Storage::File => cluster.heal().await?,
         }
         Ok(cluster)
     }
@@ -187,18 +202,23 @@ impl ClusterBuilder {
             directory: own,
             log,
             time_zone: self.time_zone,
+            is_unprivileged: self.storage == Storage::File,
         };
         Node::new(&name, address, launch, authority)
     }
 
     /// Returns the `storage` block of the node with this `name`.
     fn storage(&self, name: &str, leader: Option<&str>) -> String {
-        if let Some(url) = &self.database {
-            return format!(
+        match &self.storage {
+            Storage::Raft => self.raft_storage(name, leader),
+            Storage::Postgres { url } => format!(
                 "storage \"postgresql\" {{\n  connection_url = \"{url}\"\n  ha_enabled = true\n}}\n"
-            );
+            ),
+            Storage::File => "storage \"file\" {\n  path = \"data\"\n}\n".to_owned(),
         }
+    }
 
+    fn raft_storage(&self, name: &str, leader: Option<&str>) -> String {
         let mut text = format!(
             "storage \"raft\" {{\n  path = \"raft\"\n  node_id = \"{name}\"\n  \
              performance_multiplier = {}\n",
