@@ -210,7 +210,7 @@ fn spawn_version_activation(shared: Arc<SharedState>) -> OwnedTask {
     })
 }
 
-/// Spawns the task that notices when the socket file is deleted.
+/// Spawns the task that notices when the socket file is deleted or replaced.
 fn spawn_socket_watch(path: PathBuf, shared: Arc<SharedState>) -> OwnedTask {
     OwnedTask::spawn_restartable("socket watch", move || {
         findings::watch_socket(path.clone(), Arc::clone(&shared))

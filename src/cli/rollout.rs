@@ -140,7 +140,8 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
 
     let progress = results::progress_reporter();
     block_on(async {
-        let observer = Observer::try_new(&options, &progress).map_err(|error| fail(&error))?;
+        let observer =
+            Observer::try_new(&options, &progress).await.map_err(|error| fail(&error))?;
         if options.manages_units && options.request.direction == Direction::Enable {
             let report = check_daemon_access(&sources).await?;
             // Failed checks do not block a control plane node that already encrypts, because the

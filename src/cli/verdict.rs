@@ -34,6 +34,10 @@ const NO_RESTART_BEFORE_RELOAD: &str =
 const RESTART_LATER: &str = "Do not restart the daemon yet. It needs a restart, but only when \
     Vault works, no key is at risk, and the file has no other problem.";
 
+/// If another plugin has taken the socket, kube-apiserver can start, but may not decrypt anything.
+const SOCKET_MISSING: &str = "New connections cannot reach the daemon. Do not restart \
+    kube-apiserver. It may then be unable to start or to read any Secret.";
+
 /// Whether a verdict may advise a restart, which loads the file without the checks of a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Restart {
@@ -286,9 +290,7 @@ fn effect(status: &DaemonStatus) -> Option<String> {
         Some(effect) if can_encrypt => Some(effect.to_owned()),
         Some(effect) if status.key_id.is_some() => Some(format!("{effect} {CANNOT_START}.")),
         Some(effect) => Some(format!("{effect} Writes of Secrets stop within three minutes.")),
-        None if is_socket_missing => Some(format!(
-            "{CANNOT_START}, because it cannot connect. Do not restart kube-apiserver."
-        )),
+        None if is_socket_missing => Some(SOCKET_MISSING.to_owned()),
         None if can_encrypt && status.keks.iter().any(is_unknown) => Some(NOT_TESTED.to_owned()),
         None if can_encrypt => effect_of_blocked_keys(status),
         None => Some(effect_without_primary(primary, primary_blocker)),

@@ -1,6 +1,7 @@
 //! Collects the findings of all modules into one list, and logs changes to that list. A [`Finding`]
 //! describes the health of one component, such as a key encryption key (KEK) or a Vault cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level, ProblemLog};
 use crate::health::scan_report::{self, ScanReport};
 use crate::server::middleware::activity;
+use crate::server::socket::file_id;
 
 /// How often the findings are checked for changes. This is cheap, because collecting them sends no
 /// requests to Vault.
@@ -57,18 +59,28 @@ pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedS
     }
 }
 
-/// Records whether the socket file at `path` has been deleted. Runs until the task is dropped.
+/// Records whether the socket file at `path` has been deleted or replaced, for example by another
+/// KMS plugin. Runs until the task is dropped.
+///
+/// No other file can reuse the socket's inode number, because the daemon keeps the socket open.
 pub(super) async fn watch_socket(path: PathBuf, shared: Arc<SharedState>) {
-    // A socket from systemd may lie outside of the daemon's mount namespace.
-    let mut was_visible = false;
+    // This may stay `None`: a socket from systemd may lie outside of the daemon's mount namespace.
+    let mut first_id = None;
     loop {
         let socket = path.clone();
-        if let Ok(Ok(exists)) = file::run_blocking(move || socket.try_exists()).await {
-            was_visible |= exists;
-            shared.diagnostics.lock().deleted_socket =
-                (was_visible && !exists).then(|| path.clone());
+        if let Ok(Ok(id)) = file::run_blocking(move || file_id_if_exists(&socket)).await {
+            first_id = first_id.or(id);
+            shared.diagnostics.lock().missing_socket = (id != first_id).then(|| path.clone());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn file_id_if_exists(path: &Path) -> io::Result<Option<(u64, u64)>> {
+    match path.metadata() {
+        Ok(metadata) => Ok(Some(file_id(&metadata))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -135,8 +147,8 @@ impl DaemonHealth {
         findings.extend(generation.keyring.recent_calls.finding(has_error));
 
         let idle_seconds = activity::seconds_since_last_call().min(uptime.as_secs());
-        let deleted_socket = diagnostics.deleted_socket.as_deref().map(deleted_socket_finding);
-        findings.extend(deleted_socket.or_else(|| unused_socket_finding(idle_seconds)));
+        let missing_socket = diagnostics.missing_socket.as_deref().map(missing_socket_finding);
+        findings.extend(missing_socket.or_else(|| unused_socket_finding(idle_seconds)));
         Self::new(status, findings)
     }
 }
@@ -205,10 +217,11 @@ fn missing_keks_finding(names: &[String]) -> Option<Finding> {
     Some(Finding::new(Subject::MissingKeys, Level::Error, text).with_diagnosis(diagnosis))
 }
 
-fn deleted_socket_finding(path: &Path) -> Finding {
+fn missing_socket_finding(path: &Path) -> Finding {
     let text = format!(
-        "{} was deleted, so no client can connect. Restart the daemon at a time when Vault works \
-         and no key loss is suspected. With systemd, restart vault-kms-proxy.socket",
+        "{} was deleted or replaced, so no client can connect to the daemon. At a time when Vault \
+         works and no key loss is suspected, stop any other KMS plugin that uses this path, wait \
+         until it has exited, and restart the daemon. With systemd, restart vault-kms-proxy.socket",
         path.display()
     );
     Finding::new(Component::Socket, Level::Error, text).with_kind(ProblemKind::SocketMissing)

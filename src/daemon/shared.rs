@@ -53,8 +53,8 @@ pub(super) struct Diagnostics {
     pub(super) missing_keks: Vec<String>,
     /// The problem with the state directory (the `stateDir` setting), if any.
     pub(super) state_dir: Option<Finding>,
-    /// The path of the socket, if that file has been deleted.
-    pub(super) deleted_socket: Option<PathBuf>,
+    /// The path of the socket, if that file has been deleted or replaced.
+    pub(super) missing_socket: Option<PathBuf>,
 }
 
 /// The result of a reload, for `/configz` and `/statusz`.
@@ -90,7 +90,7 @@ impl SharedState {
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,
-                deleted_socket: None,
+                missing_socket: None,
             }),
             first_build_attempted: CancellationToken::new(),
         }

@@ -79,7 +79,7 @@ pub enum ProblemKind {
     Starting,
     /// A standby serves the keys, but the active node, which every login needs, does not respond.
     OnlyStandbys,
-    /// The socket file was deleted.
+    /// The socket file was deleted or replaced.
     SocketMissing,
     /// Most of the recent calls have failed, although the daemon's own tests pass.
     CallsFail,

@@ -159,7 +159,7 @@ async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
 }
 
 /// Returns the device and inode number.
-fn file_id(metadata: &Metadata) -> (u64, u64) {
+pub(crate) fn file_id(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 

@@ -20,6 +20,9 @@ use crate::secret::Plaintext;
 /// The only version that kube-apiserver accepts from a KMS v1 plugin.
 const API_VERSION: &str = "v1beta1";
 
+/// The name that Version returns. The commands use it to tell the daemon from another plugin.
+pub(crate) const RUNTIME_NAME: &str = env!("CARGO_PKG_NAME");
+
 /// Handles KMS v1 calls.
 pub struct Service {
     /// Each call uses the keyring that is current when it begins.
@@ -38,7 +41,7 @@ impl KeyManagementService for Service {
     ) -> Result<Response<VersionResponse>, Status> {
         Ok(Response::new(VersionResponse {
             version: API_VERSION.into(),
-            runtime_name: env!("CARGO_PKG_NAME").into(),
+            runtime_name: RUNTIME_NAME.into(),
             runtime_version: env!("CARGO_PKG_VERSION").into(),
         }))
     }

@@ -123,8 +123,9 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Check again in ten seconds.",
         ),
         ProblemKind::SocketMissing => (
-            "The daemon's socket was deleted.".to_owned(),
-            "Restart the daemon with `systemctl restart vault-kms-proxy.socket`.",
+            "The daemon's socket was deleted or replaced.".to_owned(),
+            "If another KMS plugin uses the socket's path, first stop it, and wait until it has \
+             exited. Restart the daemon with `systemctl restart vault-kms-proxy.socket`.",
         ),
         ProblemKind::CallsFail => (
             "At least half of the recent calls to the daemon have failed.".to_owned(),

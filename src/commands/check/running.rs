@@ -1,14 +1,15 @@
 //! Compares a configuration with the running daemon's, to show what a reload would change and
 //! whether the daemon would reject that reload.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::report::Report;
-use crate::commands::control_plane::daemon_client::{self, AdminError};
+use crate::commands::control_plane::daemon_client::{self, AdminError, DaemonError};
 use crate::config::change::{Rejection, RejectionReason, check_changes, differences, retires_key};
 use crate::config::load::{self, Sources};
 use crate::config::settings::Settings;
-use crate::daemon::statusz::{DaemonStatus, LastReload, RunningConfig};
+use crate::daemon::statusz::{DaemonStatus, LastReload, Problem, RunningConfig};
 use crate::health::component::Component;
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::one_line;
@@ -103,6 +104,7 @@ pub(crate) async fn check_status(
         || daemon_client::uses_file(status.file.as_deref(), sources.file.as_deref())
     {
         report.heading(format_args!("running daemon (pid {})", status.pid));
+        add_replaced_socket(&mut status.problems, &settings.socket.path).await;
         status.problems.retain(|problem| !is_ignored(&problem.diagnosis.component));
         if status.problems.is_empty() {
             report.ok("no problems reported");
@@ -121,6 +123,18 @@ pub(crate) async fn check_status(
             report.warn(one_line(warning));
         }
         report.running_daemon = Some(status);
+    }
+}
+
+/// Adds to the daemon's `problems` if another plugin responds on its `socket`. The daemon cannot
+/// notice that if it has restarted since then, because systemd passes it the same, unlinked socket.
+async fn add_replaced_socket(problems: &mut Vec<Problem>, socket: &Path) {
+    let diagnosis = ProblemKind::SocketMissing.of(Component::Socket);
+    let is_reported = problems.iter().any(|problem| problem.diagnosis == diagnosis);
+    if !is_reported && daemon_client::other_plugin_responds(socket).await {
+        let message = format!("socket: {}", DaemonError::OtherPlugin(socket.to_owned()));
+        problems.push(Problem { diagnosis, message, details: Vec::new() });
+        problems.sort_by_key(|problem| problem.diagnosis.kind);
     }
 }
 

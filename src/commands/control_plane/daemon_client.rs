@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::Uri;
 use serde::de::DeserializeOwned;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request};
+use tonic::{Code, Request, Response};
 
 use crate::commands::etcd::value::Body;
 use crate::config::settings::Settings;
@@ -15,6 +15,7 @@ use crate::error_chain::root_cause;
 use crate::file::is_same_file;
 use crate::keyring::{SELF_TEST_UID, VERIFY_UID};
 use crate::proto::{v1beta1, v2};
+use crate::server::v1::RUNTIME_NAME;
 
 /// The timeout for the KMS Status and Version calls, and for `/statusz`.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,6 +54,8 @@ pub(crate) enum DaemonError {
     Call(#[from] tonic::Status),
     #[error("the daemon on this node cannot encrypt. {0}")]
     Unhealthy(String),
+    #[error("another KMS plugin responds on {0}, instead of the daemon")]
+    OtherPlugin(PathBuf),
 }
 
 /// An error from an admin endpoint. The message does not include the address.
@@ -84,14 +87,6 @@ impl Plugin {
             socket: socket.to_owned(),
             cause: root_cause(&error).to_string(),
         })
-    }
-
-    /// Calls the KMS v1 Version method, which does not depend on Vault.
-    pub(crate) async fn version(&self) -> Result<v1beta1::VersionResponse, DaemonError> {
-        let mut client =
-            v1beta1::key_management_service_client::KeyManagementServiceClient::new(self.0.clone());
-        let message = v1beta1::VersionRequest { version: "v1beta1".to_owned() };
-        Ok(client.version(request(message, TIMEOUT)).await?.into_inner())
     }
 
     /// Asks the daemon to decrypt a DEK. The request carries [`VERIFY_UID`], so the daemon contacts
@@ -126,8 +121,40 @@ impl Plugin {
         }
     }
 
+    fn v1(&self) -> v1beta1::key_management_service_client::KeyManagementServiceClient<Channel> {
+        v1beta1::key_management_service_client::KeyManagementServiceClient::new(self.0.clone())
+    }
+
     fn v2(&self) -> v2::key_management_service_client::KeyManagementServiceClient<Channel> {
         v2::key_management_service_client::KeyManagementServiceClient::new(self.0.clone())
+    }
+}
+
+/// Calls the KMS v1 Version method of the daemon at `socket`, which does not depend on Vault.
+///
+/// # Errors
+/// Fails if nothing responds, or if another plugin does.
+pub(crate) async fn version(socket: &Path) -> Result<v1beta1::VersionResponse, DaemonError> {
+    let mut client = Plugin::connect(socket).await?.v1();
+    let message = v1beta1::VersionRequest { version: "v1beta1".to_owned() };
+    let result = client.version(request(message, TIMEOUT)).await.map(Response::into_inner);
+    if is_from_other_plugin(&result) {
+        return Err(DaemonError::OtherPlugin(socket.to_owned()));
+    }
+    Ok(result?)
+}
+
+/// Whether another KMS plugin responds on the daemon's `socket`. A failed connection, a timeout and
+/// other errors do not count, because a daemon that needs repair causes them too.
+pub(crate) async fn other_plugin_responds(socket: &Path) -> bool {
+    matches!(version(socket).await, Err(DaemonError::OtherPlugin(_)))
+}
+
+fn is_from_other_plugin(result: &Result<v1beta1::VersionResponse, tonic::Status>) -> bool {
+    match result {
+        Ok(version) => version.runtime_name != RUNTIME_NAME,
+        // The daemon always serves KMS v1, but another plugin may serve only v2.
+        Err(status) => status.code() == Code::Unimplemented,
     }
 }
 
@@ -240,4 +267,30 @@ pub(crate) async fn fetch<T: DeserializeOwned>(
         }
     }
     serde_json::from_slice(&json).map_err(|_| AdminError::UnexpectedResponse)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn only_another_name_or_a_missing_v1_service_identifies_another_plugin() {
+        let named = |name: &str| v1beta1::VersionResponse {
+            runtime_name: name.to_owned(),
+            ..Default::default()
+        };
+        for (result, expected) in [
+            (Ok(named("vault-kms-proxy")), false),
+            (Ok(named("vault")), true),
+            (Ok(named("")), true),
+            (Err(Status::unimplemented("unknown service")), true),
+            (Err(Status::cancelled("Timeout expired")), false),
+            (Err(Status::unavailable("connection reset")), false),
+            (Err(Status::unknown("transport error")), false),
+        ] {
+            assert_eq!(is_from_other_plugin(&result), expected, "{result:?}");
+        }
+    }
 }

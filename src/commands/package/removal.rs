@@ -11,7 +11,7 @@ use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::process::Process;
 use crate::commands::control_plane::progress::Progress;
-use crate::commands::control_plane::{self, k3s, paths, scan};
+use crate::commands::control_plane::{self, daemon_client, k3s, paths, scan};
 
 /// The files and directories from which k3s and RKE2 read kube-apiserver flags.
 const RANCHER_CONFIGURATIONS: [&str; 5] = [
@@ -28,8 +28,9 @@ const RANCHER_ENCRYPTION_CONFIGS: [&str; 2] = [
     "/var/lib/rancher/rke2/server/cred/encryption-config.json",
 ];
 
-const ADVICE: &str = "To stop encrypting, run `vault-kms-proxy disable --apply` on every control \
-                        plane node. To remove this node from the cluster, run `kubeadm reset`";
+const ADVICE: &str = "To stop encrypting, first run `vault-kms-proxy disable`, which previews the \
+    changes. Applying them stores all Secrets of the cluster unencrypted. To remove this node from \
+    the cluster instead, run `kubeadm reset`";
 
 /// Why the package cannot be removed.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +48,16 @@ pub(crate) enum RemovalRefusal {
         .0.as_ref().map(|drift| format!("{drift} ")).unwrap_or_default()
     )]
     ClusterEncrypted(Option<Drift>),
+    /// Another plugin responds on the daemon's socket. That does not make the removal safe, because
+    /// the plugin may have taken the socket from a daemon whose ciphertexts it cannot read.
+    #[error(
+        "kube-apiserver may need this package, although another KMS plugin responds on {0}, instead \
+         of the daemon. Only if you have never finished the migration from that plugin, and no node \
+         runs the daemon, follow \"Roll back the replacement\" in \
+         docs/get-started/migrate-from-another-plugin.md. Otherwise, keep the package. The other \
+         plugin must then be stopped, as \"Switch one node at a time\" on that page describes"
+    )]
+    OtherPlugin(PathBuf),
     /// The node or etcd could not be inspected.
     #[error(
         "cannot determine whether kube-apiserver needs this package: {0}. To remove this node from \
@@ -57,6 +68,15 @@ pub(crate) enum RemovalRefusal {
 
 /// Checks that no EncryptionConfiguration and no object in etcd depends on the daemon at `socket`.
 pub(crate) async fn ensure_daemon_unused(socket: &Path) -> Result<(), RemovalRefusal> {
+    let result = ensure_socket_unused(socket).await;
+    if result.is_err() && daemon_client::other_plugin_responds(socket).await {
+        return Err(RemovalRefusal::OtherPlugin(socket.to_owned()));
+    }
+    result
+}
+
+/// Like [`ensure_daemon_unused`], but assumes that `socket` belongs to the daemon.
+async fn ensure_socket_unused(socket: &Path) -> Result<(), RemovalRefusal> {
     for path in encryption_configs_in_use(socket)? {
         let file = ConfigFile::read(&path)?
             .ok_or_else(|| control_plane::Error::MissingFile(path.clone()))?;

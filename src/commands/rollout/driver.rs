@@ -70,7 +70,7 @@ pub(crate) async fn apply(mut observer: Observer<'_>) -> Result<Outcome, Error> 
         write_etc_kubernetes::acquire_lock(&path).await.map_err(control_plane::Error::at(&path))?;
 
     // Another command may have changed the node until now, so gather all facts again.
-    observer = Observer::try_new(observer.options, observer.progress)?;
+    observer = Observer::try_new(observer.options, observer.progress).await?;
     if observer.node.file != path {
         return Err(Error::FileChanged(path));
     }

@@ -29,6 +29,12 @@ pub(crate) enum Refusal {
     )]
     NoApiServer,
     #[error(
+        "another KMS plugin responds on {0}, instead of the daemon. Nothing was changed. To replace \
+         that plugin on this node, follow \"Switch one node at a time\" in \
+         docs/get-started/migrate-from-another-plugin.md"
+    )]
+    OtherPlugin(PathBuf),
+    #[error(
         "kube-apiserver on this node is not a kubeadm static pod, so this command cannot add the \
          encryption flags. Use the tool that manages kube-apiserver to add the flags and the file \
          shown by `vault-kms-proxy enable --print`. Then rerun this command, with --kubeconfig if \
@@ -109,10 +115,12 @@ pub(crate) enum Warning {
     UnknownInstaller,
 }
 
-/// Facts about this node that are available without contacting a server.
+/// Facts about this node that are available without contacting kube-apiserver, etcd or Vault.
 #[derive(Debug, Default)]
 pub(super) struct NodeFacts {
     pub(super) has_apiserver: bool,
+    /// The path of the daemon's socket. Only set if another KMS plugin responds there.
+    pub(super) socket_with_other_plugin: Option<PathBuf>,
     /// Whether kube-apiserver has `--encryption-provider-config`. `None` if its flags cannot be
     /// determined.
     pub(super) has_encryption_config_flag: Option<bool>,
@@ -172,6 +180,9 @@ pub(super) struct LeaseHolder {
 pub(super) fn check_node(direction: Direction, facts: NodeFacts) -> Result<(), Refusal> {
     if !facts.has_apiserver {
         return Err(Refusal::NoApiServer);
+    }
+    if let Some(socket) = facts.socket_with_other_plugin {
+        return Err(Refusal::OtherPlugin(socket));
     }
     match (direction, facts.has_encryption_config_flag) {
         (Direction::Disable, Some(false)) => return Err(Refusal::NothingToDisable),

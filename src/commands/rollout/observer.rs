@@ -105,15 +105,19 @@ pub(super) struct Decision {
 // === impl Observer ===
 
 impl<'a> Observer<'a> {
-    /// Reads this node's manifest and EncryptionConfiguration, and prepares the rollout. Does not
-    /// contact any server.
+    /// Reads this node's manifest and EncryptionConfiguration, and prepares the rollout. Contacts
+    /// only the daemon's socket.
     ///
     /// # Errors
-    /// Fails if those files cannot be read or cannot be changed safely.
-    pub(crate) fn try_new(options: &'a Options<'a>, progress: &'a Progress) -> Result<Self, Error> {
+    /// Fails if those files cannot be read or cannot be changed safely, or if another plugin
+    /// responds on that socket.
+    pub(crate) async fn try_new(
+        options: &'a Options<'a>,
+        progress: &'a Progress,
+    ) -> Result<Self, Error> {
         let Options { request, location, settings, .. } = options;
         let node = LocalNode::inspect(location.file.as_deref(), &settings.socket.path)?;
-        let facts = node_facts(&node, options)?;
+        let facts = node_facts(&node, options).await?;
         let has_encryption_config_flag = facts.has_encryption_config_flag;
         guards::check_node(request.direction, facts)?;
 
@@ -613,15 +617,17 @@ fn loaded_files(servers: &[ApiServer]) -> LoadedFiles {
 }
 
 /// Gathers the facts for [`guards::check_node`].
-fn node_facts(node: &LocalNode, options: &Options<'_>) -> Result<NodeFacts, Error> {
+async fn node_facts(node: &LocalNode, options: &Options<'_>) -> Result<NodeFacts, Error> {
     let can_see_flags = node.manifest.is_some() || node.process.is_some();
     let non_root_user = node.manifest.as_ref().and_then(|manifest| manifest.non_root_user());
     let user_without_access = non_root_user.filter(|(uid, groups)| {
         let user = User::with_ids(*uid, groups.clone());
         !user.can_connect(&node.socket) || !user.can_read_mounted(&node.file)
     });
+    let has_other_plugin = daemon_client::other_plugin_responds(&node.socket).await;
     Ok(NodeFacts {
         has_apiserver: node.has_apiserver(&options.location),
+        socket_with_other_plugin: has_other_plugin.then(|| node.socket.clone()),
         has_encryption_config_flag: can_see_flags
             .then(|| node.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_some()),
         has_manifest: node.manifest.is_some(),

@@ -5,6 +5,7 @@
 //! and follow any advice to change the daemon's files.
 
 use std::fs;
+use std::os::unix::net::UnixListener;
 use std::time::Duration;
 
 use lab::{
@@ -488,6 +489,19 @@ async fn the_socket_is_deleted_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     fs::remove_file(node.daemon.socket())?;
     node.expect_advice("socket-deleted").await?;
+    node.restart().await?;
+    node.expect_healthy().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn the_socket_is_replaced_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    // With a rename, the path is never missing.
+    let other_socket = node.daemon.socket().with_extension("new");
+    drop(UnixListener::bind(&other_socket)?);
+    fs::rename(other_socket, node.daemon.socket())?;
+    node.expect_verdicts("socket-replaced", &["status"]).await?;
     node.restart().await?;
     node.expect_healthy().await
 }

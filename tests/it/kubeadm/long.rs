@@ -7,6 +7,7 @@ mod compromised_node;
 mod drift;
 mod kine;
 mod lifecycle;
+mod migration;
 mod release;
 mod restore;
 mod tpm;
@@ -16,6 +17,11 @@ mod writers;
 use lab::{Machine, Site};
 
 use super::{READY, wait_for};
+
+/// Packs the same files with a higher version number.
+const BUILD_NEXT_PACKAGE: &str = "dpkg-deb --raw-extract vault-kms-proxy_0.deb next
+sed -i 's/^Version: .*/Version: 999.0.0/' next/DEBIAN/control
+dpkg-deb --build -Znone next next.deb";
 
 /// Changes the Secure Boot state, and cuts the power while Vault is unreachable. Afterwards, kube-apiserver must read
 /// the Secret `before`, and write a new one.

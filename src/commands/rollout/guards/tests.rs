@@ -62,6 +62,19 @@ fn rejects_a_node_where_the_flags_would_not_work() {
 }
 
 #[test]
+fn rejects_both_directions_while_another_plugin_has_the_socket() {
+    let socket = PathBuf::from("/opt/kms/vaultkms.socket");
+    for direction in [Direction::Enable, Direction::Disable] {
+        let facts = NodeFacts {
+            socket_with_other_plugin: Some(socket.clone()),
+            has_encryption_config_flag: Some(true),
+            ..kubeadm_node()
+        };
+        assert_eq!(check_node(direction, facts), Err(Refusal::OtherPlugin(socket.clone())));
+    }
+}
+
+#[test]
 fn rejects_a_rollout_that_cannot_finish() {
     let unknown = |name: &str| UnknownResource { name: name.to_owned(), suggestion: None };
     let facts_with_unknown_resource = |name| ClusterFacts {

@@ -38,6 +38,7 @@ const CLAIMS: &[(&str, Claim)] = &[
     ("even if the node reboots", &[(Trial::After(Start::Reboot), true)]),
     ("unless the daemon restarts", &[(Trial::After(Start::Restart), false)]),
     ("cannot start", CANNOT_START),
+    ("New connections cannot reach the daemon", CANNOT_START),
     ("Writes of Secrets stop", &[(Trial::KeyId, false)]),
     ("cannot decrypt Secrets", &[(Trial::Decrypt, false)]),
     ("Secrets remain usable", &[(Trial::Decrypt, true)]),

@@ -2,15 +2,11 @@
 
 use lab::{Site, WAIT_TIMEOUT};
 
+use super::BUILD_NEXT_PACKAGE;
 use crate::DAEMON;
 use crate::kubeadm::state_key::{self, SURVIVES_RESTART};
 use crate::kubeadm::{SECRET, TIMER, encrypt, install, kill_apiserver, wait_for_status};
 use crate::support::GrpcCallers;
-
-/// Packs the same files with a higher version number.
-const BUILD_NEXT_PACKAGE: &str = "dpkg-deb --raw-extract vault-kms-proxy_0.deb next
-sed -i 's/^Version: .*/Version: 999.0.0/' next/DEBIAN/control
-dpkg-deb --build -Znone next next.deb";
 
 const DAEMON_PID: &str = "systemctl show --property=MainPID vault-kms-proxy";
 
