@@ -14,6 +14,7 @@ use super::{
     block_on, config_sources, fail, format_table, print, print_error, usage_error, verdict,
 };
 use crate::clock::node_time;
+use crate::commands::check::running::add_replaced_socket;
 use crate::commands::control_plane::daemon_client::{self, AdminError};
 use crate::config::load;
 use crate::config::settings::vault_label;
@@ -75,10 +76,27 @@ pub struct Status {
     output: Format,
 }
 
+/// The daemon to query.
+struct Target {
+    /// The daemon's admin URL.
+    url: String,
+    /// The configuration file that the daemon is expected to use, if that is known.
+    file: Option<PathBuf>,
+    /// The daemon's KMS socket, if the configuration could be loaded.
+    socket: Option<PathBuf>,
+}
+
 /// Queries the daemon and prints its status.
 pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
-    let (url, file) = args.locate_daemon()?;
-    let status = match block_on(fetch_status(&url, args.wait))? {
+    let Target { url, file, socket } = args.locate_daemon()?;
+    let response = block_on(async {
+        let mut status = fetch_status(&url, args.wait).await?;
+        if let Some(socket) = &socket {
+            add_replaced_socket(&mut status.problems, socket).await;
+        }
+        Ok::<_, AdminError>(status)
+    })?;
+    let status = match response {
         Ok(status) => status,
         Err(error) => {
             let message = format!("cannot reach the daemon at {url}. {}", capitalize(error));
@@ -143,23 +161,24 @@ async fn fetch_status(url: &str, wait: bool) -> Result<DaemonStatus, AdminError>
 // === impl Status ===
 
 impl Status {
-    /// Returns the daemon's admin URL and the configuration file that it is expected to use. An
-    /// invalid configuration only causes a warning, because the daemon may still be running with an
-    /// earlier, valid configuration.
-    fn locate_daemon(&self) -> Result<(String, Option<PathBuf>), ExitCode> {
+    /// Determines which daemon to query. An invalid configuration only causes a warning, because
+    /// the daemon may still be running with an earlier, valid configuration.
+    fn locate_daemon(&self) -> Result<Target, ExitCode> {
         if let Some(url) = &self.running {
-            return Ok((url.clone(), None));
+            return Ok(Target { url: url.clone(), file: None, socket: None });
         }
         let sources = config_sources(self.config.clone());
         let is_missing =
             self.config.as_ref().is_some_and(|file| matches!(file.try_exists(), Ok(false)));
         let loaded = load::load_without_auth(&sources);
+        let socket = loaded.as_ref().ok().map(|loaded| loaded.settings.socket.path.clone());
+        let target = |url: &str| Target { url: url.to_owned(), file: sources.file.clone(), socket };
         let reason = match loaded.map(|loaded| daemon_client::admin_url(&loaded.settings)) {
-            Ok(Some(url)) => return Ok((url, sources.file)),
+            Ok(Some(url)) => return Ok(target(&url)),
             Ok(None) => "`admin.listen` contains no loopback address with a port".to_owned(),
             // Without a file, the daemon is configured through its own environment, which this
             // command cannot see.
-            Err(_) if sources.file.is_none() => return Ok((DEFAULT_URL.to_owned(), None)),
+            Err(_) if sources.file.is_none() => return Ok(target(DEFAULT_URL)),
             Err(problems) if is_missing => return Err(usage_error(problems)),
             Err(problems) => {
                 match sources.file.as_deref().map(|path| (path, file::read(path, 0))) {
@@ -171,7 +190,7 @@ impl Status {
             }
         };
         print_error(format_args!("warning: falling back to {DEFAULT_URL}, because {reason}"));
-        Ok((DEFAULT_URL.to_owned(), sources.file))
+        Ok(target(DEFAULT_URL))
     }
 }
 

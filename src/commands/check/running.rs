@@ -128,7 +128,7 @@ pub(crate) async fn check_status(
 
 /// Adds to the daemon's `problems` if another plugin responds on its `socket`. The daemon cannot
 /// notice that if it has restarted since then, because systemd passes it the same, unlinked socket.
-async fn add_replaced_socket(problems: &mut Vec<Problem>, socket: &Path) {
+pub(crate) async fn add_replaced_socket(problems: &mut Vec<Problem>, socket: &Path) {
     let diagnosis = ProblemKind::SocketMissing.of(Component::Socket);
     let is_reported = problems.iter().any(|problem| problem.diagnosis == diagnosis);
     if !is_reported && daemon_client::other_plugin_responds(socket).await {

@@ -52,10 +52,10 @@ pub(crate) enum RemovalRefusal {
     /// the plugin may have taken the socket from a daemon whose ciphertexts it cannot read.
     #[error(
         "kube-apiserver may need this package, although another KMS plugin responds on {0}, instead \
-         of the daemon. Only if you have never finished the migration from that plugin, and no node \
-         runs the daemon, follow \"Roll back the replacement\" in \
-         docs/get-started/migrate-from-another-plugin.md. Otherwise, keep the package. The other \
-         plugin must then be stopped, as \"Switch one node at a time\" on that page describes"
+         of the daemon. See docs/get-started/migrate-from-another-plugin.md. Follow its section \
+         \"Roll back the replacement\" only if you have never begun \"Finish the migration\", and no \
+         node runs the daemon. Otherwise, keep the package, and stop the other plugin as \"Switch \
+         one node at a time\" describes"
     )]
     OtherPlugin(PathBuf),
     /// The node or etcd could not be inspected.

@@ -110,6 +110,7 @@ async fn a_refused_removal_names_the_rollback_while_another_plugin_responds() ->
         expect_removal_to_name_the_rollback(&node).await?;
 
         node.run(&block(PAGE, ROLL_BACK, "rm -r")?).await?;
+        site.administer(&block(PAGE, ROLL_BACK, "vault auth disable")?).await?;
         kill_apiserver(&node).await?;
         assert!(stored_secret(&node, "before").await?.contains("k8s:enc:kms:v2:old:"));
         Ok(())
@@ -155,8 +156,10 @@ async fn only_a_socket_that_another_plugin_has_taken_is_reported() -> lab::Resul
         // A new process inherits the unlinked socket, and never sees the original file.
         node.run("systemctl restart vault-kms-proxy").await?;
         wait_until_socket_was_checked(&node).await?;
-        let (code, output) = node.exit_code("vault-kms-proxy check --online").await?;
-        assert!(code == 2 && output.contains(OTHER_PLUGIN), "{output}");
+        for command in ["vault-kms-proxy status", "vault-kms-proxy check --online"] {
+            let (code, output) = node.exit_code(command).await?;
+            assert!(code == 2 && output.contains(OTHER_PLUGIN), "{command}: {output}");
+        }
 
         // The advice works.
         plugin.stop().await;
@@ -169,7 +172,7 @@ async fn only_a_socket_that_another_plugin_has_taken_is_reported() -> lab::Resul
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
-async fn the_old_credential_never_gets_hmac_and_is_revoked() -> lab::Result {
+async fn the_old_credential_lacks_hmac_and_is_revoked() -> lab::Result {
     lab::with_machines(async || {
         let (site, node, plugin) = cluster_with_old_plugin().await?;
         site.administer(&format!("{CREATE_OLD_CREDENTIAL}\n{OLD_LOGIN} >old-token")).await?;
