@@ -9,7 +9,7 @@ use hyper_rustls::{DefaultServerNameResolver, FixedServerNameResolver, ResolveSe
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, NamedGroup, RootCertStore};
+use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName};
 use sha2::{Digest as _, Sha256};
 
@@ -90,7 +90,7 @@ impl LoadedTls {
         };
 
         let mut classic_provider = provider.clone();
-        classic_provider.kx_groups.retain(|group| group.name() != NamedGroup::X25519MLKEM768);
+        classic_provider.kx_groups.retain(|group| !group.name().post_quantum_secure());
         let config = build_config(provider, &verifier, client.as_ref());
         let classic = build_config(classic_provider, &verifier, client.as_ref());
 

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::client::danger::ServerCertVerifier as _;
+use rustls::crypto::SupportedKxGroup;
+use rustls::crypto::aws_lc_rs::{ALL_KX_GROUPS, default_provider, kx_group};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ServerConfig, SignatureAlgorithm, SupportedProtocolVersion};
+use rustls::{NamedGroup, ServerConfig, SignatureAlgorithm, SupportedProtocolVersion};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{PrivateKeyDer, UnixTime};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -16,6 +18,9 @@ use super::testing::{Authority, ValidityPeriod, write};
 use super::*;
 use crate::config::settings::ClientIdentity;
 use crate::error_chain::find_cause;
+
+const CLASSIC_GROUPS: [&dyn SupportedKxGroup; 3] =
+    [kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
 
 fn with_ca(ca: PathBuf) -> TlsSettings {
     TlsSettings { ca_file: Some(ca), ..TlsSettings::default() }
@@ -116,7 +121,7 @@ async fn connect(
 ) -> Result<(), String> {
     let directory = tempfile::tempdir().unwrap();
     let tls = LoadedTls::read(&with_ca(write(directory.path(), "ca.pem", certificate))).unwrap();
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    let mut provider = default_provider();
     provider.cipher_suites.retain(|suite| suite.usable_for_signature_algorithm(kind));
     let provider = Arc::new(provider);
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
@@ -153,6 +158,58 @@ async fn a_self_signed_server_must_hold_the_private_key() {
     }
     let error = connect(&certificate, &key, &TLS12, SignatureAlgorithm::RSA).await.unwrap_err();
     assert!(error.contains("allows none of the cipher suites"), "{error}");
+}
+
+/// Returns the key exchange group that `config` negotiates with a server that has only `groups`.
+async fn negotiate(
+    config: &Arc<ClientConfig>,
+    authority: &Authority,
+    groups: &[&'static dyn SupportedKxGroup],
+) -> NamedGroup {
+    let identity = authority.issue("127.0.0.1", ValidityPeriod::Current);
+    let provider = CryptoProvider { kx_groups: groups.to_vec(), ..default_provider() };
+    let server = ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&TLS13])
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(identity.chain(), identity.private_key())
+        .unwrap();
+
+    let (client_io, server_io) = tokio::io::duplex(1 << 16);
+    let name = ServerName::try_from("127.0.0.1").unwrap();
+    let connecting = TlsConnector::from(Arc::clone(config)).connect(name, client_io);
+    let accepting = TlsAcceptor::from(Arc::new(server)).accept(server_io);
+    let (connected, _) = tokio::join!(connecting, accepting);
+    connected.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap().name()
+}
+
+#[tokio::test]
+async fn only_the_fallback_omits_post_quantum_key_exchange() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new("ca");
+    let settings = with_ca(authority.write(directory.path(), "ca.pem"));
+    let tls = LoadedTls::read(&settings).unwrap().snapshot();
+
+    let preferred = negotiate(&tls.config, &authority, ALL_KX_GROUPS).await;
+    assert_eq!(preferred, NamedGroup::X25519MLKEM768);
+    let fallback = negotiate(&tls.classic, &authority, ALL_KX_GROUPS).await;
+    assert!(CLASSIC_GROUPS.iter().any(|group| group.name() == fallback), "{fallback:?}");
+}
+
+/// The `ClientHello` has a key share for only one classic group. For any other group, the server
+/// must ask for a second `ClientHello`.
+#[tokio::test]
+async fn a_server_may_have_any_one_classic_group() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new("ca");
+    let settings = with_ca(authority.write(directory.path(), "ca.pem"));
+    let tls = LoadedTls::read(&settings).unwrap().snapshot();
+
+    for config in [&tls.config, &tls.classic] {
+        for group in CLASSIC_GROUPS {
+            assert_eq!(negotiate(config, &authority, &[group]).await, group.name());
+        }
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Settings for a Vault cluster: URLs, HTTP proxies, TLS and namespaces. The auth method is handled
 //! by [`auth`].
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -235,7 +236,7 @@ fn select_proxy(report: &mut Report<'_>, root: &Field<'_>, vault: &Uri) -> Optio
         for_scheme.filter(|_| !bypasses_proxy(no_proxy, vault))
     })?;
 
-    let parsed = Matcher::builder().all(variable.as_str()).build().intercept(vault);
+    let parsed = Matcher::builder().all(variable.as_str()).build_lossy().intercept(vault);
     let is_usable = |proxy: &Intercept| {
         proxy.uri().scheme_str() == Some("http")
             && has_valid_authority(proxy.uri())
@@ -277,8 +278,8 @@ fn bypasses_proxy(no_proxy: &str, address: &Uri) -> bool {
         .any(|entry| matches_no_proxy_entry(entry, address))
 }
 
-/// Matches one `NO_PROXY` entry by Go's rules: an entry with a port matches only that port, and
-/// `.domain` and `*.domain` match only subdomains.
+/// Matches one `NO_PROXY` entry by Go's rules: an entry with a port matches only that port,
+/// `.domain` and `*.domain` match only subdomains, and a trailing dot is part of the name.
 fn matches_no_proxy_entry(entry: &str, address: &Uri) -> bool {
     let (entry_host, port_matches) = match entry.rsplit_once(':') {
         // In a bare IPv6 address such as `fd00::1`, the last colon does not start a port.
@@ -287,14 +288,19 @@ fn matches_no_proxy_entry(entry: &str, address: &Uri) -> bool {
         }
         _ => (entry, true),
     };
-    let pattern = entry_host.trim_matches(['[', ']']).trim_start_matches('*');
+    let pattern = entry_host.trim_matches(['[', ']']).trim_start_matches('*').to_ascii_lowercase();
+    let host = address.host().unwrap_or_default().to_ascii_lowercase();
 
-    // Unlike Go, `Matcher` also matches `.domain` against the domain itself, so exclude that case.
-    let is_domain_itself = pattern
-        .strip_prefix('.')
-        .is_some_and(|domain| address.host().is_some_and(|host| host.eq_ignore_ascii_case(domain)));
-    let matcher = Matcher::builder().all("http://proxy").no(pattern).build();
-    port_matches && !is_domain_itself && (entry == "*" || matcher.intercept(address).is_none())
+    // `Matcher` has other rules for names than Go, so use it only for IP addresses and networks.
+    let host_matches = if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+        let matcher = Matcher::builder().all("http://proxy").no(pattern).build_lossy();
+        matcher.intercept(address).is_none()
+    } else if pattern.starts_with('.') {
+        host.ends_with(&pattern)
+    } else {
+        !pattern.is_empty() && (host == pattern || host.ends_with(&format!(".{pattern}")))
+    };
+    entry == "*" || (port_matches && host_matches)
 }
 
 // === impl Proxies ===
@@ -346,6 +352,7 @@ mod tests {
     #[test]
     fn no_proxy_matches_names_addresses_and_networks() {
         let name = "https://vault.corp:8200";
+        let absolute_name = "https://vault.corp.:8200";
         let ip = "https://10.1.2.3:8200";
         for (address, list, is_direct) in [
             (name, "other, vault.corp", true),
@@ -357,8 +364,18 @@ mod tests {
             (name, ".vault.corp", false),
             (name, "vault.corp:8200", true),
             (name, "corp:443", false),
+            (name, "vault.corp.,.corp.,.vault.corp.", false),
+            (absolute_name, "vault.corp,.corp,.vault.corp", false),
+            (absolute_name, "vault.corp.", true),
+            (absolute_name, ".corp.", true),
+            (absolute_name, ".vault.corp.", false),
+            (absolute_name, ".", true),
+            (absolute_name, ":8200", false),
+            (absolute_name, "*", true),
+            ("https://VAULT.corp", "vault.CORP", true),
             (ip, "10.1.2.3", true),
             (ip, "10.0.0.0/8", true),
+            (ip, "2.3,.3", false),
             (ip, "*", true),
             (ip, "10.1.2.3:8200", true),
             ("https://[fd00::1]:8200", "[fd00::1]:8200", true),

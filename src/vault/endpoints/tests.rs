@@ -26,7 +26,7 @@ fn finding_levels(endpoints: &Endpoints) -> Vec<Level> {
 #[test]
 fn only_a_dns_name_without_a_proxy_is_resolved() {
     let proxied = Uri::from_static("https://proxied");
-    let proxy = Matcher::builder().all("http://proxy").build().intercept(&proxied).unwrap();
+    let proxy = Matcher::builder().all("http://proxy").build_lossy().intercept(&proxied).unwrap();
     let mut settings = (*settings(static_token("t"))).clone();
     settings.proxies.0.push((proxied, proxy));
 

@@ -641,7 +641,7 @@ async fn a_failed_proxy_tunnel_makes_the_endpoint_unreachable() {
         })
         .await;
         let url = Uri::from_static("http://vault.example");
-        let proxy = Matcher::builder().all(format!("http://127.0.0.1:{port}")).build();
+        let proxy = Matcher::builder().all(format!("http://127.0.0.1:{port}")).build_lossy();
         let tls = LoadedTls::read(&TlsSettings::default()).unwrap();
         let http = HttpTransport::new(
             EndpointName::from_url(&url),
