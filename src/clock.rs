@@ -1,4 +1,4 @@
-//! Clocks, deadlines, backoff and jitter.
+//! Clocks, timestamps, durations, deadlines, backoff and jitter.
 //!
 //! Timeouts and delays use tokio's monotonic clock, which tests can pause. Key rotation is timed by
 //! [`VaultClock`], so that all control plane nodes switch to a new key version at the same moment
@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use jiff::fmt::friendly::SpanParser;
+use jiff::{SpanRelativeTo, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use tokio::time::Instant;
 
 /// kube-apiserver's default timeout for a call to a KMS provider.
@@ -40,6 +40,23 @@ pub struct VaultClock {
     sample: Mutex<Option<(Instant, UnixSeconds)>>,
 }
 
+/// The reason why [`parse_duration`] has rejected a text. The message is advice for the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DurationError {
+    /// A whole number other than 0, without a unit.
+    #[error("use `{0}s` for seconds")]
+    NoUnit(u64),
+    /// A duration such as `-5m` or `5m ago`.
+    #[error("use a duration that is not negative, without `-` or `ago`")]
+    Negative,
+    /// A duration with months or years.
+    #[error("use days, such as `30d`, because months and years have no fixed length")]
+    VariableLength,
+    /// Any other text.
+    #[error("use a whole number and a unit, such as `30s`, `2m`, `1h 30m` or `7d`")]
+    Malformed,
+}
+
 /// Returns the current time according to this node's wall clock.
 #[allow(clippy::disallowed_types)] // the rest of the crate reads the wall clock through here
 pub fn node_time() -> UnixSeconds {
@@ -49,11 +66,13 @@ pub fn node_time() -> UnixSeconds {
 }
 
 /// Formats the time `duration` from now as an RFC 3339 timestamp in UTC, rounded up to a whole
-/// second. Uses this node's wall clock.
+/// second. Uses this node's wall clock. Returns `never` if [`UnixSeconds::to_rfc3339`] cannot
+/// format the time.
 #[allow(clippy::disallowed_types)] // see node_time
 pub fn node_timestamp_after(duration: Duration) -> String {
-    let time = std::time::SystemTime::now() + duration + Duration::from_secs(1);
-    humantime::format_rfc3339_seconds(time).to_string()
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let time = UnixSeconds(1).plus(now.saturating_add(duration));
+    time.to_rfc3339().unwrap_or_else(|| "never".to_owned())
 }
 
 /// Returns the exponential backoff after `failures` consecutive failures. The delay starts at
@@ -61,6 +80,33 @@ pub fn node_timestamp_after(duration: Duration) -> String {
 pub fn backoff(initial: Duration, failures: u32, max: Duration) -> Duration {
     let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
     initial.saturating_mul(1 << doublings).min(max)
+}
+
+/// Parses a duration such as `500ms`, `1.5h`, `1h 30m` or `30d`. A day is 24 hours, and `0` needs no
+/// unit.
+///
+/// # Errors
+/// See [`DurationError`].
+pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+    match text.parse() {
+        Ok(0) => return Ok(Duration::ZERO),
+        Ok(number) => return Err(DurationError::NoUnit(number)),
+        Err(_) => {}
+    }
+    // jiff takes a comma for a decimal point, so `1,800s` would be less than two seconds.
+    if text.contains(',') {
+        return Err(DurationError::Malformed);
+    }
+    // jiff does not know the unit `M`, which means months in systemd.time(7).
+    if text.ends_with('M') {
+        return Err(DurationError::VariableLength);
+    }
+    let span = SpanParser::new().parse_span(text).map_err(|_| DurationError::Malformed)?;
+    if span.get_years() != 0 || span.get_months() != 0 {
+        return Err(DurationError::VariableLength);
+    }
+    let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
+    signed.map_err(|_| DurationError::Malformed)?.try_into().map_err(|_| DurationError::Negative)
 }
 
 /// Parses an HTTP `Date` header, such as `Sun, 06 Nov 1994 08:49:37 GMT`.
@@ -74,8 +120,8 @@ pub fn parse_http_date(text: &str) -> Option<UnixSeconds> {
 /// Parses an RFC 3339 timestamp in any time zone, such as `1994-11-06T03:49:37.5-05:00`. Rounds
 /// down to a whole second.
 pub fn parse_rfc3339(text: &str) -> Option<UnixSeconds> {
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-    Some(UnixSeconds(time.unix_timestamp()))
+    let time: Timestamp = text.parse().ok()?;
+    Some(UnixSeconds(time.as_second()))
 }
 
 // === impl Deadline ===
@@ -100,12 +146,11 @@ impl Deadline {
 // === impl UnixSeconds ===
 
 impl UnixSeconds {
-    /// Formats the time as an RFC 3339 timestamp in UTC. `None` outside the years 1970 to 9999.
+    /// Formats the time as an RFC 3339 timestamp in UTC. `None` before 1970, and after December 30,
+    /// 9999.
     pub fn to_rfc3339(self) -> Option<String> {
-        const YEAR_10000: u64 = 253_402_300_800;
-        let seconds = u64::try_from(self.0).ok().filter(|seconds| *seconds < YEAR_10000)?;
-        let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
-        Some(humantime::format_rfc3339_seconds(time).to_string())
+        let time = Timestamp::from_second(self.0).ok()?;
+        (time >= Timestamp::UNIX_EPOCH).then(|| time.to_string())
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.
@@ -168,6 +213,7 @@ pub mod jitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::text::human_duration;
 
     #[test]
     fn a_timestamp_can_have_any_offset() {
@@ -179,6 +225,79 @@ mod tests {
             assert_eq!(parse_rfc3339(text), Some(UnixSeconds(784_111_777)), "{text}");
         }
         assert_eq!(parse_rfc3339("1994-11-06T08:49:37"), None);
+    }
+
+    #[test]
+    fn a_timestamp_is_formatted_in_utc_with_whole_seconds() {
+        for (seconds, expected) in [
+            (0, Some("1970-01-01T00:00:00Z")),
+            (784_111_777, Some("1994-11-06T08:49:37Z")),
+            (-1, None),
+            (i64::MAX, None),
+        ] {
+            assert_eq!(UnixSeconds(seconds).to_rfc3339().as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_future_timestamp_is_rounded_up() {
+        let hour = Duration::from_secs(3_600);
+        let before = node_time();
+        let timestamp = parse_rfc3339(&node_timestamp_after(hour)).unwrap();
+        assert!(timestamp > before.plus(hour));
+        assert!(timestamp <= node_time().plus(hour + Duration::from_secs(1)));
+        assert_eq!(node_timestamp_after(Duration::MAX), "never");
+    }
+
+    #[test]
+    fn a_duration_can_have_several_units() {
+        for (text, milliseconds) in [
+            ("0", 0),
+            ("0s", 0),
+            ("500ms", 500),
+            ("90s", 90_000),
+            ("2m", 120_000),
+            ("1.5h", 5_400_000),
+            ("1h30m", 5_400_000),
+            ("1h 30m", 5_400_000),
+            ("1h0m0s", 3_600_000),
+            ("72h", 259_200_000),
+            ("3d", 259_200_000),
+            ("3days", 259_200_000),
+            ("1w", 604_800_000),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_formatted_duration_can_be_parsed() {
+        for milliseconds in [0, 250, 80_000, 86_400_000, 2_592_000_000, 34_563_661_000] {
+            let duration = Duration::from_millis(milliseconds);
+            let text = human_duration(duration).to_string();
+            assert_eq!(parse_duration(&text), Ok(duration), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_negative_or_ambiguous_duration_is_rejected() {
+        for (text, error) in [
+            ("60", DurationError::NoUnit(60)),
+            ("-5m", DurationError::Negative),
+            ("5m ago", DurationError::Negative),
+            ("1mo", DurationError::VariableLength),
+            ("2 months", DurationError::VariableLength),
+            ("1y 1d", DurationError::VariableLength),
+            ("1M", DurationError::VariableLength),
+            ("1.5d", DurationError::Malformed),
+            ("1,800s", DurationError::Malformed),
+            ("1:30", DurationError::Malformed),
+            ("1h 30", DurationError::Malformed),
+            ("99999999999999999999s", DurationError::Malformed),
+            ("", DurationError::Malformed),
+        ] {
+            assert_eq!(parse_duration(text), Err(error), "{text}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

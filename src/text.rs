@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use indicatif::HumanCount;
+use jiff::{Span, SpanRound, Unit};
 
 /// Replaces control characters with spaces, so that a line break in `text` cannot forge a log line
 /// or a table row.
@@ -41,14 +42,19 @@ pub(crate) fn count(number: u64, singular: &str, plural: &str) -> String {
     format!("{} {}", HumanCount(number), if number == 1 { singular } else { plural })
 }
 
-/// Formats a duration rounded to whole seconds, such as `1m 20s`. A duration of less than a second
-/// is formatted in milliseconds.
+/// Formats a duration rounded to whole seconds, such as `1m 20s` or `30d`. A duration of less than a
+/// second is formatted in milliseconds.
 pub(crate) fn human_duration(duration: Duration) -> impl fmt::Display {
     let rounded = match duration.as_secs() {
         0 => Duration::from_millis(duration.subsec_millis().into()),
         _ => Duration::from_secs((duration + Duration::from_millis(500)).as_secs()),
     };
-    humantime::format_duration(rounded)
+    let up_to_days = SpanRound::new().largest(Unit::Day).days_are_24_hours();
+    match Span::try_from(rounded).and_then(|span| span.round(up_to_days)) {
+        Ok(span) => format!("{span:#}"),
+        // A `Span` is limited to about 20,000 years.
+        Err(_) => format!("{}s", rounded.as_secs()),
+    }
 }
 
 // === redaction ===
@@ -151,7 +157,9 @@ mod tests {
             (5_000, "5s"),
             (79_704, "1m 20s"),
             (3_600_000, "1h"),
-            (86_399_900, "1day"),
+            (86_399_900, "1d"),
+            (34_563_661_000, "400d 1h 1m 1s"),
+            (u64::MAX, "18446744073709552s"),
         ] {
             // The extra nanoseconds must not appear in the output.
             let duration = Duration::from_millis(milliseconds) + Duration::from_nanos(278_736);

@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::output::{Conclusion, Format, print_json};
 use super::{block_on, print, required_sources, usage_error, verdict};
+use crate::clock::parse_duration;
 use crate::commands::check::{self, Report, running};
 use crate::commands::control_plane::paths::DAEMON_USER;
 use crate::config::diagnostics::{Location, Problem};
@@ -69,7 +70,7 @@ pub struct Check {
         long,
         value_name = "DURATION",
         default_value = "5s",
-        value_parser = humantime::parse_duration, hide_short_help = true)]
+        value_parser = parse_duration, hide_short_help = true)]
     timeout: Duration,
     /// Output format.
     #[arg(long, short, value_name = "FORMAT", default_value = "text")]

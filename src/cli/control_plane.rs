@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::usage_error;
+use crate::clock::parse_duration;
 use crate::commands::control_plane::Location;
 use crate::commands::control_plane::etcd_options::EtcdOptions;
 use crate::commands::etcd::{Endpoint, KeyPrefix};
@@ -91,7 +92,7 @@ pub(super) struct LimitArgs {
         long,
         value_name = "DURATION",
         default_value = "10m",
-        value_parser = humantime::parse_duration, hide_short_help = true)]
+        value_parser = parse_duration, hide_short_help = true)]
     wait: Duration,
     /// The value of kube-apiserver's --request-timeout. A write that uses an old encryption key can
     /// remain in flight for this long.
@@ -99,7 +100,7 @@ pub(super) struct LimitArgs {
         long,
         value_name = "DURATION",
         default_value = "60s",
-        value_parser = humantime::parse_duration, hide_short_help = true)]
+        value_parser = parse_duration, hide_short_help = true)]
     request_timeout: Duration,
     /// The value of etcd's --quota-backend-bytes, or 0 to ignore the quota. Re-encryption leaves a
     /// quarter of the quota free [default: the quota that etcd reports, or 2 GiB].

@@ -13,6 +13,8 @@ use http::Uri;
 
 use super::merged::Field;
 use super::report::{Report, printable};
+use crate::clock::{DurationError, parse_duration};
+use crate::text::human_duration;
 
 /// The characters that mark a URL's user name and password, its query and its fragment.
 const SENSITIVE_DELIMITERS: [char; 3] = ['@', '?', '#'];
@@ -68,18 +70,14 @@ impl Report<'_> {
         bounds: RangeInclusive<Duration>,
     ) -> Duration {
         let text = mapping.get_str(path).unwrap_or_default();
-        let (problem, advice) = match humantime::parse_duration(text) {
+        let (problem, advice) = match parse_duration(text) {
             Ok(value) if bounds.contains(&value) => return value,
             Ok(_) => ("is out of range", "choose a different duration".to_owned()),
-            Err(_) if text.parse::<u64>().is_ok() => {
-                ("has no unit", format!("use `{text}s` for seconds"))
-            }
-            Err(_) => {
-                ("is not a duration", "use a number and a unit, such as `30s` or `2m`".to_owned())
-            }
+            Err(error @ DurationError::NoUnit(_)) => ("has no unit", error.to_string()),
+            Err(error) => ("is not a duration", error.to_string()),
         };
-        let min = humantime::format_duration(*bounds.start());
-        let max = humantime::format_duration(*bounds.end());
+        let min = human_duration(*bounds.start());
+        let max = human_duration(*bounds.end());
         let message = format!("`{}` {problem}", printable(text));
         self.error(&mapping.path_of(path), message, format!("{advice} (allowed: {min} to {max})"));
         Duration::ZERO

@@ -17,7 +17,7 @@ use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::keyring::local_key::hmac_input;
 use crate::keyring::rotation::{is_legacy_rsa_key, unusable_reason};
 use crate::secret::Plaintext;
-use crate::text::capitalize;
+use crate::text::{capitalize, human_duration};
 use crate::tls::LoadedTls;
 use crate::transit::{HttpTransitKey, KeyMetadata, TransitError, TransitKey, VaultRefusal};
 use crate::vault::token::{LOOKUP_SELF, NextLogin, role_name};
@@ -194,7 +194,7 @@ impl ClusterChecker<'_> {
             ));
         };
 
-        let formatted_ttl = humantime::format_duration(ttl);
+        let formatted_ttl = human_duration(ttl);
         let renewal = if lease.renewable { "renewable" } else { "not renewable" };
         if ttl < MIN_RECOMMENDED_TTL {
             self.report.warn(format_args!(

@@ -12,7 +12,7 @@ use indicatif::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::text::one_line;
+use crate::text::{human_duration, one_line};
 
 /// The description for the time between more specific activities.
 pub(crate) const CHECKING: &str = "Checking the control plane";
@@ -135,7 +135,7 @@ fn format_figures(state: &ProgressState) -> String {
         rate @ 0.1.. => format!("{rate:.1}"),
         _ => return count,
     };
-    let remaining = humantime::format_duration(Duration::from_secs(state.eta().as_secs()));
+    let remaining = human_duration(Duration::from_secs(state.eta().as_secs()));
     format!("{count}, {rate}/s, {remaining} left")
 }
 

@@ -29,6 +29,7 @@ use crate::commands::encryption_config::hash;
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
 use crate::health::scan_report::CompletedScan;
+use crate::text::human_duration;
 
 /// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
 /// kine's table also stores the value that the row replaced. Compaction keeps the current row, so
@@ -428,7 +429,7 @@ impl<'a> Run<'a> {
     async fn wait_for_writes(&self, until: Instant) {
         let _activity = self.engine.progress.begin(format_args!(
             "Waiting up to {} for in-flight writes",
-            humantime::format_duration(self.engine.limits.request_timeout)
+            human_duration(self.engine.limits.request_timeout)
         ));
         tokio::time::sleep_until(until).await;
     }

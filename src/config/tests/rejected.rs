@@ -45,7 +45,7 @@ vkp.yaml:6:9: error: socket.mode: `rw` is not a file mode
 vkp.yaml:7:22: error: rotation.refresh: `0s` is out of range
     help: choose a different duration (allowed: 1s to 1h)
 vkp.yaml:7:43: error: rotation.activationDelay: `60` has no unit
-    help: use `60s` for seconds (allowed: 1s to 30days)
+    help: use `60s` for seconds (allowed: 1s to 30d)
 5 errors"
     );
 }
@@ -139,7 +139,8 @@ fn errors_list_the_allowed_values() {
         ("rotation: { refresh: 0s }", &["rotation.refresh: `0s` is out of range", "1s to 1h"]),
         ("rotation: { refresh: 2days }", &["out of range"]),
         ("rotation: { refresh: soon }", &["`soon` is not a duration", "`30s`"]),
-        ("rotation: { refresh: -1s }", &["`-1s` is not a duration"]),
+        ("rotation: { refresh: -1s }", &["`-1s` is not a duration", "not negative"]),
+        ("outage: { maxAge: 1month }", &["`1month` is not a duration", "use days"]),
         ("shutdownGrace: 10", &["`10` has no unit", "use `10s`"]),
         ("write: { format: oracle }", &["use `named` or `vault`"]),
         ("allowPlaintext: yes", &["allowPlaintext: `yes`", "use `true` or `false`"]),

@@ -75,7 +75,7 @@ async fn a_text_line_has_time_level_target_message_and_fields() {
     })
     .await;
     let (time, rest) = text.split_once(' ').unwrap();
-    assert!(humantime::parse_rfc3339(time).is_ok(), "{time}");
+    assert!(time.ends_with('Z') && crate::clock::parse_rfc3339(time).is_some(), "{time}");
     let target = module_path!();
     let expected =
         format!(" INFO {target}: Reloaded. generation=3 error=\"no such host\" empty=\"\"\n");

@@ -10,6 +10,7 @@ use lab::WAIT_TIMEOUT;
 use regex_lite::{Captures, Regex};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
+use vault_kms_proxy::clock::parse_duration;
 
 use super::Run as _;
 
@@ -43,7 +44,7 @@ static VOLATILE_VALUES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 });
 
 static DURATION: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"\b(\d+(days?|h|m) )*\d+(days?|h|ms|m| ?s)\b").unwrap());
+    LazyLock::new(|| Regex::new(r"\b(\d+[dhm] )*\d+(d|h|ms|m| ?s)\b").unwrap());
 
 /// The output of several commands in one situation.
 pub(crate) struct Transcript {
@@ -139,7 +140,7 @@ fn unwrap_lines(status: &str) -> String {
 
 /// Rounds a duration so coarsely that the run time of a test does not change it.
 fn round_duration(text: &str) -> String {
-    let minutes = humantime::parse_duration(text).unwrap().as_secs() / 60;
+    let minutes = parse_duration(text).unwrap().as_secs() / 60;
     match minutes {
         0..10 => "[moments]".to_owned(),
         10..45 => format!("[{}m]", minutes.next_multiple_of(5)),

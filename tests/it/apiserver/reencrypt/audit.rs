@@ -1,7 +1,6 @@
 //! `scan --output json`, and the example in the documentation that answers an auditor's question.
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
 use lab::{Context as _, Etcd, Testbed};
 use serde_json::{Value, json};
@@ -49,8 +48,8 @@ async fn run_example(bed: &Testbed) -> lab::Result<Value> {
 /// The example's output for `count` Secrets with this key version, according to Vault.
 async fn encrypted(bed: &Testbed, count: usize, version: u32) -> lab::Result<Value> {
     let key = bed.bao.admin().read("transit/keys/kube").await?;
-    let seconds = key["data"]["keys"][version.to_string()].as_u64().context("no such version")?;
-    let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
+    let seconds = key["data"]["keys"][version.to_string()].as_i64().context("no such version")?;
+    let created = jiff::Timestamp::from_second(seconds).unwrap().strftime("%Y-%m-%dT%H:%M:%SZ");
     Ok(json!({
         "count": count,
         "encryption": "kms_v2",
