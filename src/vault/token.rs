@@ -48,7 +48,8 @@ use crate::text::capitalize;
 /// How long a new token may take to replicate to the standbys.
 const REPLICATION_LAG: Duration = Duration::from_secs(3);
 
-/// The minimum time between two logins, two renewals, or two lookups of a rejected token.
+/// The minimum time between two logins, two renewals, or two lookups of a rejected token. Jitter
+/// can halve it.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A token counts as short-lived if Vault rejects it within this time after the login.
