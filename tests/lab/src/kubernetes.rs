@@ -83,26 +83,29 @@ enum Network {
 }
 
 /// Generates an EncryptionConfiguration. `entries` has the form `resources: providers | …`, in
-/// which `V1` and `V2` are KMS providers for the plugin at `socket`, and `PLAIN` is `identity`.
+/// which `V1` and `V2` are KMS providers for the plugin at `socket`, `AES` is `aescbc`, and `PLAIN`
+/// is `identity`. Any other provider is YAML, in which `endpoint: SOCKET` refers to `socket`.
 pub fn encryption_config(entries: &str, socket: &Path) -> String {
     let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
                     resources:\n"
         .to_owned();
     for entry in entries.split(" | ") {
         let (resources, providers) = entry.split_once(": ").unwrap_or((entry, ""));
+        let providers = providers.split(", ").map(expand_provider).collect::<Vec<_>>().join(", ");
         text += &format!("- {{resources: [{resources}], providers: [{providers}]}}\n");
     }
-    let socket = format!("'unix://{}'", socket.display());
-    let placeholders = [
-        ("V1", "{kms: {name: vault-v1, endpoint: SOCKET}}"),
-        ("V2", "{kms: {apiVersion: v2, name: vault-v2, endpoint: SOCKET}}"),
-        ("PLAIN", "{identity: {}}"),
-        ("AES", "{aescbc: {keys: [{name: key1, secret: aHVudGVyMmh1bnRlcjJodQ==}]}}"),
-        ("SOCKET", &socket),
-    ];
-    placeholders
-        .iter()
-        .fold(text, |text, (placeholder, replacement)| text.replace(placeholder, replacement))
+    text.replace("endpoint: SOCKET", &format!("endpoint: 'unix://{}'", socket.display()))
+}
+
+/// Returns the YAML for a placeholder of [`encryption_config`], and any other text unchanged.
+fn expand_provider(text: &str) -> &str {
+    match text {
+        "V1" => "{kms: {name: vault-v1, endpoint: SOCKET}}",
+        "V2" => "{kms: {apiVersion: v2, name: vault-v2, endpoint: SOCKET}}",
+        "PLAIN" => "{identity: {}}",
+        "AES" => "{aescbc: {keys: [{name: key1, secret: aHVudGVyMmh1bnRlcjJodQ==}]}}",
+        _ => text,
+    }
 }
 
 // === impl Kubernetes ===
@@ -519,5 +522,27 @@ impl Network {
             Self::Namespace => 6443,
             Self::Loopback(port) => port,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // The name of a temporary directory is random, so it can contain a placeholder.
+    #[test]
+    fn placeholders_are_not_replaced_in_a_path() -> Result {
+        let other = "unix:///tmp/V1-V2-PLAIN-AES-SOCKET/other.sock";
+        let entries = format!("secrets: V1, {{kms: {{name: other, endpoint: '{other}'}}}}, PLAIN");
+        let text = encryption_config(&entries, Path::new("/tmp/V2/kms.sock"));
+
+        let file: Value = serde_saphyr::from_str(&text)?;
+        let expected = json!([
+            { "kms": { "name": "vault-v1", "endpoint": "unix:///tmp/V2/kms.sock" } },
+            { "kms": { "name": "other", "endpoint": other } },
+            { "identity": {} },
+        ]);
+        assert_eq!(file["resources"][0]["providers"], expected);
+        Ok(())
     }
 }
