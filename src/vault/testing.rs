@@ -375,6 +375,12 @@ impl ScriptedVault {
     }
 
     async fn respond(&self, call: Call) -> Result<Response, CallError> {
+        // As with the real transport, a call whose deadline has passed gets no response.
+        if call.deadline.remaining().is_zero() {
+            let attempts = vec![AttemptError { endpoint: endpoint(), fault: Fault::Deadline }];
+            return Err(CallError::new(ClusterName::try_new("bao").unwrap(), attempts));
+        }
+
         let request = ReceivedRequest::from(&call);
         self.requests.lock().unwrap().push(request.clone());
         let reply = (self.script)(&request);
