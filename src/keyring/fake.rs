@@ -63,6 +63,8 @@ pub(super) struct FakeVault {
     pub(super) is_uninitialized: bool,
     /// Makes only this operation unavailable, such as `hmac`.
     pub(super) unavailable_operation: Option<&'static str>,
+    /// The error of a request that finds Vault, its active node or the operation unavailable.
+    pub(super) outage_error: CallErrorKind,
     pub(super) latency: Duration,
     /// Replaces `latency` for requests that require the active node.
     pub(super) active_node_latency: Option<Duration>,
@@ -284,6 +286,7 @@ impl FakeTransit {
             is_down: false,
             is_uninitialized: false,
             unavailable_operation: None,
+            outage_error: CallErrorKind::Unavailable,
             latency: Duration::ZERO,
             active_node_latency: None,
             metadata_error: None,
@@ -340,7 +343,7 @@ impl FakeTransit {
             || vault.unavailable_operation == Some(operation)
             || vault.is_leaderless && node == RequiredNode::Active
         {
-            unavailable(CallErrorKind::Unavailable, Vec::new())
+            unavailable(vault.outage_error.clone(), Vec::new())
         } else if let (Some(fault), RequiredNode::Active) = (vault.active_node_fault.clone(), node)
         {
             unavailable(CallErrorKind::Unavailable, vec![AttemptError { endpoint, fault }])

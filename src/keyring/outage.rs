@@ -153,7 +153,7 @@ pub(super) struct LocalKeyEntry {
     /// been tested since a restart.
     pub(super) is_unconfirmed: bool,
     /// Why the last test left the key unconfirmed.
-    pub(super) test_error: Option<String>,
+    pub(super) test_error: Option<KeyringError>,
     /// When Vault last decrypted the key.
     last_success: Instant,
 }
@@ -754,8 +754,7 @@ impl LocalKeyEntry {
         let outcome = self.classify(result);
         self.is_unconfirmed =
             outcome.is_none() || result.as_ref().is_err_and(KeyringError::is_outage);
-        self.test_error =
-            result.as_ref().err().filter(|_| self.is_unconfirmed).map(ToString::to_string);
+        self.test_error = result.as_ref().err().filter(|_| self.is_unconfirmed).cloned();
         let outcome = outcome?;
 
         if outcome == TestOutcome::Decrypted {

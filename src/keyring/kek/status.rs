@@ -460,7 +460,10 @@ impl Kek {
                     // The finding for the Transit key or for Vault has the error.
                     (Some(_), _) => warning(&text, vault_outage),
                     (None, Some(error)) => {
-                        warning(&format!("{text}. Their last test failed. {error}"), vault_outage)
+                        // The read has succeeded, so Vault is neither sealed nor unreachable. But a
+                        // login may have succeeded in time for the read, and too late for the test.
+                        let diagnosis = self.failed_login(error).unwrap_or(vault_outage);
+                        warning(&format!("{text}. Their last test failed. {error}"), diagnosis)
                     }
                     (None, None) => {
                         warning(&text, ProblemKind::Starting.of_vault(&self.settings.cluster))
@@ -505,6 +508,13 @@ impl Kek {
         let text = format!("ready, with the local keys of {versions}; {persistence}");
         Finding::new(subject, level, text)
             .with_diagnosis(ProblemKind::ProtectionNotSaved.of(Component::StateDir))
+    }
+
+    /// Returns the diagnosis of `error` if its cause is a failed login.
+    fn failed_login(&self, error: &KeyringError) -> Option<Diagnosis> {
+        let KeyringError::Transit { source, .. } = error else { return None };
+        let diagnosis = source.diagnosis(&self.settings);
+        (diagnosis.kind == ProblemKind::LoginFails).then_some(diagnosis)
     }
 
     /// Whether the state key can be replaced without losing a local key. The state key encrypts the

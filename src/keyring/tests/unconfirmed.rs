@@ -4,6 +4,7 @@ use super::*;
 use crate::health::diagnosis::ProblemKind::{self, LocalKeyKept, LossSuspected, VaultReplaced};
 use crate::health::findings::problems;
 use crate::keyring::fake::call_deadline;
+use crate::vault::CallErrorKind;
 
 fn reported_losses(harness: &Harness) -> Vec<ProblemKind> {
     let findings = harness.keyring.findings();
@@ -70,6 +71,28 @@ async fn a_failed_test_of_a_local_key_is_explained_and_a_refresh_repeats_it() {
     harness.fake_vault(0).unavailable_operation = None;
     assert!(harness.keyring.refresh(call_deadline()).await.is_empty());
     assert_eq!(problem_text(&harness, "outage protection kube"), None);
+}
+
+/// The test of a local key has a shorter deadline than the read that runs beside it. If a login
+/// succeeds between the two deadlines, only that test fails. `check --online` must recognize this
+/// as a failed login, or it would fail although the credential has been repaired.
+#[tokio::test(start_paused = true)]
+async fn a_failed_test_of_a_local_key_is_blamed_on_the_login_only_if_that_has_failed() {
+    use ProblemKind::{LoginFails, VaultSealed, VaultUnavailable};
+    let no_token = |cause| CallErrorKind::NoToken { reason: "the login failed".to_owned(), cause };
+    for (error, expected) in [
+        (no_token(LoginFails), LoginFails),
+        (no_token(VaultSealed), VaultUnavailable),
+        (CallErrorKind::Unavailable, VaultUnavailable),
+    ] {
+        let harness = start_protected().await;
+        harness.fake_vault(0).unavailable_operation = Some("decrypt");
+        harness.fake_vault(0).outage_error = error;
+        harness.wait_seconds(60).await;
+        let finding = harness.keyring.primary().outage_finding().unwrap();
+        assert_eq!(finding.level, Level::Warning);
+        assert_eq!(finding.diagnosis, expected.of_vault("default"));
+    }
 }
 
 #[tokio::test(start_paused = true)]
