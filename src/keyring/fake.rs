@@ -63,6 +63,8 @@ pub(super) struct FakeVault {
     pub(super) is_uninitialized: bool,
     /// Makes only this operation unavailable, such as `hmac`.
     pub(super) unavailable_operation: Option<&'static str>,
+    /// Makes the requests for this operation wait until their deadline.
+    pub(super) silent_operation: Option<&'static str>,
     /// The error of a request that finds Vault, its active node or the operation unavailable.
     pub(super) outage_error: CallErrorKind,
     pub(super) latency: Duration,
@@ -286,6 +288,7 @@ impl FakeTransit {
             is_down: false,
             is_uninitialized: false,
             unavailable_operation: None,
+            silent_operation: None,
             outage_error: CallErrorKind::Unavailable,
             latency: Duration::ZERO,
             active_node_latency: None,
@@ -326,7 +329,7 @@ impl FakeTransit {
         deadline: Deadline,
         handler: impl FnOnce(&mut FakeVault) -> Result<R, VaultRefusal> + Send,
     ) -> Result<R, TransitError> {
-        let latency = self.vault.lock().unwrap().latency_at(node);
+        let latency = self.vault.lock().unwrap().latency_of(operation, node);
         let latency_result =
             tokio::time::timeout_at(deadline.instant(), tokio::time::sleep(latency)).await;
         let mut vault = self.vault.lock().unwrap();
@@ -368,7 +371,10 @@ fn needs_confirmation(refusal: &VaultRefusal) -> bool {
 }
 
 impl FakeVault {
-    fn latency_at(&self, node: RequiredNode) -> Duration {
+    fn latency_of(&self, operation: &str, node: RequiredNode) -> Duration {
+        if self.silent_operation == Some(operation) {
+            return Duration::MAX;
+        }
         self.active_node_latency.filter(|_| node == RequiredNode::Active).unwrap_or(self.latency)
     }
 

@@ -5,6 +5,7 @@
 //! determine when a local key may be used.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tracing::Span;
@@ -19,6 +20,10 @@ use crate::secret::Plaintext;
 use crate::telemetry::traces::{self, ServedBy};
 use crate::text::capitalize;
 use crate::transit::RequiredNode;
+
+/// The timeout for wrapping a new local key and verifying the result. Those are two consecutive
+/// requests, and kube-apiserver cannot start after a reboot until both have succeeded.
+const WRAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 // === impl Kek: Encrypt and Decrypt ===
 
@@ -236,12 +241,14 @@ impl Kek {
             return Ok(());
         }
 
-        let deadline = Deadline::after(METADATA_TIMEOUT);
-        let hmac = self.transit.hmac(&hmac_input(version.created), version.number, deadline).await;
+        let hmac_deadline = Deadline::after(METADATA_TIMEOUT);
+        let hmac =
+            self.transit.hmac(&hmac_input(version.created), version.number, hmac_deadline).await;
         let key = LocalKey::derive(&hmac.map_err(|error| self.transit_error(error))?);
         let is_read_required = true;
+        let wrap_deadline = Deadline::after(WRAP_TIMEOUT);
         let (wrapped, _) = self
-            .encrypt_and_verify(Some(version), is_read_required, &key.to_plaintext(), deadline)
+            .encrypt_and_verify(Some(version), is_read_required, &key.to_plaintext(), wrap_deadline)
             .await?;
         self.state.lock().local_keys.insert(&key, &wrapped, Some(version));
         Ok(())

@@ -153,6 +153,37 @@ async fn status_is_unhealthy_while_a_local_key_is_missing() {
     assert!(is_local(&harness.encrypt_v2().await.unwrap()));
 }
 
+/// The fake always knows its cluster ID. With a real Vault, health checks time out after 2 seconds,
+/// so the read of the key must also decrypt the canary, and fails before the derivation does.
+#[tokio::test(start_paused = true)]
+async fn a_slow_vault_supplies_the_local_key_after_a_restart() {
+    for latency in [Duration::from_secs(2), Duration::from_millis(3_500)] {
+        let harness = start_protected().await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        harness.fake_vault(0).latency = latency;
+        let harness = harness.restart();
+        harness.wait_seconds(60).await;
+        assert_eq!(harness.healthz(), "ok", "{latency:?}");
+        assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
+        assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_derivation_that_gets_no_response_is_reported_and_repeated() {
+    let harness = start_protected().await;
+    harness.fake_vault(0).silent_operation = Some("encrypt");
+    let harness = harness.restart();
+    harness.wait_seconds(harness.settings.status_grace.as_secs()).await;
+    harness.encrypt_v2().await.unwrap_err();
+    assert_ne!(harness.healthz(), "ok");
+    assert!(outage_finding_text(&harness).starts_with("not protected"));
+
+    harness.fake_vault(0).silent_operation = None;
+    harness.wait_seconds(30).await;
+    assert!(is_local(&harness.encrypt_v2().await.unwrap()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn falls_back_to_vault_if_derivation_is_denied() {
     let harness = start_protected().await;

@@ -2,6 +2,7 @@
 //! determines which operations the local key may perform.
 
 use std::path::Path;
+use std::time::Duration;
 
 use lab::kms::APISERVER_TIMEOUT;
 use lab::proto::v2::EncryptResponse;
@@ -130,6 +131,37 @@ async fn calls_succeed_after_vault_is_killed() -> lab::Result {
     let encrypted = kms.v2().encrypt(&SEED, "uid").await?;
     assert_eq!(kms.v2().decrypt(&encrypted, "uid").await?, SEED);
     assert_eq!(kms.v1().decrypt(&kms.v1().encrypt(&SEED).await?).await?, SEED);
+    Ok(())
+}
+
+/// Without a state key, a restart is like a reboot: the daemon must derive the local key again.
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_node_reboots_while_each_request_takes_two_seconds() -> lab::Result {
+    let bao = DevNode::start().await?;
+    bao.create_keys(&[KEY]).await?;
+    // With TLS, the proxy would also delay each handshake.
+    let proxy = FaultProxy::start(bao.http()).await?;
+    let state_dir = tempfile::tempdir()?;
+    let config = bao.config(&[KEY]).await?.addresses(&[proxy.url("http")]);
+    let config = config.with("stateDir", json!(state_dir.path()));
+    let (config, _) = protect(bao.admin(), config, "1h").await?;
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
+    let before = daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    daemon.stop().await?;
+
+    proxy.delay(Duration::from_secs(2));
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    let kms = daemon.kms().with_apiserver_deadline().v2();
+    // Status is `ok` during its grace period, so only Encrypt shows that there is a local key.
+    let after = lab::eventually("Encrypt succeeds", WAIT_TIMEOUT, || async {
+        Ok(Some(kms.encrypt(&SEED, "uid").await?))
+    })
+    .await?;
+    assert_eq!(after.key_id, before.key_id);
+    assert_eq!(kms.status().await?.healthz, "ok");
+    assert_eq!(kms.decrypt(&before, "uid").await?, SEED);
     Ok(())
 }
 
