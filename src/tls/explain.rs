@@ -88,6 +88,18 @@ fn explain_certificate_error(error: &CertificateError) -> Option<String> {
                 "its certificate has an obsolete format (X.509 version 1); issue a version 3 \
                  certificate with the host name or IP address as subjectAltName"
             }
+            // webpki also returns this error for the kinds of constraint that it does not implement.
+            Some(webpki::Error::NameConstraintViolation) => {
+                "its certificate does not pass a CA's name constraints. Either that CA is not \
+                 allowed to issue a name in the certificate, or a constraint is on a dirName or a \
+                 URI, which vault-kms-proxy does not support. Make sure that this is the right \
+                 server, then see \"Certificates\" in docs/reference/compatibility.md"
+            }
+            Some(webpki::Error::UnsupportedCriticalExtension) => {
+                "its certificate or an intermediate CA certificate has a critical extension that \
+                 vault-kms-proxy does not support, such as certificatePolicies or \
+                 policyConstraints; see \"Certificates\" in docs/reference/compatibility.md"
+            }
             _ => return Some(format!("its certificate cannot be used: {cause}")),
         },
         _ => return None,

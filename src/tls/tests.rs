@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DistinguishedName,
+    DnType, GeneralSubtree, IsCa, KeyPair, NameConstraints,
+};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::crypto::SupportedKxGroup;
 use rustls::crypto::aws_lc_rs::{ALL_KX_GROUPS, default_provider, kx_group};
@@ -228,4 +231,94 @@ fn obsolete_certificates_are_explained() {
             verifier.verify_server_cert(&certificate, &[], &name, &[], in_2030).unwrap_err();
         assert!(explain(&error).contains(expected), "{error}");
     }
+}
+
+/// The certificates of a server named `vault.example`, in PEM format.
+struct Chain {
+    root: String,
+    intermediate: String,
+    server: String,
+}
+
+impl Chain {
+    /// `restrict` changes the intermediate CA.
+    fn new(restrict: impl FnOnce(&mut CertificateParams)) -> Self {
+        let ca = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, name);
+            params
+        };
+        let key = || KeyPair::generate().unwrap();
+        let root = CertifiedIssuer::self_signed(ca("root"), key()).unwrap();
+        let mut restricted = ca("intermediate");
+        restrict(&mut restricted);
+        let intermediate = CertifiedIssuer::signed_by(restricted, key(), &root).unwrap();
+        let mut server = CertificateParams::new(["vault.example".to_owned()]).unwrap();
+        server.distinguished_name = organization();
+        let server = server.signed_by(&key(), &intermediate).unwrap();
+        Self { root: root.pem(), intermediate: intermediate.pem(), server: server.pem() }
+    }
+
+    fn with_name_constraint(permitted: GeneralSubtree) -> Self {
+        let constraints =
+            NameConstraints { permitted_subtrees: vec![permitted], excluded_subtrees: Vec::new() };
+        Self::new(|params| params.name_constraints = Some(constraints))
+    }
+
+    /// Verifies the chain with a CA file that contains `trusted`, and explains any error.
+    fn verify(&self, trusted: &str) -> Result<(), String> {
+        let directory = tempfile::tempdir().unwrap();
+        let tls = LoadedTls::read(&with_ca(write(directory.path(), "ca.pem", trusted))).unwrap();
+        let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+        let name = ServerName::try_from("vault.example").unwrap();
+        let result = tls.snapshot().verifier.verify_server_cert(
+            &parse(&self.server),
+            &[parse(&self.intermediate)],
+            &name,
+            &[],
+            UnixTime::now(),
+        );
+        result.map(drop).map_err(|error| explain(&error))
+    }
+}
+
+fn organization() -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::OrganizationName, "Example");
+    name
+}
+
+#[test]
+fn a_name_constraint_may_be_violated_or_unsupported() {
+    let satisfied = Chain::with_name_constraint(GeneralSubtree::DnsName("example".to_owned()));
+    satisfied.verify(&satisfied.root).unwrap();
+
+    let violated = Chain::with_name_constraint(GeneralSubtree::DnsName("other".to_owned()));
+    let unsupported = Chain::with_name_constraint(GeneralSubtree::DirectoryName(organization()));
+    for chain in [&violated, &unsupported] {
+        for trusted in [&chain.root, &chain.intermediate] {
+            let error = chain.verify(trusted).unwrap_err();
+            assert!(error.contains("is not allowed to issue"), "{error}");
+            assert!(error.contains("dirName"), "{error}");
+            // The commands show the same message for etcd and kube-apiserver.
+            assert!(!error.contains("Vault"), "{error}");
+        }
+    }
+    unsupported.verify(&unsupported.server).unwrap();
+}
+
+#[test]
+fn an_unsupported_critical_extension_is_explained() {
+    // RFC 5280, section 4.2.1.11: policyConstraints, with an inhibitPolicyMapping of 0.
+    let content = vec![0x30, 0x03, 0x81, 0x01, 0x00];
+    let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 36], content);
+    let optional = Chain::new(|params| params.custom_extensions.push(extension.clone()));
+    optional.verify(&optional.root).unwrap();
+
+    extension.set_criticality(true);
+    let critical = Chain::new(|params| params.custom_extensions.push(extension));
+    let error = critical.verify(&critical.root).unwrap_err();
+    assert!(error.contains("policyConstraints"), "{error}");
+    critical.verify(&critical.intermediate).unwrap();
 }
