@@ -63,7 +63,7 @@ use tower::util::BoxCloneSyncService;
 use crate::clock::Deadline;
 use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
 use crate::health::component::{Component, Subject};
-use crate::health::findings::Finding;
+use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
 use crate::tls::LoadedTls;
 use endpoints::Endpoints;
@@ -237,6 +237,13 @@ impl Cluster {
         if !reports_outage {
             findings.insert(0, token.finding(subject, &self.settings.auth));
         }
+        // An error of the cluster hides the findings of its endpoints, but calls that reach the
+        // wrong Vault cluster may be its cause.
+        if let Some(error) = findings.first_mut().filter(|overall| overall.level == Level::Error)
+            && let Some(other_clusters) = self.endpoints.describe_other_clusters()
+        {
+            error.text = format!("{}. {other_clusters}", error.text.trim_end_matches('.'));
+        }
         findings.extend(self.endpoints.certificates.load().findings());
         findings
     }
@@ -274,7 +281,6 @@ impl Drop for Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::findings::Level;
     use crate::vault::role::Role;
     use crate::vault::testing::{
         cluster_with_app_role, default_deadline, record_node, settings, silent_endpoints,

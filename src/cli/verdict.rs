@@ -84,6 +84,8 @@ pub(super) fn of_check(report: &Report) -> String {
     let observed_effect = report.running_daemon.as_ref().map(effect);
     let effect = match (&observed_effect, diagnosis.kind.blocks_vault()) {
         (Some(Some(effect)), _) => effect,
+        // The tests also pass if the wrong cluster has a different key with the same name.
+        (_, false) if report.several_clusters().is_some() => "Existing Secrets were not tested.",
         (Some(None), true) => {
             "The running daemon reports that its keys still work, but may fail after a restart."
         }
@@ -93,8 +95,15 @@ pub(super) fn of_check(report: &Report) -> String {
         }
         (None, false) => "The effect on a running daemon was not tested.",
     };
+    // A more urgent problem may exist only because the calls reach the wrong cluster. The advice
+    // about the clusters must therefore come before the advice for that problem.
+    let several_clusters = report.several_clusters().filter(|several| *several != diagnosis);
+    let context = match several_clusters.map(explanation::cause_and_next_step) {
+        Some((cause, step)) => format!("{effect} {cause} {step}"),
+        None => effect.to_owned(),
+    };
     let daemon = report.running_daemon.as_ref();
-    compose(diagnosis, effect, daemon, report.failures, restart_after_check(report))
+    compose(diagnosis, &context, daemon, report.failures, restart_after_check(report))
 }
 
 fn of_passed_check(report: &Report) -> String {

@@ -129,9 +129,11 @@ impl DaemonHealth {
         uptime: Duration,
     ) -> Self {
         let Some(generation) = generation else {
+            let has_failed = diagnostics.start_error.is_some();
+            let kind = if has_failed { ProblemKind::UnusableFile } else { ProblemKind::Starting };
+            let reason = diagnostics.not_serving_reason();
             let status =
-                Finding::new(Component::Configuration, Level::Error, &diagnostics.start_error)
-                    .with_kind(ProblemKind::UnusableFile);
+                Finding::new(Component::Configuration, Level::Error, reason).with_kind(kind);
             return Self::new(status, Vec::new());
         };
         let status = generation.keyring.status_finding();
@@ -251,6 +253,14 @@ mod tests {
         let findings = shared.health().findings;
         assert_eq!(findings.len(), 1);
         assert_eq!(findings[0].to_string(), "[-] configuration: ca.pem: no such file");
+        assert_eq!(findings[0].diagnosis.kind, ProblemKind::UnusableFile);
+    }
+
+    #[test]
+    fn no_file_is_blamed_before_the_first_build_has_failed() {
+        let health = SharedState::default().health();
+        assert!(!health.is_ready);
+        assert_eq!(health.findings[0].diagnosis.kind, ProblemKind::Starting);
     }
 
     #[test]

@@ -100,7 +100,7 @@ impl Reloader {
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    if self.shared.diagnostics.lock().start_error != error {
+                    if self.shared.diagnostics.lock().start_error.as_ref() != Some(&error) {
                         tracing::error!("The configuration cannot be used yet: {error}.");
                     }
                     self.shared.report_start_error(error);

@@ -44,8 +44,8 @@ pub(super) struct SharedState {
 /// State that background tasks record for the admin endpoints to report.
 #[derive(Clone, Debug)]
 pub(super) struct Diagnostics {
-    /// Why the first generation has not been built yet.
-    pub(super) start_error: String,
+    /// Why the first generation could not be built. `None` until an attempt has failed.
+    pub(super) start_error: Option<String>,
     /// Whether a reload is in progress.
     pub(super) is_reloading: bool,
     pub(super) last_reload: Option<LastReload>,
@@ -69,6 +69,15 @@ pub struct LastReload {
     pub rejection_reason: Option<RejectionReason>,
 }
 
+// === impl Diagnostics ===
+
+impl Diagnostics {
+    /// Why there is no generation yet.
+    pub(super) fn not_serving_reason(&self) -> &str {
+        self.start_error.as_deref().unwrap_or("loading the configuration")
+    }
+}
+
 // === impl SharedState ===
 
 impl SharedState {
@@ -85,7 +94,7 @@ impl SharedState {
             started: Instant::now(),
             started_with,
             diagnostics: Mutex::new(Diagnostics {
-                start_error: "loading the configuration".to_owned(),
+                start_error: None,
                 is_reloading: false,
                 last_reload: None,
                 missing_keks: Vec::new(),
@@ -123,7 +132,7 @@ impl SharedState {
 
     /// Records why the first generation cannot be built yet.
     pub(super) fn report_start_error(&self, error: String) {
-        self.diagnostics.lock().start_error = error;
+        self.diagnostics.lock().start_error = Some(error);
         self.first_build_attempted.cancel();
     }
 }
@@ -139,7 +148,7 @@ impl CurrentKeyring for SharedState {
     fn current(&self) -> Result<Arc<Keyring>, NotServing> {
         match &*self.generation.load() {
             Some(generation) => Ok(Arc::clone(&generation.keyring)),
-            None => Err(NotServing(self.diagnostics.lock().start_error.clone())),
+            None => Err(NotServing(self.diagnostics.lock().not_serving_reason().to_owned())),
         }
     }
 }

@@ -17,6 +17,8 @@ pub enum Component {
     Vault(String),
     /// A second Vault that was restored from a snapshot of the cluster with this name.
     VaultCopy(String),
+    /// The `addr` setting of the Vault cluster with this name.
+    Addresses(String),
     Endpoint(String),
     /// A host name in `addr`.
     Host(String),
@@ -76,6 +78,7 @@ impl fmt::Display for Component {
             Self::Key(name) => write!(f, "key {name}"),
             Self::Vault(cluster) => f.write_str(&vault_label(cluster)),
             Self::VaultCopy(cluster) => write!(f, "copy of {}", vault_label(cluster)),
+            Self::Addresses(cluster) => write!(f, "addresses of {}", vault_label(cluster)),
             Self::Endpoint(name) => write!(f, "endpoint {name}"),
             Self::Host(name) => write!(f, "host {name}"),
             Self::CertificateFiles(cluster) => {

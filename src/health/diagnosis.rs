@@ -75,7 +75,7 @@ pub enum ProblemKind {
     ReadDenied,
     /// The key cannot be used for another reason, such as its type.
     KeyUnusable,
-    /// The first login or the first read of a key has not finished.
+    /// Loading the configuration, the first login or the first read of a key has not finished.
     Starting,
     /// A standby serves the keys, but the active node, which every login needs, does not respond.
     OnlyStandbys,
@@ -101,6 +101,9 @@ pub enum ProblemKind {
     CertificateAtRisk,
     /// One of several endpoints cannot be used.
     EndpointDown,
+    /// `check` has found that the endpoints belong to several Vault clusters. The daemon reports
+    /// [`Self::EndpointDown`] for each endpoint that it does not use.
+    SeveralClusters,
     ReloadRejected,
     /// A reload is rejected only because it removes a key that was needed recently.
     ReloadTooEarly,

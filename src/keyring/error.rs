@@ -70,7 +70,7 @@ pub enum KeyLoss {
     #[default]
     Key,
     /// No Transit secrets engine is mounted at the configured path. The daemon cannot distinguish a
-    /// moved mount from a disabled one.
+    /// moved mount from a disabled one, or from one below a sealed OpenBao namespace.
     Mount,
     /// The responding Vault cluster is not the one in which this control plane node used the key.
     Cluster,
@@ -173,8 +173,9 @@ impl KeyLoss {
                 "the mount of the Transit key {key} was moved or disabled. {DO_NOT_RESTART} Do not \
                  recreate the mount. Look for it with `vault secrets list`. If it was moved, \
                  move it back with `vault secrets move`, or set the new path in the policy and in \
-                 transitPath and reload the daemon. If it was disabled, Vault has destroyed the \
-                 key: see docs/incidents/lost-key.md"
+                 transitPath and reload the daemon. If the namespace is not found, a parent \
+                 namespace may be sealed: unseal it. If the mount was disabled, Vault has destroyed \
+                 the key: see docs/incidents/lost-key.md"
             ),
             Self::Cluster => format!(
                 "a different Vault cluster is responding, and its Transit key {key} is not the one \

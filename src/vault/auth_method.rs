@@ -71,7 +71,11 @@ const OTHER_LOGIN_HINTS: [Hint; 10] = [
         advice: "the role does not allow this Kubernetes namespace \
                  (bound_service_account_namespaces)",
     },
-    Hint { patterns: &["namespace not found"], advice: "check `namespace` and `auth.namespace`" },
+    Hint {
+        patterns: &["namespace not found"],
+        advice: "check `namespace` and `auth.namespace`. If they are correct, a parent namespace \
+                 may be sealed",
+    },
     Hint {
         patterns: &["missing client token", "http 404", "http 405"],
         advice: "there is probably no auth method mounted at MOUNT; run `vault auth list` to find \

@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::findings::OTHER_CLUSTER;
 use super::certificate_report::CertificateReport;
 use super::endpoint_name::EndpointName;
 use super::error::{AttemptError, Fault};
@@ -167,11 +166,16 @@ impl Endpoints {
     /// first working endpoint. If that cluster fails, calls can move to another one, such as a
     /// Vault Enterprise replica that has the same Transit keys.
     pub fn cluster_id(&self) -> Option<String> {
+        self.first_working().map(|(_, cluster_id)| cluster_id)
+    }
+
+    /// Returns the endpoint that determines [`Self::cluster_id`], and that ID.
+    fn first_working(&self) -> Option<(Arc<Endpoint>, String)> {
         self.current()
             .iter()
-            .map(|endpoint| endpoint.health.state())
-            .filter(|health| !health.is_down())
-            .find_map(|health| health.cluster_id)
+            .map(|endpoint| (endpoint, endpoint.health.state()))
+            .filter(|(_, health)| !health.is_down())
+            .find_map(|(endpoint, health)| Some((Arc::clone(endpoint), health.cluster_id?)))
     }
 
     /// Whether a node reports that it is not initialized, and none reports that it is, as after

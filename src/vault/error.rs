@@ -263,7 +263,7 @@ pub enum VaultRefusal {
     #[error(
         "Vault has no Transit engine or namespace at this path; check transitPath (or the key's \
          mount) and namespace, and use `vault secrets list` to see whether the mount was moved. \
-         Vault's error: {0}"
+         If the namespace is not found, a parent namespace may be sealed. Vault's error: {0}"
     )]
     Misconfigured(String),
     /// A login was rejected, and a proxy in front of Vault has replaced Vault's error message.

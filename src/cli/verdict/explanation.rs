@@ -1,5 +1,6 @@
 //! The sentences for each kind of problem.
 
+use crate::health::component::Component;
 use crate::health::diagnosis::{Diagnosis, DriftKind, ProblemKind};
 
 const FOLLOW_LOST_KEY: &str = "Follow docs/incidents/lost-key.md now.";
@@ -26,7 +27,8 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
         }
         ProblemKind::MountMoved => (
             format!("The {component} is missing, because its mount was moved or disabled."),
-            "Find the mount with `vault secrets list`, and move it back. If it is gone, follow \
+            "Find the mount with `vault secrets list`, and move it back. If the namespace is not \
+             found, a parent namespace may be sealed: unseal it. If the mount is gone, follow \
              docs/incidents/lost-key.md.",
         ),
         ProblemKind::OtherVault => (
@@ -118,6 +120,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             format!("The {component} cannot encrypt."),
             "Fix the error that the details give for this key.",
         ),
+        ProblemKind::Starting if *component == Component::Configuration => (
+            "The daemon is still starting.".to_owned(),
+            "Check again in ten seconds. If nothing has changed, check the disks that hold \
+             `stateDir` and the files in the configuration.",
+        ),
         ProblemKind::Starting => (
             "The daemon is waiting for Vault to respond.".to_owned(),
             "Check again in ten seconds.",
@@ -161,9 +168,18 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "A TLS certificate expires soon, or a changed one does not work.".to_owned(),
             "Replace the certificate that the details name before you restart the daemon.",
         ),
+        ProblemKind::SeveralClusters => (
+            format!(
+                "The {component} belong to several Vault clusters. The first cluster receives all \
+                 calls, and may be the wrong one."
+            ),
+            "Unless the keys are replicated between those clusters, follow \"Another Vault cluster \
+             responds\" in docs/incidents/lost-key.md before you change anything.",
+        ),
         ProblemKind::EndpointDown => (
             format!("The Vault {component} cannot be used."),
-            "Repair that Vault node, or remove its address from `addr` or DNS.",
+            "Read the details before you repair that Vault node or remove its address from `addr` \
+             or DNS.",
         ),
         ProblemKind::ReloadRejected => (
             "The daemon rejects the changed configuration, and keeps the previous one.".to_owned(),

@@ -118,3 +118,26 @@ fn a_restart_is_not_advised_with_a_file_that_a_reload_would_reject() {
     report.fail(ProblemKind::ReloadRejected.of(Component::Configuration), "");
     assert!(of_check(&report).contains(RESTART_LATER));
 }
+
+#[test]
+fn a_daemon_that_is_loading_its_configuration_is_not_waiting_for_vault() {
+    let verdict = |diagnosis| of_status(&status(Vec::new(), diagnosis));
+    let loading = verdict(ProblemKind::Starting.of(Component::Configuration));
+    assert!(loading.starts_with("The daemon is still starting."), "{loading}");
+    let waiting = verdict(ProblemKind::Starting.of_vault("default"));
+    assert!(waiting.starts_with("The daemon is waiting for Vault"), "{waiting}");
+}
+
+#[test]
+fn several_clusters_do_not_hide_an_endpoint_that_fails_only_for_the_daemon() {
+    let endpoint = Component::Endpoint("https://vault-1:8200".to_owned());
+    let diagnosis = ProblemKind::EndpointDown.of(endpoint);
+    let mut report = online_report(diagnosis.clone());
+    report.fail(ProblemKind::SeveralClusters.of(Component::Addresses("default".to_owned())), "");
+    report.daemon_problem(&Problem { diagnosis, message: String::new(), details: Vec::new() });
+
+    let verdict = of_check(&report);
+    assert!(verdict.starts_with("The Vault endpoint https://vault-1:8200 cannot"), "{verdict}");
+    assert!(verdict.contains("belong to several Vault clusters"), "{verdict}");
+    assert!(!verdict.contains(STILL_WORKS), "{verdict}");
+}

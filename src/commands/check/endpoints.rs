@@ -12,10 +12,11 @@ use super::report::Report;
 use crate::clock::Deadline;
 use crate::health::component::Component;
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
+use crate::text::one_line;
 use crate::tls::LoadedTls;
 use crate::vault::certificates::new_client;
-use crate::vault::endpoints::{Endpoint, Endpoints, OTHER_CLUSTER};
-use crate::vault::role::Role;
+use crate::vault::endpoints::{Endpoint, Endpoints};
+use crate::vault::role::{HealthReport, Role};
 use crate::vault::{Call, Cluster, EndpointName, Explanation, Fault, Response, health_check};
 
 /// The number of authenticated requests to send to each endpoint. Each request uses a new
@@ -29,10 +30,17 @@ const STANDBY_LAG: Duration = Duration::from_secs(3);
 /// The delay before retrying a request whose token was rejected.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The working endpoints that report the same Vault cluster ID.
+struct ClusterMembers<'a> {
+    cluster_id: &'a str,
+    /// The name and the role of each endpoint.
+    members: Vec<String>,
+}
+
 /// The result of a `sys/health` request.
 struct HealthCheck {
     endpoint: Arc<Endpoint>,
-    result: Result<(Role, Response), Fault>,
+    result: Result<(HealthReport, Response), Fault>,
     latency: Duration,
 }
 
@@ -40,7 +48,7 @@ impl HealthCheck {
     /// Returns `None` if the endpoint may be able to serve requests.
     fn problem(&self) -> Option<ProblemKind> {
         match &self.result {
-            Ok((role, _)) => role.problem().map(|_| role.problem_kind()),
+            Ok((HealthReport { role, .. }, _)) => role.problem().map(|_| role.problem_kind()),
             Err(fault) => Some(fault.kind()),
         }
     }
@@ -74,11 +82,11 @@ pub(super) async fn check_health(
         report.fail_once(diagnosis(&error.endpoint), error);
     }
 
-    let mut first_cluster_id = None;
+    let clusters = group_by_cluster(&checks);
     let mut healthy = Vec::new();
     for HealthCheck { endpoint, result, latency } in &checks {
         let name = &endpoint.name;
-        let (role, response) = match result {
+        let (HealthReport { role, cluster_id, .. }, response) = match result {
             Ok(health) => health,
             Err(fault) => {
                 match endpoints
@@ -110,24 +118,65 @@ pub(super) async fn check_health(
             continue;
         }
 
-        let version = response.body["version"].as_str().unwrap_or("unknown version");
-        let summary = format!("{name}: {role}, {version}, {} ms", latency.as_millis());
-        let cluster_id = response.body["cluster_id"].as_str();
-        if cluster_id.is_some_and(|id| *first_cluster_id.get_or_insert(id) != id) {
-            report.fail(endpoint_down(name), format_args!("{summary}, but it {OTHER_CLUSTER}"));
-        } else {
-            report.ok(summary);
+        if clusters.len() < 2 || cluster_id.is_none() {
+            let version = response.body["version"].as_str().unwrap_or("unknown version");
+            report.ok(format_args!("{name}: {role}, {version}, {} ms", latency.as_millis()));
+        }
+        if cluster_id.as_ref().is_none_or(|id| id == clusters[0].cluster_id) {
             healthy.push(Arc::clone(endpoint));
+        } else {
+            report.unused_endpoints.push(Component::Endpoint(name.to_string()));
         }
     }
+    if clusters.len() > 1 {
+        report_several_clusters(report, endpoints, &clusters);
+    }
     healthy
+}
+
+/// Returns the Vault clusters of the working endpoints, in the order of `addr`.
+fn group_by_cluster(checks: &[HealthCheck]) -> Vec<ClusterMembers<'_>> {
+    let mut clusters = Vec::<ClusterMembers<'_>>::new();
+    for check in checks.iter().filter(|check| check.problem().is_none()) {
+        let Ok((HealthReport { role, cluster_id: Some(cluster_id), .. }, _)) = &check.result else {
+            continue;
+        };
+        let member = format!("{} ({role})", check.endpoint.name);
+        match clusters.iter_mut().find(|cluster| cluster.cluster_id == cluster_id) {
+            Some(cluster) => cluster.members.push(member),
+            None => clusters.push(ClusterMembers { cluster_id, members: vec![member] }),
+        }
+    }
+    clusters
+}
+
+/// Lists the endpoints by cluster. No endpoint passes or fails, because the first cluster may be a
+/// node that was initialized instead of joined.
+fn report_several_clusters(
+    report: &mut Report,
+    endpoints: &Endpoints,
+    clusters: &[ClusterMembers<'_>],
+) {
+    // A failure of `Component::Vault` would turn a failed login into a note.
+    let addresses = Component::Addresses(endpoints.cluster.to_string());
+    report.fail(
+        ProblemKind::SeveralClusters.of(addresses),
+        format_args!(
+            "the addresses belong to {} Vault clusters. The keys are tested only in the \
+             first cluster",
+            clusters.len()
+        ),
+    );
+    for ClusterMembers { cluster_id, members } in clusters {
+        report.note(format_args!("cluster {}: {}", one_line(cluster_id), members.join(", ")));
+    }
 }
 
 /// Sends `sys/health` to `endpoint`, to find its Vault node's role, such as active or standby.
 async fn request_health(endpoint: &Arc<Endpoint>, timeout: Duration) -> HealthCheck {
     let start = Instant::now();
     let sent = endpoint.transport.clone().oneshot(health_check::request(timeout)).await;
-    let result = sent.and_then(|response| Ok((health_check::parse(&response)?.role, response)));
+    let result = sent.and_then(|response| Ok((health_check::parse(&response)?, response)));
     HealthCheck { endpoint: Arc::clone(endpoint), result, latency: start.elapsed() }
 }
 

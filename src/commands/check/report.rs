@@ -36,6 +36,9 @@ pub(crate) struct Report {
     /// Whether one of the warnings is that a later login will fail.
     #[serde(skip)]
     pub(super) is_credential_at_risk: bool,
+    /// The working endpoints that get no calls, because they are not in the first Vault cluster.
+    #[serde(skip)]
+    pub(super) unused_endpoints: Vec<Component>,
     entries: Vec<Entry>,
     /// The state of the daemon that uses this configuration. `None` if it was not read.
     pub(crate) running_daemon: Option<DaemonStatus>,
@@ -74,6 +77,7 @@ impl Report {
             needs_reload: false,
             awaiting_reload: Vec::new(),
             is_credential_at_risk: false,
+            unused_endpoints: Vec::new(),
             entries: Vec::new(),
             running_daemon: None,
         }
@@ -128,6 +132,9 @@ impl Report {
         );
         if !has_several_causes && self.has_found(diagnosis) {
             self.note(format_args!("{}: the daemon has the same problem", diagnosis.component));
+        } else if self.unused_endpoints.contains(&diagnosis.component) {
+            // This endpoint may belong to the original cluster, so it must not appear to have failed.
+            self.note(one_line(message));
         } else {
             self.fail_once(diagnosis.clone(), one_line(message));
         }
@@ -169,6 +176,11 @@ impl Report {
     /// Whether the login of a check used up an AppRole secret ID.
     pub(crate) fn has_used_up_secret_id(&self) -> bool {
         self.diagnoses().any(|diagnosis| diagnosis.kind == ProblemKind::SecretIdUsedUp)
+    }
+
+    /// Returns the problem that an `addr` setting leads to several Vault clusters, if one does.
+    pub(crate) fn several_clusters(&self) -> Option<&Diagnosis> {
+        self.diagnoses().find(|diagnosis| diagnosis.kind == ProblemKind::SeveralClusters)
     }
 
     /// Returns `None` if no check has failed.

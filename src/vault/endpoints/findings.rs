@@ -10,11 +10,11 @@ use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
 use crate::vault::role::Role;
 
-/// Describes an endpoint whose Vault cluster ID differs from the first working endpoint's. Either
-/// endpoint may be the misconfigured one.
-pub(crate) const OTHER_CLUSTER: &str = "belongs to a different Vault cluster than the first working \
-    address, which receives all calls. Unless the keys are replicated between the two clusters, find \
-    out which one has your key, and remove the other one from `addr`";
+/// The advice if the endpoints have different Vault cluster IDs. It names no endpoint to remove,
+/// because the one that receives the calls may be a node that was initialized instead of joined.
+const OTHER_CLUSTER_ADVICE: &str = "Either cluster may be the wrong one. Unless the keys are \
+    replicated between them, follow \"Another Vault cluster responds\" in \
+    docs/incidents/lost-key.md";
 
 /// The advice if no endpoint works, and at least one does not respond at all.
 const UNREACHABLE_ADVICE: &str = "Check that Vault is running, and that this node can reach it";
@@ -49,6 +49,26 @@ impl Endpoints {
             findings.push(finding.with_kind(ProblemKind::VaultCopy));
         }
         findings
+    }
+
+    /// Names the endpoints that get no calls because they belong to another Vault cluster. Returns
+    /// `None` if there are none. An endpoint that is failing may since have left that cluster.
+    pub(in crate::vault) fn describe_other_clusters(&self) -> Option<String> {
+        let (first, cluster_id) = self.first_working()?;
+        let current = self.current();
+        let others = current.iter().filter(|endpoint| {
+            let health = endpoint.health.state();
+            health.outage().is_none() && health.cluster_id.is_some_and(|id| id != cluster_id)
+        });
+        let names: Vec<_> = others.map(|endpoint| endpoint.name.as_str()).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "The first working address, {}, belongs to a different Vault cluster than {}, and \
+                 only its cluster receives calls. {OTHER_CLUSTER_ADVICE}",
+                first.name,
+                names.join(", ")
+            )
+        })
     }
 
     /// Identifies why a request that is still being retried has not succeeded yet.
@@ -94,8 +114,15 @@ impl Endpoints {
         let health = endpoint.health.state();
         let (level, text) = if let Some((duration, error)) = health.outage() {
             self.describe_outage(endpoint, duration, error)
-        } else if health.cluster_id.is_some() && health.cluster_id != self.cluster_id() {
-            (Level::Warning, OTHER_CLUSTER.to_owned())
+        } else if let Some((first, cluster_id)) = self.first_working()
+            && health.cluster_id.is_some_and(|id| id != cluster_id)
+        {
+            let text = format!(
+                "belongs to a different Vault cluster than the first working address, {}, whose \
+                 cluster receives all calls. {OTHER_CLUSTER_ADVICE}",
+                first.name
+            );
+            (Level::Warning, text)
         } else {
             let redirect = health.redirects.persistent_redirect()?;
             let text = format!("serves only some requests, so calls need retries. It {redirect}");

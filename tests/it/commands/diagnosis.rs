@@ -14,6 +14,7 @@ mod lost_key;
 mod mistyped_secrets;
 mod old_keys;
 mod proxies;
+mod rebuilt_node;
 mod responses;
 mod running_daemon;
 mod sealed_nodes;

@@ -59,10 +59,8 @@ async fn an_address_of_another_vault_is_reported_and_avoided() -> lab::Result {
     }
     let file = daemon.config_file();
     let check = cli(["check", "--online", "--config"]).arg(file).run().await?.stdout;
-    assert!(
-        check.contains("belongs to a different Vault cluster than the first working address"),
-        "{check}"
-    );
+    assert!(check.contains("FAIL the addresses belong to 2 Vault clusters"), "{check}");
+    assert!(check.contains(&format!("{} (active", wrong.address())), "{check}");
 
     // Without the right Vault, a call fails. It must not use the other key.
     right.kill();
