@@ -108,21 +108,35 @@ async fn an_empty_first_node_is_reported_with_the_other_addresses() -> lab::Resu
 async fn a_node_without_state_does_not_blame_the_original_cluster() -> lab::Result {
     let (cluster, config) = cluster().await?;
     create_token(cluster.admin()).await?;
-    let addresses = cluster.addresses();
-    let (rebuilt, original) = addresses.split_at(1);
     let admin = rebuild_first_node(&cluster).await?;
     admin.mount_transit().await?;
     admin.create_key(KEY).await?;
     create_token(&admin).await?;
 
-    let config = with_admin_port(config.without("roleID").without("secretIDFile").token(TOKEN))?;
-    // With all addresses, the first health check to finish would decide which key the daemon records.
-    let daemon = Daemon::start(DAEMON, config.clone().addresses(rebuilt)).await?;
+    let proxies = [
+        FaultProxy::start(cluster.node(1).authority()).await?,
+        FaultProxy::start(cluster.node(2).authority()).await?,
+    ];
+    let addresses = [cluster.addresses()[0].clone(), proxies[0].https(), proxies[1].https()];
+    let (rebuilt, original) = addresses.split_at(1);
+    let config = config.addresses(&addresses).without("roleID").without("secretIDFile");
+    let config = with_admin_port(config.token(TOKEN))?;
+
+    // The first address to respond decides which key the daemon records.
+    for proxy in &proxies {
+        proxy.refuse().await?;
+    }
+    let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
-    status_with(&daemon, OTHER_CLUSTER)
-        .await?
-        .expect(2, &["Read the details before you", OTHER_CLUSTER, &rebuilt[0], FOLLOW_THE_PAGE]);
+    for proxy in &proxies {
+        proxy.heal().await?;
+    }
+    for address in original {
+        let finding = format!("endpoint {address}: {OTHER_CLUSTER}");
+        status_with(&daemon, &finding)
+            .await?
+            .expect(2, &["Read the details before you", &finding, &rebuilt[0], FOLLOW_THE_PAGE]);
+    }
     let printed = check_beside(&daemon).await?;
     expect_listed_by_cluster(&printed, [rebuilt, original]);
     printed.expect(2, &["ok encrypted and decrypted a test value"]);
