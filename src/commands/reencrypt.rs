@@ -8,13 +8,16 @@
 //! This command never changes any configuration, and never decrypts an object. The re-encryption
 //! logic is in [`engine`].
 
+use std::path::PathBuf;
 use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
 
 use self::engine::{Engine, Job, Scope};
 use self::failure::Denials;
 use self::permissions::Permissions;
 use crate::clock::{UnixSeconds, node_time};
-use crate::commands::control_plane::daemon_client::{self, DaemonError};
+use crate::commands::control_plane::daemon_client::{self, DaemonError, OTHER_PLUGIN_ADVICE};
 use crate::commands::control_plane::discovery::{Discovery, UnknownResource};
 use crate::commands::control_plane::drift::{ApiFacts, Drift, DriftCheck};
 use crate::commands::control_plane::expected::{self, ExpectationError};
@@ -161,15 +164,20 @@ pub(crate) enum Error {
     UnverifiedKey(String),
     #[error("{} {LOST_KEY_ADVICE}", .0.describe_stop())]
     NoRoomForRescue(Shortage),
+    #[error(
+        "cannot re-encrypt objects, because another KMS plugin responds on {0}, instead of the \
+         daemon. {OTHER_PLUGIN_ADVICE}"
+    )]
+    OtherPlugin(PathBuf),
 }
 
-control_plane::convert_errors!(Error: ApiError, EtcdError, DaemonError, ExpectationError);
+control_plane::convert_errors!(Error: ApiError, EtcdError, ExpectationError);
 
 /// Runs the command.
 ///
 /// # Errors
-/// Fails if the control plane cannot be observed, or if the kube-apiservers do not converge on the
-/// same EncryptionConfiguration and key ID in time.
+/// Fails if the control plane cannot be observed, if another plugin responds on the daemon's socket,
+/// or if the kube-apiservers do not converge on the same EncryptionConfiguration and key ID in time.
 pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Outcome, Error> {
     let _activity = progress.begin_command();
     let settings = options.settings;
@@ -189,12 +197,9 @@ pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Ou
             result
         }
         Err(error) => {
-            run.rescue(&LocalNode::best_effort(
-                options.location.file.as_deref(),
-                &settings.socket.path,
-            ))
-            .await;
-            Err(error.into())
+            let node =
+                LocalNode::best_effort(options.location.file.as_deref(), &settings.socket.path);
+            run.rescue(&node).await.and(Err(error.into()))
         }
     };
     run.record_result(&result);
@@ -259,13 +264,16 @@ impl Run<'_> {
             Err(error) => error.needs_attention(),
         };
         if !has_tried_rescue {
-            self.rescue(node).await;
+            self.rescue(node).await?;
         }
         result
     }
 
     /// Runs [`Engine::rescue`], and reports its error.
-    async fn rescue(&mut self, node: &LocalNode) {
+    ///
+    /// # Errors
+    /// Fails only with [`Error::OtherPlugin`], which is more urgent than any other result of the run.
+    async fn rescue(&mut self, node: &LocalNode) -> Result<(), Error> {
         let Options { settings, location, resources, limits, .. } = self.options;
         let engine =
             Engine { node, settings, limits, progress: self.progress, denials: self.denials };
@@ -280,10 +288,12 @@ impl Run<'_> {
                 self.progress.report(shortage.describe_stop());
                 self.report.shortage = Some(shortage);
             }
+            Err(error @ Error::OtherPlugin(_)) => return Err(error),
             Err(error) => self.progress.report(format_args!(
                 "Warning: cannot check whether objects need a lost key: {error}"
             )),
         }
+        Ok(())
     }
 
     /// Runs the engine, unless drift makes that unsafe.
@@ -310,7 +320,7 @@ impl Run<'_> {
         // After an emergency rotation, the daemon may still report the leaked version. A failure
         // must not prevent a rescue, so it is reported at the end.
         let self_test = daemon_client::run_self_test(&node.socket).await;
-        let pending_version = self.wait_for_rotation(node).await;
+        let pending_version = self.wait_for_rotation(node).await?;
         let result = match engine.run(clients, job).await {
             // Report this as drift, whose messages name the repair.
             Err(error @ Error::FilesDiffer(_)) => {
@@ -379,16 +389,18 @@ impl Run<'_> {
     /// Waits for a pending version of the primary KEK to become active, which happens
     /// `rotation.activationDelay` after a rotation. Objects whose key is lost are rescued in the
     /// meantime. If the remaining delay exceeds [`Limits::wait`], returns the version instead.
-    async fn wait_for_rotation(&mut self, node: &LocalNode) -> Option<PendingVersion> {
-        let status = daemon_client::status(self.options.settings).await?;
-        let next = status.keks.into_iter().next()?.next_version?;
+    async fn wait_for_rotation(
+        &mut self,
+        node: &LocalNode,
+    ) -> Result<Option<PendingVersion>, Error> {
+        let status = daemon_client::status(self.options.settings).await;
+        let primary = status.and_then(|status| status.keks.into_iter().next());
+        let Some(next) = primary.and_then(|kek| kek.next_version) else { return Ok(None) };
 
         let delay = Duration::from_secs(next.seconds);
         if delay > self.options.limits.wait {
-            return Some(PendingVersion {
-                number: next.version,
-                activation: node_time().plus(delay),
-            });
+            let activation = node_time().plus(delay);
+            return Ok(Some(PendingVersion { number: next.version, activation }));
         }
         self.progress.report(format_args!(
             "Key version v{} becomes active in {}",
@@ -397,8 +409,10 @@ impl Run<'_> {
         ));
         let _activity =
             self.progress.begin(format_args!("Waiting for key version v{}", next.version));
-        tokio::join!(tokio::time::sleep(delay + POLL_INTERVAL), self.rescue(node));
-        None
+        let active_at = Instant::now() + delay + POLL_INTERVAL;
+        self.rescue(node).await?;
+        sleep_until(active_at).await;
+        Ok(None)
     }
 
     /// Updates the report with the result of this run, and saves it.
@@ -547,6 +561,15 @@ impl Error {
     /// engine tries the rescue before it returns such an error.
     pub(crate) fn needs_attention(&self) -> bool {
         matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue(_))
+    }
+}
+
+impl From<DaemonError> for Error {
+    fn from(error: DaemonError) -> Self {
+        match error {
+            DaemonError::OtherPlugin(socket) => Self::OtherPlugin(socket),
+            error => Self::ControlPlane(error.into()),
+        }
     }
 }
 

@@ -9,7 +9,9 @@ use self::keys::ConfiguredKeys;
 use self::requirement::{Requirement, Target};
 use crate::clock::UnixSeconds;
 use crate::commands::control_plane::command_line::ENCRYPTION_CONFIG_FLAG;
-use crate::commands::control_plane::daemon_client::{self, DaemonError, Plugin};
+use crate::commands::control_plane::daemon_client::{
+    self, DaemonError, OTHER_PLUGIN_ADVICE, Plugin,
+};
 use crate::commands::control_plane::dek_verification::{self, OnUndecryptable, Verification};
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::drift::{ApiFacts, Drift};
@@ -85,8 +87,8 @@ pub(crate) struct Comparison {
     pub(crate) secrets_bypass: Option<Bypass>,
     /// Whether the EncryptionConfiguration lists the daemon with KMS v2, which `reencrypt` needs.
     pub(crate) can_reencrypt: bool,
-    /// Whether the daemon has failed to report a key with which it can encrypt.
-    pub(crate) is_daemon_failing: bool,
+    /// Set if the daemon has not reported a key with which it can encrypt.
+    pub(crate) daemon_problem: Option<DaemonProblem>,
     /// The resources that were compared, and how many of their objects are not stored with the
     /// current provider and key. `None` if no comparison was possible.
     pub(crate) stale: Option<(Vec<String>, ObjectCount)>,
@@ -106,6 +108,16 @@ pub(crate) enum Bypass {
     NotListed,
     /// The first provider for Secrets is `identity`, a static key or another plugin.
     OtherProvider,
+}
+
+/// Why the daemon has not reported its current key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DaemonProblem {
+    /// The daemon is not running, or cannot encrypt.
+    Unavailable,
+    /// Another plugin responds on the daemon's socket.
+    OtherPlugin,
 }
 
 /// An error that stops a scan.
@@ -131,14 +143,29 @@ pub(crate) enum Error {
          /registry/secrets/NAMESPACE/NAME"
     )]
     NoSuchObject(String),
+    #[error(
+        "cannot verify the objects, because another KMS plugin responds on {0}, instead of the \
+         daemon. {OTHER_PLUGIN_ADVICE}"
+    )]
+    OtherPlugin(PathBuf),
 }
 
-control_plane::convert_errors!(Error: EtcdError, DaemonError);
+control_plane::convert_errors!(Error: EtcdError);
+
+impl From<DaemonError> for Error {
+    fn from(error: DaemonError) -> Self {
+        match error {
+            DaemonError::OtherPlugin(socket) => Self::OtherPlugin(socket),
+            error => Self::ControlPlane(error.into()),
+        }
+    }
+}
 
 /// Runs the command.
 ///
 /// # Errors
-/// Fails if etcd or the snapshot cannot be read, or if `--verify` cannot connect to the daemon.
+/// Fails if etcd or the snapshot cannot be read. With `--verify`, also fails if the daemon's socket
+/// does not accept a connection, or if another plugin responds on it.
 pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
     let _activity = options.progress.begin_command();
     // A broken manifest or EncryptionConfiguration prevents only the comparison, provided that the
@@ -358,7 +385,10 @@ async fn compare(
             comparison.stale = Some((compared, stale));
         }
         Err(error) => {
-            comparison.is_daemon_failing = true;
+            comparison.daemon_problem = Some(match error {
+                DaemonError::OtherPlugin(_) => DaemonProblem::OtherPlugin,
+                _ => DaemonProblem::Unavailable,
+            });
             comparison
                 .skipped_checks
                 .push(format!("whether objects need to be re-encrypted. {}", capitalize(error)));

@@ -8,7 +8,7 @@ use crate::commands::control_plane::dek_verification::{self, KeyVersionResult};
 use crate::commands::control_plane::drift::Drift;
 use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::etcd::value::Api;
-use crate::commands::scan::{self, Bypass, Report};
+use crate::commands::scan::{self, Bypass, DaemonProblem, Report};
 use crate::daemon::statusz::host_name;
 use crate::health::scan_report::ReportedDrift;
 
@@ -67,7 +67,7 @@ pub(super) struct Comparison<'a> {
     pub(super) file: String,
     pub(super) secrets_bypass: Option<Bypass>,
     pub(super) can_reencrypt: bool,
-    pub(super) is_daemon_failing: bool,
+    pub(super) daemon_problem: Option<DaemonProblem>,
     pub(super) resources: &'a [String],
     pub(super) stale_objects: Option<u64>,
     pub(super) drift: Vec<ReportedDrift>,
@@ -175,7 +175,7 @@ fn comparison(comparison: &scan::Comparison) -> Comparison<'_> {
         file: comparison.file.display().to_string(),
         secrets_bypass: comparison.secrets_bypass,
         can_reencrypt: comparison.can_reencrypt,
-        is_daemon_failing: comparison.is_daemon_failing,
+        daemon_problem: comparison.daemon_problem,
         resources: stale.map(|(resources, _)| resources.as_slice()).unwrap_or_default(),
         stale_objects: stale.map(|(_, count)| count.objects),
         drift: comparison.drift.iter().map(Drift::to_report).collect(),

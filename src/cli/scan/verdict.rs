@@ -8,10 +8,11 @@ use indicatif::HumanCount;
 use super::json::{Comparison, Encryption, Fields, Objects, Requirement, VerifiedVersion};
 use crate::cli::output::Conclusion;
 use crate::cli::verdict::explanation;
+use crate::commands::control_plane::daemon_client::OTHER_PLUGIN_ADVICE;
 use crate::commands::control_plane::dek_verification::key_label;
 use crate::commands::encryption_config::SECRETS;
-use crate::commands::scan::Bypass;
 use crate::commands::scan::requirement::IDENTITY;
+use crate::commands::scan::{Bypass, DaemonProblem};
 use crate::text::{capitalize, count};
 
 const KEY_NOT_CONFIGURED: &str = "Some objects need a key that is not in keyNames, so a daemon \
@@ -168,6 +169,13 @@ fn describe_unmet(scan: &Fields<'_>, requirement: &Requirement<'_>) -> String {
 
 /// Describes how the cluster differs from one in which the daemon has encrypted every Secret.
 fn describe_mismatch(comparison: &Comparison<'_>) -> Option<String> {
+    // This comes first, because `enable`, which repairs the rest, refuses to run meanwhile.
+    if comparison.daemon_problem == Some(DaemonProblem::OtherPlugin) {
+        return Some(format!(
+            "Another KMS plugin responds on the daemon's socket, so Secrets may be unusable here. \
+             {OTHER_PLUGIN_ADVICE}"
+        ));
+    }
     if let Some(verdict) = explanation::of_drift(comparison.drift.iter().map(|drift| drift.kind)) {
         return Some(verdict);
     }
@@ -184,7 +192,7 @@ fn describe_mismatch(comparison: &Comparison<'_>) -> Option<String> {
         ));
     }
 
-    if comparison.is_daemon_failing {
+    if comparison.daemon_problem == Some(DaemonProblem::Unavailable) {
         return Some(
             "The daemon on this node is not running or cannot encrypt, so Secrets may be unusable \
              here. Do not restart kube-apiserver. For the cause, run `vault-kms-proxy status`."

@@ -29,7 +29,12 @@ const CONFIGZ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of a response from an admin endpoint. A typical one is a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// A connection to a KMS plugin, which is usually the daemon.
+/// What to do about [`DaemonError::OtherPlugin`], for the commands that read or re-encrypt objects.
+pub(crate) const OTHER_PLUGIN_ADVICE: &str = "\
+    Do not restart kube-apiserver. Follow \"The socket was deleted or replaced\" in \
+    docs/incidents/runbook.md.";
+
+/// A connection to the daemon's KMS socket.
 #[derive(Clone, Debug)]
 pub(crate) struct Plugin(Channel);
 
@@ -76,9 +81,23 @@ pub(crate) enum AdminError {
 // === impl Plugin ===
 
 impl Plugin {
+    /// Connects to `socket`, and checks that no other plugin has taken it. Such a plugin has other
+    /// key IDs and formats, so its responses would make readable objects appear stale or lost. If
+    /// nothing responds, the check waits for [`TIMEOUT`], and leaves the error to the next call.
+    ///
+    /// # Errors
+    /// Fails if the connection does, or if another plugin responds.
+    pub(crate) async fn connect(socket: &Path) -> Result<Self, DaemonError> {
+        let plugin = Self::connect_unchecked(socket).await?;
+        match plugin.version(socket).await {
+            Err(error @ DaemonError::OtherPlugin(_)) => Err(error),
+            Ok(_) | Err(_) => Ok(plugin),
+        }
+    }
+
     /// Connects to `socket`. Like kube-apiserver, the client sends `localhost` as `:authority`. No
     /// timeout is needed, because connecting does not wait for a response from the plugin.
-    pub(crate) async fn connect(socket: &Path) -> Result<Self, DaemonError> {
+    async fn connect_unchecked(socket: &Path) -> Result<Self, DaemonError> {
         let connect = async {
             let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
             endpoint.origin(Uri::from_static("http://localhost")).connect().await
@@ -87,6 +106,16 @@ impl Plugin {
             socket: socket.to_owned(),
             cause: root_cause(&error).to_string(),
         })
+    }
+
+    /// See [`version`]. `socket` is needed only for the error.
+    async fn version(&self, socket: &Path) -> Result<v1beta1::VersionResponse, DaemonError> {
+        let message = v1beta1::VersionRequest { version: "v1beta1".to_owned() };
+        let result = self.v1().version(request(message, TIMEOUT)).await.map(Response::into_inner);
+        if is_from_other_plugin(&result) {
+            return Err(DaemonError::OtherPlugin(socket.to_owned()));
+        }
+        Ok(result?)
     }
 
     /// Asks the daemon to decrypt a DEK. The request carries [`VERIFY_UID`], so the daemon contacts
@@ -135,13 +164,7 @@ impl Plugin {
 /// # Errors
 /// Fails if nothing responds, or if another plugin does.
 pub(crate) async fn version(socket: &Path) -> Result<v1beta1::VersionResponse, DaemonError> {
-    let mut client = Plugin::connect(socket).await?.v1();
-    let message = v1beta1::VersionRequest { version: "v1beta1".to_owned() };
-    let result = client.version(request(message, TIMEOUT)).await.map(Response::into_inner);
-    if is_from_other_plugin(&result) {
-        return Err(DaemonError::OtherPlugin(socket.to_owned()));
-    }
-    Ok(result?)
+    Plugin::connect_unchecked(socket).await?.version(socket).await
 }
 
 /// Whether another KMS plugin responds on the daemon's `socket`. A failed connection, a timeout and
@@ -161,7 +184,7 @@ fn is_from_other_plugin(result: &Result<v1beta1::VersionResponse, tonic::Status>
 /// Returns the key ID that the daemon at `socket` reports to kube-apiserver.
 ///
 /// # Errors
-/// Fails if the daemon does not respond or cannot encrypt.
+/// Fails if the daemon does not respond or cannot encrypt, or if another plugin responds.
 pub(crate) async fn current_key_id(socket: &Path) -> Result<String, DaemonError> {
     let mut client = Plugin::connect(socket).await?.v2();
     let status = client.status(request(v2::StatusRequest {}, TIMEOUT)).await?.into_inner();

@@ -20,6 +20,7 @@ mod discovery;
 mod drift;
 pub(super) mod files;
 mod keys;
+mod other_plugin;
 mod prefix;
 mod resources;
 mod servers;

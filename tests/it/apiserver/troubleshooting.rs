@@ -60,6 +60,7 @@ async fn every_quoted_error_is_real() -> lab::Result {
         let mut fixture = Fixture::start().await?;
         sealed_vault(&mut fixture).await?;
         wrong_policy(&mut fixture).await?;
+        deleted_socket(&mut fixture).await?;
         stopped_daemon(&mut fixture).await?;
         no_access_to_vault(&mut fixture).await?;
         lost_flags(&mut fixture).await?;
@@ -94,6 +95,11 @@ async fn wrong_policy(fixture: &mut Fixture) -> lab::Result {
     apiserver_starts_without_a_key(fixture, "The policy lacks a rule").await?;
     write_policy(&fixture.vault, &[KEY, OTHER_KEY]).await?;
     fixture.expect_recovery().await
+}
+
+async fn deleted_socket(fixture: &mut Fixture) -> lab::Result {
+    fs::remove_file(fixture.daemon.socket())?;
+    fixture.expect_diagnosis("The socket file is gone").await
 }
 
 async fn stopped_daemon(fixture: &mut Fixture) -> lab::Result {

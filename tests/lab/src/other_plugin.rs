@@ -14,9 +14,6 @@ use crate::proto::v2::key_management_service_server::{
 };
 use crate::{Admin, Context, Result};
 
-/// The key_id of vault-kubernetes-kms is a timestamp. It contains neither a key name nor a version.
-const KEY_ID: &str = "1710744203";
-
 /// A fake vault-kubernetes-kms plugin. It serves KMS v2 on a socket, encrypts with a real
 /// Transit key, and returns Transit's ciphertexts (`vault:vN:…`) unchanged.
 #[derive(Debug)]
@@ -34,6 +31,10 @@ struct Service {
 // === impl OtherPlugin ===
 
 impl OtherPlugin {
+    /// The key_id of vault-kubernetes-kms is a timestamp. It contains neither a key name nor a
+    /// version.
+    pub const KEY_ID: &str = "1710744203";
+
     /// Starts the plugin on `socket` with the Transit key `key`.
     pub fn start(admin: &Admin, key: &str, socket: &Path) -> Result<Self> {
         let listener = UnixListener::bind(socket).context(socket.display())?;
@@ -78,7 +79,8 @@ impl KeyManagementService for Service {
     async fn status(&self, _: Request<v2::StatusRequest>) -> RpcResult<v2::StatusResponse> {
         let version = "v2".to_owned();
         let healthz = "ok".to_owned();
-        Ok(Response::new(v2::StatusResponse { version, healthz, key_id: KEY_ID.to_owned() }))
+        let key_id = OtherPlugin::KEY_ID.to_owned();
+        Ok(Response::new(v2::StatusResponse { version, healthz, key_id }))
     }
 
     async fn encrypt(
@@ -86,7 +88,7 @@ impl KeyManagementService for Service {
         request: Request<v2::EncryptRequest>,
     ) -> RpcResult<v2::EncryptResponse> {
         let ciphertext = self.encrypt(&request.get_ref().plaintext).await?;
-        let key_id = KEY_ID.to_owned();
+        let key_id = OtherPlugin::KEY_ID.to_owned();
         Ok(Response::new(v2::EncryptResponse { ciphertext, key_id, annotations: [].into() }))
     }
 

@@ -7,7 +7,9 @@ use lab::{Machine, OtherPlugin, Site};
 
 use super::{BUILD_NEXT_PACKAGE, deliver_secret_id, stored_secret};
 use crate::DAEMON;
-use crate::kubeadm::{MANIFEST, READY, SECRET, install, kill_apiserver, wait_for, wait_for_status};
+use crate::kubeadm::{
+    ETCDCTL, MANIFEST, READY, SECRET, TIMER, install, kill_apiserver, wait_for, wait_for_status,
+};
 use crate::support::block;
 
 const PAGE: &str = include_str!("../../../../docs/get-started/migrate-from-another-plugin.md");
@@ -103,6 +105,7 @@ async fn a_refused_removal_names_the_rollback_while_another_plugin_responds() ->
 
         switch(&node, plugin).await?;
         expect_removal_to_advise_the_preview(&node).await?;
+        encrypt_the_secrets_of_kubeadm(&node).await?;
 
         node.run(&block(PAGE, ROLL_BACK, "systemctl disable")?).await?;
         expect_removal_to_advise_the_preview(&node).await?;
@@ -113,6 +116,7 @@ async fn a_refused_removal_names_the_rollback_while_another_plugin_responds() ->
         site.administer(&block(PAGE, ROLL_BACK, "vault auth disable")?).await?;
         kill_apiserver(&node).await?;
         assert!(stored_secret(&node, "before").await?.contains("k8s:enc:kms:v2:old:"));
+        node.run("kubectl get secrets --all-namespaces").await?;
         Ok(())
     })
     .await
@@ -166,6 +170,39 @@ async fn only_a_socket_that_another_plugin_has_taken_is_reported() -> lab::Resul
         node.run("systemctl restart vault-kms-proxy.socket").await?;
         kill_apiserver(&node).await?;
         wait_for_status(&node, "All keys work").await
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs kubeadm and root"]
+async fn the_timer_does_not_reencrypt_through_a_plugin_that_has_returned() -> lab::Result {
+    lab::with_machines(async || {
+        let (site, node, plugin) = cluster_with_old_plugin().await?;
+        prepare(&site, &node).await?;
+        switch(&node, plugin).await?;
+        node.run(ENABLE).await?;
+        let stored = stored_secret(&node, "before").await?;
+
+        // The restart makes kube-apiserver reconnect, and it keeps its cache.
+        let plugin = start_old_plugin(&site, &node)?;
+        node.run("systemctl restart vault-kms-proxy").await?;
+        let old_key_id = OtherPlugin::KEY_ID;
+        let write = "kubectl create secret generic new-$RANDOM";
+        let read = format!("{ETCDCTL} get --prefix /registry/secrets/default/new-");
+        wait_for(&node, &format!("{write} && {read} | grep --text --count {old_key_id}")).await?;
+
+        let (code, _) = node.exit_code(TIMER).await?;
+        let log = node.run("journalctl -u vault-kms-proxy-reencrypt").await?;
+        assert!(stored_secret(&node, "before").await? == stored, "the Secret was written: {log}");
+        assert!(code != 0 && log.contains(OTHER_PLUGIN) && !log.contains("lost key"), "{log}");
+
+        // The runbook's steps work.
+        plugin.stop().await;
+        node.run("systemctl restart vault-kms-proxy.socket").await?;
+        wait_for_status(&node, "All keys work").await?;
+        node.run(TIMER).await?;
+        node.run("vault-kms-proxy scan --verify").await.map(drop)
     })
     .await
 }
@@ -266,6 +303,15 @@ async fn switch(node: &Machine, plugin: OtherPlugin) -> lab::Result {
     node.run(&block(PAGE, SWITCH, "systemctl enable")?).await?;
     assert_eq!(probe(node).await?.0, 0);
     Ok(())
+}
+
+/// kubeadm has created Secrets before the old plugin was configured.
+async fn encrypt_the_secrets_of_kubeadm(node: &Machine) -> lab::Result {
+    let scan = block(PAGE, SWITCH, "vault-kms-proxy scan")?;
+    assert_eq!(node.exit_code(&scan).await?.0, 2);
+    let (code, output) = node.exit_code("vault-kms-proxy reencrypt --request-timeout=1s").await?;
+    assert!(code == 2 && output.contains("kubeadm-config lacks the encryption flags"), "{output}");
+    node.run(&scan).await.map(drop)
 }
 
 async fn probe(node: &Machine) -> lab::Result<(i32, String)> {
