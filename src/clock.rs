@@ -265,6 +265,7 @@ mod tests {
             ("3d", 259_200_000),
             ("3days", 259_200_000),
             ("1w", 604_800_000),
+            ("1d 1.5h", 91_800_000),
         ] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
@@ -290,6 +291,8 @@ mod tests {
             ("1y 1d", DurationError::VariableLength),
             ("1M", DurationError::VariableLength),
             ("1.5d", DurationError::Malformed),
+            ("1.5h 1m", DurationError::Malformed),
+            ("30m1h", DurationError::Malformed),
             ("1,800s", DurationError::Malformed),
             ("1:30", DurationError::Malformed),
             ("1h 30", DurationError::Malformed),
