@@ -82,6 +82,16 @@ fn a_machine_id_that_changes_on_every_boot_is_ignored() {
     }
 }
 
+// Never change this value: after an upgrade, the daemon would ignore the state file as that of
+// another machine. It was computed independently, with Python's hashlib.
+#[test]
+fn the_machine_hash_is_frozen() {
+    // `/tmp` may be on tmpfs.
+    let file = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
+    std::fs::write(&file, "0123456789abcdef0123456789abcdef\n").unwrap();
+    assert_eq!(machine_hash(file.path().to_str().unwrap()).unwrap(), "544394bf6a1da479");
+}
+
 #[test]
 fn a_file_that_cannot_be_renamed_makes_the_directory_unusable() {
     let directory = directory_with_state("\"there\"");

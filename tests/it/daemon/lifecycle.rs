@@ -7,3 +7,4 @@ mod reload_rejected;
 mod restart;
 mod shutdown;
 mod state_dir;
+mod stored_state;
