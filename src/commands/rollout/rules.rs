@@ -441,4 +441,6 @@ impl fmt::Display for Blocker {
 #[cfg(test)]
 mod explorer;
 #[cfg(test)]
+mod fixture_tests;
+#[cfg(test)]
 pub(super) mod tests;
