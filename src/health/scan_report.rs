@@ -39,6 +39,9 @@ const OVERDUE_ADVICE: &str = "Without it, drift goes unnoticed, and objects are 
     after a key rotation. See `systemctl status vault-kms-proxy-reencrypt.timer`.";
 
 /// The contents of `scan.json`. The default value means that no scan is expected on this node.
+///
+/// The file outlives an upgrade, so the stored names must not change, and a new field must be
+/// optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ScanReport {
@@ -219,6 +222,9 @@ impl ScanReport {
         Some(finding)
     }
 }
+
+#[cfg(test)]
+mod fixture_tests;
 
 #[cfg(test)]
 mod tests {
