@@ -42,7 +42,7 @@ pub struct Sources {
 
 /// The command-line flags that override settings in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub struct Flags {
     pub socket: Option<String>,
     pub log_level: Option<String>,

@@ -134,7 +134,6 @@ pub struct KekStatus {
     /// version is already active.
     pub next_version: Option<NextVersion>,
     /// When Vault created each version, by key ID.
-    #[serde(default)]
     pub creation_times: BTreeMap<String, UnixSeconds>,
 }
 
@@ -159,7 +158,6 @@ pub struct ClusterStatus {
     pub token_ttl_seconds: Option<u64>,
     /// Whether the token comes from `tokenFile`, and expires soon. This is not a problem, because a
     /// program such as Vault Agent may replace the file in time.
-    #[serde(default)]
     pub token_file_expires_soon: bool,
     /// The name of the AppRole secret ID that the next login would use. `None` if it has no name, or
     /// if Vault has not confirmed it.

@@ -43,7 +43,7 @@ const OVERDUE_ADVICE: &str = "Without it, drift goes unnoticed, and objects are 
 /// The file outlives an upgrade, so the stored names must not change, and a new field must be
 /// optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct ScanReport {
     /// When a run first found encryption to be enabled. Scans are expected from then on. `None` if
     /// encryption is not enabled, or if this node cannot run scans.

@@ -41,7 +41,8 @@ async fn the_verdict_names_the_etcd_member_whose_quota_is_unknown() -> lab::Resu
     let (_bao, daemon) = healthy_daemon().await?;
     let url = daemon.admin_url().await?;
     let cause = json!({ "quotaUnknown": { "assumed": 2_u64 << 30 } });
-    let report = json!({ "shortage": { "member": "https://cp3:2379", "cause": cause } });
+    let shortage = json!({ "member": "https://cp3:2379", "cause": cause });
+    let report = json!({ "drift": [], "shortage": shortage });
     std::fs::write(daemon.directory().join("state/scan.json"), report.to_string())?;
 
     let verdict = eventually("status reports a problem", WAIT_TIMEOUT, || async {
@@ -62,7 +63,8 @@ async fn status_shows_the_last_scan_and_warns_when_it_is_overdue() -> lab::Resul
     for (hours, is_overdue) in [(3, true), (1, false)] {
         let time = now - hours * 3_600;
         let scan = json!({ "time": time, "staleObjects": 0, "allOnCurrentKey": true });
-        let report = json!({ "expectedSince": time, "checkedAt": time, "lastScan": scan });
+        let report =
+            json!({ "expectedSince": time, "checkedAt": time, "drift": [], "lastScan": scan });
         std::fs::write(daemon.directory().join("state/scan.json"), report.to_string())?;
 
         let line = format!("\nLast scan of etcd: completed {hours}h");

@@ -70,7 +70,7 @@ async fn an_unfinished_reencryption_fails_only_a_change_that_gives_up_a_key() ->
         .with("retired", json!(["old", "older"]))
         .with("stateDir", json!(state_dir.path()));
     let scan = json!({ "time": node_time(), "staleObjects": 1, "allOnCurrentKey": false });
-    let mut report = json!({ "expectedSince": node_time(), "lastScan": scan });
+    let mut report = json!({ "expectedSince": node_time(), "drift": [], "lastScan": scan });
     let report_file = state_dir.path().join("scan.json");
     replace(&report_file, &report.to_string())?;
     let daemon = Daemon::start(DAEMON, &config).await?;

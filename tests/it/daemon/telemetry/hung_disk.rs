@@ -44,7 +44,7 @@ async fn a_hung_disk_is_reported_and_blocks_no_call() -> lab::Result {
     let encrypted = daemon.kms().v2().encrypt(&DEK, "uid").await?;
     let report = daemon.directory().join("state/scan.json");
     let scan = json!({ "time": 1, "staleObjects": 3, "allOnCurrentKey": false });
-    std::fs::write(&report, json!({ "lastScan": scan }).to_string())?;
+    std::fs::write(&report, json!({ "drift": [], "lastScan": scan }).to_string())?;
     assert_eq!(daemon.metric("vault_kms_proxy_scan_stale_objects", "").await?, 3.0);
     let threads_before = daemon.resource_usage()?.threads;
 

@@ -231,7 +231,7 @@ async fn queries_work_with_a_healthy_daemon() -> lab::Result {
     daemon.reload(&config, RELOAD_SUCCEEDED).await?; // some metrics exist only after a reload
     let now = vault_kms_proxy::clock::node_time();
     let scan = json!({ "time": now, "staleObjects": 0, "allOnCurrentKey": true });
-    let report = json!({ "expectedSince": now, "lastScan": scan });
+    let report = json!({ "expectedSince": now, "drift": [], "lastScan": scan });
     std::fs::write(daemon.config_file().with_file_name("state/scan.json"), report.to_string())?;
     let prometheus = Prometheus::start(&scrape_config(&daemon).await?).await?;
 
