@@ -32,7 +32,9 @@ use crate::server::CurrentKeyring;
 
 const STATE_FILE: &str = "state.json";
 const LOCK_FILE: &str = "state.lock";
-/// The file format version that this release reads and writes.
+/// The file format version. It must not change, because an earlier release ignores a file with
+/// another version, and would lose the saved local keys after a downgrade. The format only gains
+/// optional fields; see "Stored formats" in `CONTRIBUTING.md`.
 const FORMAT_VERSION: u32 = 2;
 const MACHINE_ID_FILE: &str = "/etc/machine-id";
 /// The file system type that statfs(2) reports for tmpfs.
