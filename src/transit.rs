@@ -21,7 +21,7 @@ use crate::secret::Plaintext;
 use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::{Call, CallError, CallErrorKind, Fault, Verb};
 
-pub use crate::vault::{RequiredNode, VaultRefusal};
+pub use crate::vault::{KeyPath, RequiredNode, VaultRefusal};
 pub use http_key::HttpTransitKey;
 
 /// The future returned by the methods of [`TransitKey`].
@@ -238,8 +238,14 @@ impl TransitError {
     /// Describes the cause. The commands that it suggests have the key's path, so that they can be
     /// run as shown.
     pub(crate) fn describe_cause(&self) -> String {
-        let Self { mount, key, cause } = self;
-        cause.to_string().replace("<mount>/keys/<key>", &format!("{mount}/keys/{key}"))
+        let path = KeyPath { mount: &self.mount, key: &self.key };
+        match &self.cause {
+            TransitCause::Refused { refusal, address } => {
+                format!("{} ({address})", refusal.describe(path))
+            }
+            TransitCause::Unavailable(error) => error.describe(path),
+            cause => cause.to_string(),
+        }
     }
 
     /// Identifies the problem of `kek`, or of its Vault cluster.

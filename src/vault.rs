@@ -70,7 +70,9 @@ use endpoints::Endpoints;
 use token::{TokenManager, TokenState};
 
 pub use endpoint_name::EndpointName;
-pub use error::{AttemptError, CallError, CallErrorKind, Explanation, Fault, VaultRefusal};
+pub use error::{
+    AttemptError, CallError, CallErrorKind, Explanation, Fault, KeyPath, VaultRefusal,
+};
 pub use request::{Call, RequiredNode, Verb};
 pub use response::Response;
 pub use transport::Transport;

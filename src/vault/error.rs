@@ -23,6 +23,7 @@
 //! - **Forbidden:** an *ambiguous 403*. The response has HTTP status 403 but none of Vault's known
 //!   error messages, so it probably comes from a proxy in front of Vault. See [`Fault::Forbidden`].
 
+use std::fmt;
 use std::time::Duration;
 
 use super::endpoint_name::EndpointName;
@@ -36,7 +37,7 @@ pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(2
 
 /// A call that failed, with the errors of its attempts.
 #[derive(Debug, thiserror::Error)]
-#[error("{} {kind}{}", cluster.label(), format_attempts(attempts))]
+#[error("{}", self.describe(KeyPath::UNKNOWN))]
 pub struct CallError {
     pub cluster: ClusterName,
     pub kind: CallErrorKind,
@@ -225,10 +226,7 @@ pub enum Explanation {
 pub enum VaultRefusal {
     #[error("the ciphertext was not encrypted with this key, or it is corrupted")]
     WrongKey,
-    #[error(
-        "this key version is below min_decryption_version; lower it with \
-         `vault write <mount>/keys/<key>/config min_decryption_version=…`"
-    )]
+    #[error("{}", describe_too_old(KeyPath::UNKNOWN))]
     TooOld,
     /// Vault's response is the same as for [`Self::TooOld`], but `min_decryption_version` cannot be
     /// lowered far enough.
@@ -241,11 +239,7 @@ pub enum VaultRefusal {
     /// The ciphertext's key version is higher than the key's latest version.
     #[error("the key has no such version; was it deleted and recreated, or restored?")]
     TooNew,
-    #[error(
-        "no such key in Transit. Check keyNames and transitPath. Do not restart kube-apiserver if \
-         the key was deleted. In that case, restore the key from a backup. Create it only if it \
-         never existed: `vault write -f <mount>/keys/<key>`"
-    )]
+    #[error("{}", describe_key_not_found(KeyPath::UNKNOWN))]
     KeyNotFound,
     #[error("the key was soft-deleted; restore it in Vault")]
     KeyDeleted,
@@ -274,6 +268,13 @@ pub enum VaultRefusal {
     BadRequest(String),
 }
 
+/// The path of a Transit key in Vault, for the commands that a message suggests.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyPath<'a> {
+    pub mount: &'a str,
+    pub key: &'a str,
+}
+
 // === impl CallError ===
 
 impl CallError {
@@ -292,6 +293,11 @@ impl CallError {
             CallErrorKind::Deadline
         };
         Self { cluster, kind, attempts }
+    }
+
+    /// Describes the error of a call for the Transit key at `path`.
+    pub(crate) fn describe(&self, path: KeyPath<'_>) -> String {
+        format!("{} {}{}", self.cluster.label(), self.kind, format_attempts(&self.attempts, path))
     }
 
     /// Identifies the problem of the Vault cluster.
@@ -355,14 +361,27 @@ impl CallError {
 }
 
 /// Lists the attempts without duplicates, because a call may try the same endpoint ten times.
-fn format_attempts(attempts: &[AttemptError]) -> String {
+fn format_attempts(attempts: &[AttemptError], path: KeyPath<'_>) -> String {
     let mut messages: Vec<String> = Vec::new();
-    for message in attempts.iter().map(ToString::to_string) {
+    for message in attempts.iter().map(|attempt| attempt.describe(path)) {
         if !messages.contains(&message) {
             messages.push(message);
         }
     }
     if messages.is_empty() { String::new() } else { format!(". {}", messages.join(". ")) }
+}
+
+// === impl AttemptError ===
+
+impl AttemptError {
+    fn describe(&self, path: KeyPath<'_>) -> String {
+        match &self.fault {
+            Fault::Refused(refusal) | Fault::Stale(refusal) => {
+                format!("{}: {}", self.endpoint, refusal.describe(path))
+            }
+            _ => self.to_string(),
+        }
+    }
 }
 
 // === impl Fault ===
@@ -442,6 +461,44 @@ impl VaultRefusal {
             Self::KeyNotFound | Self::Misconfigured(_) => ProblemKind::KeyNotFound,
             _ => ProblemKind::KeyUnusable,
         }
+    }
+
+    /// Describes the refusal of a request for the Transit key at `path`. The commands that it
+    /// suggests can be run as shown.
+    pub(crate) fn describe(&self, path: KeyPath<'_>) -> String {
+        match self {
+            Self::TooOld => describe_too_old(path),
+            Self::KeyNotFound => describe_key_not_found(path),
+            _ => self.to_string(),
+        }
+    }
+}
+
+fn describe_too_old(path: KeyPath<'_>) -> String {
+    format!(
+        "this key version is below min_decryption_version; lower it with \
+         `vault write {path}/config min_decryption_version=…`"
+    )
+}
+
+fn describe_key_not_found(path: KeyPath<'_>) -> String {
+    format!(
+        "no such key in Transit. Check keyNames and transitPath. Do not restart kube-apiserver if \
+         the key was deleted. In that case, restore the key from a backup. Create it only if it \
+         never existed: `vault write -f {path}`"
+    )
+}
+
+// === impl KeyPath ===
+
+impl KeyPath<'_> {
+    /// For messages of the Vault client itself, which does not know what a request is for.
+    const UNKNOWN: Self = Self { mount: "<mount>", key: "<key>" };
+}
+
+impl fmt::Display for KeyPath<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/keys/{}", self.mount, self.key)
     }
 }
 

@@ -24,7 +24,7 @@ use crate::keyring::rotation::{KeyVersion, is_legacy_rsa_key, scheduled_switch, 
 use crate::keyring::state_key::StateKey;
 use crate::keyring::{Encrypter, HEALTHZ_OK, KeyId, KeyringError, StatusReport};
 use crate::text::{capitalize, human_duration};
-use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
+use crate::transit::{KeyMetadata, KeyPath, TransitError, VaultRefusal};
 
 /// Reported when the Vault policy denies fetching the key's metadata.
 const READ_DENIED: &str = "the token is not allowed to read the key. KMS v1 encrypts with the \
@@ -318,14 +318,14 @@ impl Kek {
             numbers.partition(|number| *number < min_available);
 
         let KekSettings { mount, transit_key, .. } = &*self.settings;
-        let key_path = format!("{mount}/keys/{transit_key}");
+        let path = KeyPath { mount, key: transit_key };
         let mut descriptions = Vec::new();
         for (numbers, refusal) in
             [(trimmed, VaultRefusal::Trimmed), (archived, VaultRefusal::TooOld)]
         {
             if !numbers.is_empty() {
-                let description = format!("{}, but {refusal}", format_versions(&numbers));
-                descriptions.push(description.replace("<mount>/keys/<key>", &key_path));
+                let reason = refusal.describe(path);
+                descriptions.push(format!("{}, but {reason}", format_versions(&numbers)));
             }
         }
         (!descriptions.is_empty()).then(|| descriptions.join("; "))
