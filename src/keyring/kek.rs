@@ -163,8 +163,8 @@ pub struct StoredKek {
     pub epoch: Option<String>,
     pub record: KeyRecord,
     /// The saved local keys.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    sealed_keys: StoredKeys,
+    #[serde(rename = "sealed_keys", default, skip_serializing_if = "Vec::is_empty")]
+    local_keys: StoredKeys,
 }
 
 /// Whether Vault must still list a version for a decryption to count as successful.
@@ -246,7 +246,7 @@ impl Kek {
             name: self.name().to_string(),
             epoch: self.settings.epoch.clone(),
             record: state.history.to_record(),
-            sealed_keys: self.records_with_key_ids(state),
+            local_keys: self.records_with_key_ids(state),
         }
     }
 
@@ -255,7 +255,7 @@ impl Kek {
     pub fn restore(&self, stored: StoredKek) {
         let state = &mut *self.state.lock();
         state.history.restore(stored.record);
-        state.local_keys.restore(&stored.sealed_keys, &mut state.history.record.active);
+        state.local_keys.restore(&stored.local_keys, &mut state.history.record.active);
         state.update_last_copies();
         // The last fetch was not compared with the restored versions.
         state.loss_check = LossCheck::AwaitingConfirmation;
@@ -278,7 +278,7 @@ impl Kek {
                 .local_keys
                 .set_outage_protection(current.as_ref(), &mut state.history.record.active);
         }
-        state.local_keys.check_saved(saved.sealed_keys);
+        state.local_keys.check_saved(saved.local_keys);
     }
 
     /// Stops reporting the lost and archived versions whose key_ids are in `retired`. A version is

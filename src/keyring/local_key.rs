@@ -6,18 +6,19 @@
 //! stays readable even if the local key can no longer be derived. The format is:
 //!
 //! ```text
-//! <name>:vN:local2:<wrapped>:<fingerprint>:<sealed>
+//! <name>:vN:local2:<wrapped>:<fingerprint>:<encrypted>
 //! ```
 //!
 //! | Part | Content |
 //! |---|---|
 //! | `wrapped` | [`MARKER`] and the local key, encrypted by Vault: the payload of `vault:vN:<payload>` |
 //! | `fingerprint` | 16 hex digits that identify the local key |
-//! | `sealed` | base64 of 32 random bytes, followed by the plaintext encrypted with AES-256-GCM |
+//! | `encrypted` | base64 of 32 random bytes, followed by the plaintext encrypted with AES-256-GCM |
 //!
 //! Each ciphertext has its own AES key, which is derived from the local key with HKDF-SHA256, using
-//! the random bytes as the salt. The nonce can therefore be zero. Everything before `sealed` is the
-//! associated data. This format must never change. The test `the_format_is_frozen` enforces this.
+//! the random bytes as the salt. The nonce can therefore be zero. Everything before `encrypted` is
+//! the associated data. This format must never change. The test `the_format_is_frozen` enforces
+//! this.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
@@ -114,7 +115,7 @@ impl LocalKey {
 
     /// Encrypts `plaintext`. `wrapped` is this key, encrypted by Vault. Returns `None` if
     /// encryption fails, or if the result does not decrypt to `plaintext`.
-    pub(crate) fn seal(
+    pub(crate) fn encrypt(
         &self,
         kek: &KekName,
         wrapped: &VaultCiphertext,
@@ -123,10 +124,10 @@ impl LocalKey {
         let mut salt = [0; SALT_LEN];
         // Avoid AWS-LC's random number generator, whose first call on each thread takes 300 ms.
         OsRng.try_fill_bytes(&mut salt).ok()?;
-        self.seal_with_salt(salt, kek, wrapped, plaintext)
+        self.encrypt_with_salt(salt, kek, wrapped, plaintext)
     }
 
-    fn seal_with_salt(
+    fn encrypt_with_salt(
         &self,
         salt: [u8; SALT_LEN],
         kek: &KekName,
@@ -136,19 +137,19 @@ impl LocalKey {
         let version = wrapped.version();
         let payload = wrapped.payload();
         let mut text = format!("{kek}:v{version}:{FORMAT_TAG}:{payload}:{}:", self.fingerprint);
-        let sealed = seal_with_salt(&self.secret, salt, text.as_bytes(), plaintext)?;
-        text.push_str(&sealed);
+        let encrypted = encrypt_with_salt(&self.secret, salt, text.as_bytes(), plaintext)?;
+        text.push_str(&encrypted);
         let ciphertext = LocalCiphertext { text, wrapped: wrapped.clone() };
 
         // Without this check, a corrupt ciphertext would go unnoticed until kube-apiserver
         // restarts.
-        (self.open(&ciphertext).as_ref() == Some(plaintext)).then_some(ciphertext)
+        (self.decrypt(&ciphertext).as_ref() == Some(plaintext)).then_some(ciphertext)
     }
 
     /// Decrypts `ciphertext`. Returns `None` if it is corrupted or was not produced by this key.
-    pub(crate) fn open(&self, ciphertext: &LocalCiphertext) -> Option<Plaintext> {
-        let (header, sealed) = ciphertext.text.split_at(ciphertext.text.rfind(':')? + 1);
-        open(&self.secret, header.as_bytes(), sealed)
+    pub(crate) fn decrypt(&self, ciphertext: &LocalCiphertext) -> Option<Plaintext> {
+        let (header, encrypted) = ciphertext.text.split_at(ciphertext.text.rfind(':')? + 1);
+        decrypt(&self.secret, header.as_bytes(), encrypted)
     }
 }
 
@@ -156,47 +157,52 @@ impl LocalKey {
 ///
 /// The salt is derived from the record instead of being random. An unchanged record therefore
 /// produces the same ciphertext, and the file is written only when something has changed.
-pub(super) fn seal_record(
+pub(super) fn encrypt_record(
     state_key: &Plaintext,
     associated_data: &str,
     record: &Plaintext,
 ) -> Option<String> {
     let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, state_key.expose());
     let digest = hmac::sign(&hmac_key, &[associated_data.as_bytes(), record.expose()].concat());
-    seal_with_salt(state_key, digest.as_ref().try_into().ok()?, associated_data.as_bytes(), record)
+    encrypt_with_salt(
+        state_key,
+        digest.as_ref().try_into().ok()?,
+        associated_data.as_bytes(),
+        record,
+    )
 }
 
 /// Decrypts a state file record. Returns `None` if it was modified or was not encrypted with
 /// `state_key`.
-pub(super) fn open_record(
+pub(super) fn decrypt_record(
     state_key: &Plaintext,
     associated_data: &str,
-    sealed: &str,
+    encrypted: &str,
 ) -> Option<Plaintext> {
-    open(state_key, associated_data.as_bytes(), sealed)
+    decrypt(state_key, associated_data.as_bytes(), encrypted)
 }
 
 /// Encrypts `plaintext`, and returns the base64 encoding of `salt` followed by the ciphertext.
-fn seal_with_salt(
+fn encrypt_with_salt(
     secret: &Plaintext,
     salt: [u8; SALT_LEN],
     associated_data: &[u8],
     plaintext: &Plaintext,
 ) -> Option<String> {
-    let mut sealed = Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len());
-    sealed.extend_from_slice(plaintext.expose());
+    let mut encrypted = Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len());
+    encrypted.extend_from_slice(plaintext.expose());
     let key = message_key(secret, &salt)?;
-    key.seal_in_place_append_tag(zero_nonce(), Aad::from(associated_data), &mut sealed).ok()?;
-    Some(STANDARD.encode([&salt[..], &sealed].concat()))
+    key.seal_in_place_append_tag(zero_nonce(), Aad::from(associated_data), &mut encrypted).ok()?;
+    Some(STANDARD.encode([&salt[..], &encrypted].concat()))
 }
 
-/// Decrypts the output of [`seal_with_salt`].
-fn open(secret: &Plaintext, associated_data: &[u8], sealed: &str) -> Option<Plaintext> {
-    let mut bytes = STANDARD.decode(sealed).ok()?;
+/// Decrypts the output of [`encrypt_with_salt`].
+fn decrypt(secret: &Plaintext, associated_data: &[u8], encrypted: &str) -> Option<Plaintext> {
+    let mut bytes = STANDARD.decode(encrypted).ok()?;
     let (salt, ciphertext) = bytes.split_first_chunk_mut::<SALT_LEN>()?;
     let key = message_key(secret, salt)?;
-    let opened = key.open_in_place(zero_nonce(), Aad::from(associated_data), ciphertext).ok()?;
-    let plaintext = Plaintext::new(opened.to_vec());
+    let decrypted = key.open_in_place(zero_nonce(), Aad::from(associated_data), ciphertext).ok()?;
+    let plaintext = Plaintext::new(decrypted.to_vec());
     (!plaintext.is_empty()).then_some(plaintext)
 }
 
@@ -229,12 +235,13 @@ impl LocalCiphertext {
     /// for any other input.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
-        let [_, version, tag, payload, fingerprint, sealed] = parts[..] else { return None };
+        let [_, version, tag, payload, fingerprint, encrypted] = parts[..] else { return None };
         let is_fingerprint = fingerprint.len() == 2 * FINGERPRINT_LEN
             && fingerprint.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let min_sealed_len = SALT_LEN + AES_256_GCM.tag_len() + 1;
-        let is_sealed = STANDARD.decode(sealed).is_ok_and(|sealed| sealed.len() >= min_sealed_len);
-        if tag != FORMAT_TAG || !is_fingerprint || !is_sealed {
+        let min_encrypted_len = SALT_LEN + AES_256_GCM.tag_len() + 1;
+        let has_encrypted_part =
+            STANDARD.decode(encrypted).is_ok_and(|encrypted| encrypted.len() >= min_encrypted_len);
+        if tag != FORMAT_TAG || !is_fingerprint || !has_encrypted_part {
             return None;
         }
 
@@ -281,30 +288,31 @@ mod tests {
     // Never change this value: every release must read the ciphertexts of all earlier ones.
     #[test]
     fn the_format_is_frozen() {
-        let sealed = key().seal_with_salt([2; SALT_LEN], &kek(), &wrapped(), &dek_seed()).unwrap();
-        assert_eq!(sealed.as_str(), FROZEN);
+        let encrypted =
+            key().encrypt_with_salt([2; SALT_LEN], &kek(), &wrapped(), &dek_seed()).unwrap();
+        assert_eq!(encrypted.as_str(), FROZEN);
         let parsed = LocalCiphertext::parse(FROZEN).unwrap();
-        assert_eq!((&parsed, &parsed.wrapped), (&sealed, &wrapped()));
+        assert_eq!((&parsed, &parsed.wrapped), (&encrypted, &wrapped()));
         assert_eq!(parsed.fingerprint(), key().fingerprint);
-        assert_eq!(key().open(&parsed), Some(dek_seed()));
+        assert_eq!(key().decrypt(&parsed), Some(dek_seed()));
         assert_eq!(hmac_input(UnixSeconds(7)), b"vault-kms-proxy/local-key/v2/7");
     }
 
     #[test]
-    fn sealed_record_requires_its_state_key() {
+    fn encrypted_record_requires_its_state_key() {
         let state_key = Plaintext::new(vec![3; 32]);
         let record = dek_seed();
-        let sealed = seal_record(&state_key, "kube", &record).unwrap();
-        assert_eq!(seal_record(&state_key, "kube", &record).as_ref(), Some(&sealed));
-        assert_eq!(open_record(&state_key, "kube", &sealed), Some(record));
-        assert_eq!(open_record(&state_key, "other", &sealed), None);
-        assert_eq!(open_record(&Plaintext::new(vec![4; 32]), "kube", &sealed), None);
-        for index in 0..sealed.len() {
-            let mut changed = sealed.clone().into_bytes();
+        let encrypted = encrypt_record(&state_key, "kube", &record).unwrap();
+        assert_eq!(encrypt_record(&state_key, "kube", &record).as_ref(), Some(&encrypted));
+        assert_eq!(decrypt_record(&state_key, "kube", &encrypted), Some(record));
+        assert_eq!(decrypt_record(&state_key, "other", &encrypted), None);
+        assert_eq!(decrypt_record(&Plaintext::new(vec![4; 32]), "kube", &encrypted), None);
+        for index in 0..encrypted.len() {
+            let mut changed = encrypted.clone().into_bytes();
             changed[index] = if changed[index] == b'A' { b'B' } else { b'A' };
             let changed = String::from_utf8(changed).unwrap();
-            assert_eq!(open_record(&state_key, "kube", &changed), None, "{index}");
-            assert_eq!(open_record(&state_key, "kube", &sealed[..index]), None, "{index}");
+            assert_eq!(decrypt_record(&state_key, "kube", &changed), None, "{index}");
+            assert_eq!(decrypt_record(&state_key, "kube", &encrypted[..index]), None, "{index}");
         }
     }
 
@@ -325,12 +333,12 @@ mod tests {
         let kek = KekName::try_new(&"x".repeat(128)).unwrap();
         let wrapped = format!("vault:v4294967295:{}", STANDARD.encode([0; 16 + 32 + 24 + 16]));
         let wrapped = VaultCiphertext::parse(&wrapped).unwrap();
-        let seal = || key().seal(&kek, &wrapped, &dek_seed()).unwrap();
-        let one = seal();
-        let other = seal();
+        let encrypt = || key().encrypt(&kek, &wrapped, &dek_seed()).unwrap();
+        let one = encrypt();
+        let other = encrypt();
         assert_ne!(one, other);
         assert!(one.as_str().len() < 512, "{}", one.as_str().len());
-        assert!(key().open(&one).is_some() && key().open(&one) == key().open(&other));
+        assert!(key().decrypt(&one).is_some() && key().decrypt(&one) == key().decrypt(&other));
     }
 
     #[test]
@@ -339,15 +347,15 @@ mod tests {
             let mut changed = FROZEN.as_bytes().to_vec();
             changed[index] = if changed[index] == b'2' { b'3' } else { b'2' };
             let changed = LocalCiphertext::parse(std::str::from_utf8(&changed).unwrap());
-            assert!(changed.is_none_or(|changed| key().open(&changed).is_none()), "{index}");
+            assert!(changed.is_none_or(|changed| key().decrypt(&changed).is_none()), "{index}");
         }
         let other = LocalKey::new(dek_seed());
-        assert!(other.open(&LocalCiphertext::parse(FROZEN).unwrap()).is_none());
+        assert!(other.decrypt(&LocalCiphertext::parse(FROZEN).unwrap()).is_none());
     }
 
     #[test]
     fn parses_only_well_formed_ciphertexts() {
-        for (tag, fingerprint, sealed_len, is_valid) in [
+        for (tag, fingerprint, encrypted_len, is_valid) in [
             ("local2", "0123456789abcdef", 49, true),
             ("local2", "0123456789abcdef", 48, false),
             ("local3", "0123456789abcdef", 49, false),
@@ -355,8 +363,8 @@ mod tests {
             ("local2", "0123456789abcdef0", 49, false),
             ("local2", "0123456789abcdeF", 49, false),
         ] {
-            let sealed = STANDARD.encode(vec![0; sealed_len]);
-            let text = format!("kube:v1:{tag}:AAEC:{fingerprint}:{sealed}");
+            let encrypted = STANDARD.encode(vec![0; encrypted_len]);
+            let text = format!("kube:v1:{tag}:AAEC:{fingerprint}:{encrypted}");
             assert_eq!(LocalCiphertext::parse(&text).is_some(), is_valid, "{text}");
         }
     }
@@ -368,6 +376,6 @@ mod tests {
 
     #[test]
     fn does_not_produce_a_ciphertext_that_it_would_not_decrypt() {
-        assert_eq!(key().seal(&kek(), &wrapped(), &Plaintext::new(Vec::new())), None);
+        assert_eq!(key().encrypt(&kek(), &wrapped(), &Plaintext::new(Vec::new())), None);
     }
 }

@@ -3,7 +3,7 @@
 //! If Vault has lost a key version, its local key (see [`crate::keyring::outage`]) is the only key
 //! that still decrypts the objects. A local key is therefore discarded only if Vault can supply it
 //! again, or if the operator lists it in the `retired` setting. A reload that would discard any
-//! other local key is rejected. A restart cannot be rejected, so the daemon keeps the sealed
+//! other local key is rejected. A restart cannot be rejected, so the daemon keeps the encrypted
 //! records in the state file without using them.
 
 use std::collections::BTreeSet;
@@ -124,12 +124,12 @@ impl Kek {
             .is_err_and(|error| matches!(error.refusal(), None | Some(VaultRefusal::PolicyDenied)))
     }
 
-    /// Returns `next`, the state of a KEK with a new epoch, with only those sealed records that
+    /// Returns `next`, the state of a KEK with a new epoch, with only those encrypted records that
     /// this KEK could not open. [`Self::check_no_local_key_is_lost`] covers the others.
     pub fn pass_on_records(&self, next: StoredKek) -> StoredKek {
         let state = self.state.lock();
         let records = state.local_keys.missing().iter().filter_map(StoredKey::for_new_epoch);
-        StoredKek { sealed_keys: Arc::new(records.collect()), ..next }
+        StoredKek { local_keys: Arc::new(records.collect()), ..next }
     }
 
     /// Asks Vault to decrypt the local key in `entry`. Retries until Vault gives a conclusive
@@ -185,14 +185,14 @@ impl Kek {
     pub(super) fn records_with_key_ids(&self, state: &mut State) -> StoredKeys {
         let history = &state.history;
         let key_id = |record: &StoredKey| self.record_key_id(history, record);
-        state.local_keys.seal(history.record.active, key_id)
+        state.local_keys.stored_keys(history.record.active, key_id)
     }
 
     fn record_key_id(&self, history: &History, record: &StoredKey) -> String {
         record.key_id.clone().unwrap_or_else(|| self.local_key_id(version_of(history, record)))
     }
 
-    /// Removes the unused sealed records whose versions are retired, or still exist in Vault.
+    /// Removes the unused encrypted records whose versions are retired, or still exist in Vault.
     /// `is_metadata_current` is whether a trusted Vault node has just listed the versions.
     pub(super) fn release_unused_records(&self, state: &mut State, is_metadata_current: bool) {
         let history = &state.history;
@@ -213,7 +213,7 @@ impl Kek {
         state.local_keys.remove_records(&released);
     }
 
-    /// Returns a warning if sealed records remain that this configuration cannot use.
+    /// Returns a warning if encrypted records remain that this configuration cannot use.
     pub(super) fn unused_records_finding(&self, state: &State) -> Option<Finding> {
         let records = state.local_keys.unused_records();
         let key_ids: BTreeSet<_> =
@@ -238,10 +238,10 @@ impl Kek {
 // === impl StoredKek ===
 
 impl StoredKek {
-    /// Returns what a restart with a new epoch keeps: the sealed records, but not the history.
+    /// Returns what a restart with a new epoch keeps: the encrypted records, but not the history.
     pub fn for_new_epoch(&self) -> Self {
-        let records = self.sealed_keys.iter().filter_map(StoredKey::for_new_epoch);
-        Self { sealed_keys: Arc::new(records.collect()), ..Self::default() }
+        let records = self.local_keys.iter().filter_map(StoredKey::for_new_epoch);
+        Self { local_keys: Arc::new(records.collect()), ..Self::default() }
     }
 }
 

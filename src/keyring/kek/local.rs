@@ -59,7 +59,7 @@ impl Kek {
         traces::record_key_version(&span, version.number);
         traces::record_served_by(&span, ServedBy::LocalKey);
 
-        let Some(ciphertext) = entry.key.seal(self.name(), &entry.wrapped, plaintext) else {
+        let Some(ciphertext) = entry.key.encrypt(self.name(), &entry.wrapped, plaintext) else {
             return Err(self.not_ready_error("encryption with the local key failed".to_owned()));
         };
         Ok(Some(Encrypted {
@@ -130,7 +130,7 @@ impl Kek {
                 .find(|(entry, _)| entry.key.fingerprint == fingerprint);
             if let Some((entry, _)) = cached {
                 traces::record_served_by(&Span::current(), ServedBy::LocalKey);
-                return entry.key.open(ciphertext).ok_or_else(corrupted_error);
+                return entry.key.decrypt(ciphertext).ok_or_else(corrupted_error);
             }
         }
 
@@ -146,7 +146,7 @@ impl Kek {
         if use_cache {
             self.state.lock().local_keys.insert(&key, wrapped, None);
         }
-        key.open(ciphertext).ok_or_else(corrupted_error)
+        key.decrypt(ciphertext).ok_or_else(corrupted_error)
     }
 }
 

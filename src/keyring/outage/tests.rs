@@ -1,11 +1,14 @@
 //! Tests for the rules that decide which local keys are kept, tested and saved.
 
+use std::sync::Arc;
+
 use tokio::time::advance;
 
+use super::record::AGE_STEP_SECONDS;
 use super::*;
 use crate::clock::UnixSeconds;
 use crate::config::settings::{ClusterName, KekName};
-use crate::transit::{TransitCause, TransitError};
+use crate::transit::{TransitCause, TransitError, VaultRefusal};
 use crate::vault::{AttemptError, CallError, CallErrorKind, EndpointName, Fault};
 
 const V1: KeyVersion = KeyVersion { number: 1, created: UnixSeconds(7) };
@@ -204,7 +207,7 @@ async fn a_reported_loss_keeps_an_expired_key_unless_it_is_denied() {
 fn a_denied_key_is_not_saved() {
     let mut keys = one_key(state_key(1));
     record_test(&mut keys, &refused(VaultRefusal::PolicyDenied));
-    assert_eq!(keys.to_stored(None)[0].sealed, None);
+    assert_eq!(keys.to_stored(None)[0].encrypted, None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,7 +265,7 @@ fn a_restart_drops_placeholders_that_have_no_effect() {
 }
 
 #[test]
-fn a_sealed_record_can_only_raise_the_active_version() {
+fn an_encrypted_record_can_only_raise_the_active_version() {
     for (recorded, expected) in [(1, 2), (3, 3)] {
         let mut active = Some(recorded);
         no_keys(state_key(1)).restore(&one_key(state_key(1)).to_stored(Some(2)), &mut active);
@@ -284,7 +287,7 @@ fn a_reload_keeps_the_records_of_keys_that_it_does_not_inherit() {
     let mut keys = no_keys(StateKey::Absent);
     let records = [Some(V1), Some(V2), None].map(|version| StoredKey {
         version,
-        sealed: Some("unreadable".into()),
+        encrypted: Some("unreadable".into()),
         ..StoredKey::default()
     });
     keys.restore(&records, &mut None);
@@ -346,25 +349,25 @@ fn an_unreadable_record_from_another_node_is_kept_with_its_version_number() {
     assert_eq!(numbers, [Some(2)]);
 }
 
-fn seal(keys: &mut LocalKeys, active: Option<u32>) -> StoredKeys {
-    keys.seal(active, |_| String::new())
+fn stored_keys(keys: &mut LocalKeys, active: Option<u32>) -> StoredKeys {
+    keys.stored_keys(active, |_| String::new())
 }
 
 #[tokio::test(start_paused = true)]
-async fn unchanged_keys_are_sealed_again_only_when_their_age_reaches_the_next_step() {
+async fn unchanged_keys_are_encrypted_again_only_when_their_age_reaches_the_next_step() {
     let mut keys = two_keys(state_key(1));
-    let first = seal(&mut keys, None);
+    let first = stored_keys(&mut keys, None);
     advance(Duration::from_secs(AGE_STEP_SECONDS) - SECOND).await;
-    assert!(Arc::ptr_eq(&seal(&mut keys, None), &first));
+    assert!(Arc::ptr_eq(&stored_keys(&mut keys, None), &first));
 
     advance(SECOND).await;
-    let older = seal(&mut keys, None);
+    let older = stored_keys(&mut keys, None);
     assert_ne!(older, first);
-    assert_ne!(seal(&mut keys, Some(2)), older);
+    assert_ne!(stored_keys(&mut keys, Some(2)), older);
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_change_reaches_the_sealed_keys() {
+async fn every_change_reaches_the_stored_keys() {
     const V3: KeyVersion = KeyVersion { number: 3, created: UnixSeconds(9) };
     let changes: [fn(&mut LocalKeys); 8] = [
         |keys| keys.set_outage_protection(Some(&protection(state_key(2))), &mut None),
@@ -382,8 +385,8 @@ async fn every_change_reaches_the_sealed_keys() {
     for (index, change) in changes.into_iter().enumerate() {
         let mut keys = one_key(state_key(1));
         keys.restore(&[StoredKey { version: Some(V3), ..StoredKey::default() }], &mut None);
-        let before = seal(&mut keys, None);
+        let before = stored_keys(&mut keys, None);
         change(&mut keys);
-        assert_ne!(seal(&mut keys, None), before, "change {index}");
+        assert_ne!(stored_keys(&mut keys, None), before, "change {index}");
     }
 }

@@ -45,7 +45,7 @@ async fn restart(mut harness: Harness, change: impl FnOnce(&mut KeyringSettings)
     restarted
 }
 
-fn has_sealed_records(harness: &Harness) -> bool {
+fn has_encrypted_records(harness: &Harness) -> bool {
     let stored = serde_json::to_string(&harness.keyring.primary().to_stored()).unwrap();
     stored.contains(r#""sealed":""#)
 }
@@ -226,13 +226,13 @@ async fn records_are_kept_unused_until_the_active_node_lists_their_versions() {
     let local_key_id = harness.keyring.status().unwrap().key_id;
     harness.fake_vault(0).is_leaderless = true;
     let harness = restart(harness, TURN_OFF).await;
-    assert!(has_sealed_records(&harness));
+    assert!(has_encrypted_records(&harness));
     assert!(!harness.keyring.primary().can_replace_state_key());
     assert_ne!(harness.keyring.status().unwrap().key_id, local_key_id);
 
     harness.fake_vault(0).is_leaderless = false;
     harness.wait_seconds(30).await;
-    assert!(!has_sealed_records(&harness));
+    assert!(!has_encrypted_records(&harness));
     assert!(harness.keyring.primary().can_replace_state_key());
     assert_eq!(problem_text(&harness, "outage protection kube"), None);
 }
@@ -245,7 +245,7 @@ async fn retiring_the_reported_key_id_removes_the_record() {
     let harness = restart(harness, TURN_OFF).await;
     assert!(problem_text(&harness, "outage protection kube").unwrap().contains(&key_id));
     harness.keyring.primary().retire(&[key_id]);
-    assert!(!has_sealed_records(&harness));
+    assert!(!has_encrypted_records(&harness));
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,11 +384,11 @@ async fn a_record_is_kept_if_its_version_is_soft_deleted_or_archived() {
         let (harness, _state_key) = start_with_state_key().await;
         harness.fakes[0].rotate();
         change(&harness);
-        assert!(has_sealed_records(&restart(harness, TURN_OFF).await));
+        assert!(has_encrypted_records(&restart(harness, TURN_OFF).await));
     }
 }
 
-/// Adds a sealed record that the daemon cannot open.
+/// Adds an encrypted record that the daemon cannot open.
 fn add_record(harness: &Harness, mut record: serde_json::Value) {
     record["sealed"] = "unreadable".into();
     let stored = json!({ "name": "kube", "record": {}, "sealed_keys": [record] });
@@ -411,7 +411,7 @@ async fn a_version_number_releases_a_record_only_if_it_cannot_have_been_reused()
         }
         add_record(&harness, record.clone());
         harness.wait_seconds(30).await;
-        assert_eq!(has_sealed_records(&harness), is_kept, "{record}");
+        assert_eq!(has_encrypted_records(&harness), is_kept, "{record}");
     }
 }
 
@@ -426,7 +426,7 @@ async fn a_record_from_another_epoch_is_retired_only_by_its_own_key_id() {
             json!({ "key_id": "kube:v1:old", "is_from_other_epoch": is_from_other_epoch }),
         );
         harness.keyring.primary().retire(&[retired.to_owned()]);
-        assert_eq!(has_sealed_records(&harness), is_kept, "{retired}");
+        assert_eq!(has_encrypted_records(&harness), is_kept, "{retired}");
     }
 }
 

@@ -238,12 +238,13 @@ async fn caches_the_local_key_of_another_node() {
     let key = local_key::LocalKey::derive(&Plaintext::new(vec![9; 32]));
     let wrapped =
         harness.fakes[0].encrypt(&key.to_plaintext(), Some(1), call_deadline()).await.unwrap();
-    let seal = || key.seal(&KekName::try_new("kube").unwrap(), &wrapped, &dek_seed()).unwrap();
-    assert_eq!(harness.decrypt(seal().as_str().as_bytes()).await.unwrap(), dek_seed());
+    let encrypt =
+        || key.encrypt(&KekName::try_new("kube").unwrap(), &wrapped, &dek_seed()).unwrap();
+    assert_eq!(harness.decrypt(encrypt().as_str().as_bytes()).await.unwrap(), dek_seed());
     assert!(outage_finding_text(&harness).starts_with("ready, with the local keys of v1, v1;"));
 
     harness.fake_vault(0).is_down = true;
-    assert_eq!(harness.decrypt(seal().as_str().as_bytes()).await.unwrap(), dek_seed());
+    assert_eq!(harness.decrypt(encrypt().as_str().as_bytes()).await.unwrap(), dek_seed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,7 +58,7 @@ async fn local_keys_survive_a_reboot_with_a_state_key() {
     assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
     assert_eq!(harness.encrypt_v2().await.unwrap().key_id, encrypted.key_id);
 
-    // Records that were sealed with the old state key do not prevent the new one from being used.
+    // Records that were encrypted with the old state key do not prevent the new one from being used.
     harness.fake_vault(0).is_down = true;
     let harness = harness.restart();
     harness.wait_seconds(5).await;
@@ -95,7 +95,7 @@ async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
 
 /// The state key changes while the daemon is running and Vault is down.
 #[tokio::test(start_paused = true)]
-async fn new_state_key_reseals_the_local_keys() {
+async fn new_state_key_reencrypts_the_local_keys() {
     let (harness, state_key) = start_with_state_key().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     harness.fake_vault(0).is_down = true;
@@ -103,7 +103,7 @@ async fn new_state_key_reseals_the_local_keys() {
     harness.save();
     assert!(
         outage_finding_text(&harness).contains("does not survive a reboot"),
-        "the file is still sealed with the old key"
+        "the file is still encrypted with the old key"
     );
     harness.save();
     assert!(
@@ -120,7 +120,7 @@ async fn new_state_key_reseals_the_local_keys() {
 /// Without this binding, an attacker could edit the state file to make the daemon encrypt with an
 /// old, leaked local key.
 #[tokio::test(start_paused = true)]
-async fn sealed_local_key_is_bound_to_its_version() {
+async fn saved_local_key_is_bound_to_its_version() {
     let (harness, _state_key) = start_with_state_key().await;
     harness.fakes[0].rotate();
     harness.wait_seconds(HOUR).await;
@@ -260,7 +260,7 @@ async fn reading_the_state_file_late_does_not_stop_encryption() {
 
 // Never change these values: a new release must decrypt the records of an earlier one.
 #[tokio::test(start_paused = true)]
-async fn the_associated_data_of_sealed_records_is_frozen() {
+async fn the_associated_data_of_encrypted_records_is_frozen() {
     let mut settings = (*start_protected().await.keyring.keks[0].settings).clone();
     assert_eq!(
         kek::record_associated_data(&settings),
@@ -276,7 +276,7 @@ async fn the_associated_data_of_sealed_records_is_frozen() {
 /// The daemon starts without the state key if, for example, the TPM does not respond during one
 /// boot.
 #[tokio::test(start_paused = true)]
-async fn starting_without_the_state_key_preserves_sealed_records() {
+async fn starting_without_the_state_key_preserves_encrypted_records() {
     let (harness, state_key) = start_with_state_key().await;
     let encrypted = harness.encrypt_v2().await.unwrap();
     harness.fake_vault(0).is_down = true;

@@ -236,7 +236,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
     let configs = [0, 1, 2].map(|node| {
         let directory = directory.path().join(node.to_string());
         std::fs::create_dir(&directory).unwrap();
-        sealed(&config, &directory)
+        with_state_key(&config, &directory)
     });
     let mut plane =
         ControlPlane::start_with_deadline(Path::new(DAEMON), &configs, APISERVER_TIMEOUT).await?;
@@ -283,7 +283,7 @@ async fn a_cluster_starts_without_vault_after_a_power_cut() -> lab::Result {
 async fn a_new_state_key_is_used_without_vault() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let mut protected =
-        Protected::start_with("12h", |config| sealed(&config, directory.path())).await?;
+        Protected::start_with("12h", |config| with_state_key(&config, directory.path())).await?;
     protected.reported("survives a reboot").await?;
     protected.proxy.refuse().await?;
     std::fs::remove_file(directory.path().join("key"))?;
@@ -314,7 +314,8 @@ async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Resu
     let in_memory = tempfile::tempdir_in("/dev/shm")?;
     for state in [Path::new("/proc/nowhere"), in_memory.path()] {
         let directory = tempfile::tempdir()?;
-        let change = |config| sealed(&config, directory.path()).with("stateDir", json!(state));
+        let change =
+            |config| with_state_key(&config, directory.path()).with("stateDir", json!(state));
         let protected = Protected::start_with("12h", change).await?;
         protected
             .reported(
@@ -326,9 +327,9 @@ async fn surviving_a_reboot_requires_a_persistent_state_directory() -> lab::Resu
 }
 
 /// Adds a state key and a state directory in `directory`.
-pub(crate) fn sealed(config: &Config, directory: &Path) -> Config {
+pub(crate) fn with_state_key(config: &Config, directory: &Path) -> Config {
     let key = directory.join("key");
-    write_private(&key, &"seal".repeat(8)).unwrap();
+    write_private(&key, &"test".repeat(8)).unwrap();
     let mut outage = config.get("outage").unwrap().clone();
     outage["stateKeyFile"] = json!(key);
     config.clone().with("outage", outage).with("stateDir", json!(directory.join("state")))
@@ -389,7 +390,7 @@ async fn a_reload_discards_the_last_copy_of_a_key_only_if_it_is_retired() -> lab
 async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let mut protected =
-        Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+        Protected::start_with("1h", |config| with_state_key(&config, directory.path())).await?;
     assert_eq!(protected.daemon.stop().await?, 0);
     protected.bao.admin().delete_key(KEY).await?;
 
@@ -407,7 +408,7 @@ async fn a_restart_without_protection_keeps_the_last_copy_of_a_key() -> lab::Res
 async fn a_new_epoch_keeps_the_last_copy_of_a_key() -> lab::Result {
     let directory = tempfile::tempdir()?;
     let mut protected =
-        Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+        Protected::start_with("1h", |config| with_state_key(&config, directory.path())).await?;
     // A version is identified by its number and the second in which it was created.
     let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let created = second();
@@ -455,7 +456,8 @@ async fn a_new_epoch_can_select_another_key_while_vault_has_the_first() -> lab::
 #[ignore = "slow: uses a short deadline"]
 async fn an_edited_state_file_cannot_bypass_the_minimum_version() -> lab::Result {
     let directory = tempfile::tempdir()?;
-    let protected = Protected::start_with("1h", |config| sealed(&config, directory.path())).await?;
+    let protected =
+        Protected::start_with("1h", |config| with_state_key(&config, directory.path())).await?;
     assert_eq!(protected.daemon.stop().await?, 0);
     // Vault decrypts this, but its response is larger than the daemon accepts.
     let sample = protected.bao.admin().encrypt(KEY, &vec![0; 500_000]).await?;
@@ -505,7 +507,7 @@ async fn last_copy_outlasts_a_rebuilt_vault() -> lab::Result {
     let rebuilt = DevNode::start().await?;
     let directory = tempfile::tempdir()?;
     let mut protected =
-        Protected::start_with("20s", |config| sealed(&config, directory.path())).await?;
+        Protected::start_with("20s", |config| with_state_key(&config, directory.path())).await?;
     let authorities = directory.path().join("both.pem");
     let [old, new] = [&protected.bao, &rebuilt].map(|node| std::fs::read_to_string(node.ca_file()));
     std::fs::write(&authorities, old? + &new?)?;
@@ -518,7 +520,7 @@ async fn last_copy_outlasts_a_rebuilt_vault() -> lab::Result {
 
     let (config, _) = protect(rebuilt.admin(), config, "20s").await?;
     protected.daemon.kill();
-    protected.daemon = Daemon::start(DAEMON, sealed(&config, directory.path())).await?;
+    protected.daemon = Daemon::start(DAEMON, with_state_key(&config, directory.path())).await?;
     protected.reported("a different Vault cluster is responding").await?;
     assert_eq!(protected.decrypt().await?, SEED);
     Ok(())

@@ -14,7 +14,7 @@ use lab::{Config, Daemon, DaemonBuilder, DevNode, FaultProxy, WAIT_TIMEOUT};
 use serde_json::json;
 
 use crate::DAEMON;
-use crate::daemon::keyring::outage::{protect, sealed, wait_stored};
+use crate::daemon::keyring::outage::{protect, wait_stored, with_state_key};
 use crate::support::GrpcCallers;
 
 const RESTARTS: usize = 4;
@@ -66,7 +66,7 @@ async fn calls_succeed_during_a_restart_while_vault_is_down() -> lab::Result {
     let (bao, proxy, config) = vault().await?;
     let directory = tempfile::tempdir_in("/tmp")?;
     let (config, _) = protect(bao.admin(), config, "1h").await?;
-    let service = socket_activated(sealed(&config, directory.path()), directory.path())?;
+    let service = socket_activated(with_state_key(&config, directory.path()), directory.path())?;
     let daemon = service.clone().start().await?;
     daemon.wait_readyz("survives a reboot", WAIT_TIMEOUT).await?;
     wait_stored(&directory.path().join("state")).await?;

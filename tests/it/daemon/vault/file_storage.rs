@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use lab::{Cluster, Context as _, Daemon, WAIT_TIMEOUT, eventually};
 
 use crate::DAEMON;
-use crate::daemon::keyring::outage::{READY, ROLE, protect, sealed, wait_stored};
+use crate::daemon::keyring::outage::{READY, ROLE, protect, wait_stored, with_state_key};
 
 const SEED: [u8; 32] = [7; 32];
 
@@ -16,7 +16,7 @@ const SEED: [u8; 32] = [7; 32];
 async fn an_unreadable_key_file_is_an_outage_and_not_a_denial() -> lab::Result {
     let vault = start_vault().await?;
     let (config, _) = protect(vault.admin(), vault.config(&["kube"]).await?, "12h").await?;
-    let config = sealed(&config, vault.directory());
+    let config = with_state_key(&config, vault.directory());
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
     wait_stored(&vault.directory().join("state")).await?;
