@@ -12,6 +12,7 @@
 //! |---|---|
 //! | [`kek`] | Implements Encrypt, Decrypt, Status and the background tasks for one KEK |
 //! | `history` | Tracks the versions of a Transit key and detects when one is lost |
+//! | `observation` | Describes what one read of a Transit key has shown |
 //! | [`rotation`] | Selects the key version that encrypts |
 //! | [`outage`] | Tracks the local keys and decides when each may be used |
 //! | `local_key` | Derives local keys, and encrypts and decrypts with them |
@@ -60,6 +61,7 @@ mod history;
 pub mod kek;
 mod key_id;
 pub(crate) mod local_key;
+mod observation;
 pub mod outage;
 pub(crate) mod recent_calls;
 pub mod rotation;

@@ -159,7 +159,7 @@ impl KeyringError {
 
 impl KeyLoss {
     /// Describes what happened to `key` and how to recover.
-    fn describe(self, key: &str) -> String {
+    pub(super) fn describe(self, key: &str) -> String {
         match self {
             Self::Key => format!(
                 "the Transit key {key} was deleted or replaced. Vault has none of the versions \

@@ -37,6 +37,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::KeyringError;
+use super::history::{LastCopies, LossCheck};
 use super::local_key::LocalKey;
 use super::rotation::KeyVersion;
 use super::state_key::StateKey;
@@ -78,6 +79,7 @@ pub(super) struct LocalKeys {
     /// The associated data of the encrypted records. It identifies the Transit key, so a record that
     /// was saved for one Transit key cannot be used for another.
     associated_data: String,
+    /// The local keys that keep decrypting after they have expired.
     pub(super) last_copies: LastCopies,
     /// The local keys in memory. They are indexed by fingerprint, because a version number can be
     /// reused after Vault is restored from a backup.
@@ -103,27 +105,6 @@ pub(super) struct LocalKeys {
     pub(super) derive_error: Option<String>,
 }
 
-/// The local keys that keep decrypting after they have expired, because of a reported loss.
-#[derive(Debug)]
-pub(super) enum LastCopies {
-    All,
-    /// Only the local keys of these versions.
-    Versions(Vec<KeyVersion>),
-}
-
-/// The state of the check for lost versions, which needs the Transit key's metadata. It determines
-/// which expired local keys are kept because they may be the last copy.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) enum LossCheck {
-    /// Vault's last response was compared with the recorded versions, so [`LastCopies`] is current.
-    Complete,
-    /// A loss is suspected, or only standbys have responded. Any local key may be affected.
-    #[default]
-    AwaitingConfirmation,
-    /// There was no usable response. The only sign of a loss is a local key's own test.
-    Failed,
-}
-
 // === impl OutageProtection ===
 
 impl OutageProtection {
@@ -131,24 +112,6 @@ impl OutageProtection {
     pub fn new(settings: &OutageSettings) -> Self {
         let state_key = StateKey::read(&settings.state_key_file);
         Self { settings: settings.clone(), state_key }
-    }
-}
-
-// === impl LastCopies ===
-
-impl LastCopies {
-    fn contains(&self, entry: &LocalKeyEntry) -> bool {
-        let Self::Versions(versions) = self else { return true };
-        match entry.version {
-            Some(version) => versions.contains(&version),
-            None => versions.iter().any(|version| version.number == entry.wrapped.version()),
-        }
-    }
-}
-
-impl Default for LastCopies {
-    fn default() -> Self {
-        Self::Versions(Vec::new())
     }
 }
 
@@ -282,7 +245,7 @@ impl LocalKeys {
     /// Whether `entry` has not expired, or is exempt from expiry because of a reported loss.
     pub(super) fn can_decrypt(&self, entry: &LocalKeyEntry) -> bool {
         let is_needed_for_recovery =
-            self.last_copies.contains(entry) && entry.outcome != TestOutcome::Denied;
+            is_last_copy(entry, &self.last_copies) && entry.outcome != TestOutcome::Denied;
         !self.remaining_lifetime(entry).is_zero() || is_needed_for_recovery
     }
 
@@ -430,11 +393,23 @@ impl LocalKeys {
     }
 }
 
+/// Whether `entry` is one of `last_copies`.
+fn is_last_copy(entry: &LocalKeyEntry, last_copies: &LastCopies) -> bool {
+    let LastCopies::Versions(versions) = last_copies else { return true };
+    match entry.version {
+        Some(version) => versions.contains(&version),
+        None => versions.iter().any(|version| version.number == entry.wrapped.version()),
+    }
+}
+
 /// Whether `entry` must be kept after it has expired, because a loss has not been ruled out.
 fn may_be_last_copy(entry: &LocalKeyEntry, loss_check: LossCheck) -> bool {
     match loss_check {
         LossCheck::Complete => false,
-        LossCheck::AwaitingConfirmation => entry.outcome != TestOutcome::Denied,
+        LossCheck::Suspected { .. } | LossCheck::AwaitingConfirmation => {
+            entry.outcome != TestOutcome::Denied
+        }
+        // The only sign of a loss is the local key's own test.
         LossCheck::Failed => entry.outcome == TestOutcome::Lost,
     }
 }

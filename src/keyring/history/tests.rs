@@ -1,7 +1,11 @@
 //! Tests for detecting lost key versions and replaced keys.
 
+use tokio::time::Instant;
+
+use super::loss::TRUST_STANDBYS_AFTER;
 use super::*;
 use crate::keyring::fake::key_with_versions;
+use crate::transit::RequiredNode;
 
 const DAY: i64 = 86_400;
 
@@ -17,7 +21,7 @@ enum Outcome {
 impl Outcome {
     fn from_history(history: &History) -> Self {
         match history.lost_versions().last() {
-            _ if history.suspected_loss.is_some() => Self::Suspected,
+            _ if history.suspected_loss().is_some() => Self::Suspected,
             _ if history.is_replaced() => Self::Replaced,
             Some(lost) => Self::Lost(lost.number),
             None => Self::Healthy,
@@ -51,7 +55,7 @@ fn after_restart(record: KeyRecord) -> History {
 /// Observes `list` from Vault's active node. An empty list means that the key was not found.
 fn observe_active(history: &mut History, list: &[(u32, i64)]) -> Outcome {
     let listed = (!list.is_empty()).then(|| key(list));
-    history.observe(listed, RequiredNode::Active, Instant::now(), |_| true);
+    history.observe_list(listed, RequiredNode::Active, Instant::now(), |_| true);
     Outcome::from_history(history)
 }
 
@@ -155,7 +159,12 @@ async fn use_is_remembered_for_a_version_and_not_for_its_number() {
 
         observe_active(&mut history, &[(1, 10), (2, created)]);
         for _ in 0..2 {
-            history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, Instant::now(), |_| false);
+            history.observe_list(
+                Some(key(&[(1, 10)])),
+                RequiredNode::Active,
+                Instant::now(),
+                |_| false,
+            );
             tokio::time::advance(CONFIRMATION_DELAY).await;
         }
         assert_eq!(history.record.lost[0].was_pending, was_pending);
@@ -236,7 +245,7 @@ async fn delayed_response_does_not_confirm_a_loss() {
     let requested_at = Instant::now();
     observe_active(&mut history, &[(1, 10)]);
     tokio::time::advance(CONFIRMATION_DELAY * 2).await;
-    history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, requested_at, |_| true);
+    history.observe_list(Some(key(&[(1, 10)])), RequiredNode::Active, requested_at, |_| true);
     assert_eq!(Outcome::from_history(&history), Outcome::Suspected);
     assert_eq!(active_version(&mut history), Some(2));
 }
@@ -246,7 +255,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
     let mut history = history_with(&[&[(1, 10)]]);
     for list in [&[(1, 10), (2, 20)][..], &[(1, 30)], &[]] {
         let listed = (!list.is_empty()).then(|| key(list));
-        history.observe(listed, RequiredNode::Any, Instant::now(), |_| true);
+        history.observe_list(listed, RequiredNode::Any, Instant::now(), |_| true);
         assert_eq!(Outcome::from_history(&history), Outcome::Healthy);
         assert_eq!(active_version(&mut history), Some(1));
     }
@@ -256,7 +265,7 @@ async fn ignores_standbys_while_the_active_node_responds() {
 async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
     let mut history = after_restart(history_with(&[&[(1, 10)]]).to_record());
     let observe_standby = |history: &mut History, list: &[(u32, i64)]| {
-        history.observe(Some(key(list)), RequiredNode::Any, Instant::now(), |_| true);
+        history.observe_list(Some(key(list)), RequiredNode::Any, Instant::now(), |_| true);
         Outcome::from_history(history)
     };
     observe_standby(&mut history, &[(1, 10)]);
@@ -287,7 +296,7 @@ async fn trusts_any_node_if_the_active_node_cannot_be_identified() {
 async fn restart_without_an_active_node_uses_recorded_versions() {
     let record = history_with(&[&[(1, 10), (2, 20)]]).to_record();
     let mut history = after_restart(record.clone());
-    history.observe(
+    history.observe_list(
         Some(key(&[(1, 10), (2, 20), (3, 30)])),
         RequiredNode::Any,
         Instant::now(),
@@ -295,11 +304,11 @@ async fn restart_without_an_active_node_uses_recorded_versions() {
     );
     assert_eq!(active_version(&mut history), Some(2));
     let mut other = after_restart(record);
-    other.observe(Some(key(&[(1, 30)])), RequiredNode::Any, Instant::now(), |_| true);
+    other.observe_list(Some(key(&[(1, 30)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!(active_version(&mut other), None);
     // A daemon that has no record of the key accepts the list from any Vault node.
     let mut first = History::default();
-    first.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
+    first.observe_list(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!((active_version(&mut first), first.to_record().versions.len()), (Some(1), 0));
 }
 
@@ -320,8 +329,12 @@ async fn stale_metadata_does_not_change_the_active_version() {
 #[tokio::test(start_paused = true)]
 async fn detects_loss_of_a_used_version_listed_only_by_a_standby() {
     let encrypt_with_v2 = |history: &mut History| {
-        history
-            .observe(Some(key(&[(1, 10), (2, 20)])), RequiredNode::Any, Instant::now(), |_| true);
+        history.observe_list(
+            Some(key(&[(1, 10), (2, 20)])),
+            RequiredNode::Any,
+            Instant::now(),
+            |_| true,
+        );
         history.record_success(Some(KeyVersion { number: 2, created: UnixSeconds(20 * DAY) }));
     };
     let mut history = History::default();
@@ -422,7 +435,7 @@ async fn only_lost_versions_are_removed_from_the_list_of_a_standby() {
 #[tokio::test(start_paused = true)]
 async fn a_lagging_standby_does_not_bring_back_an_older_version() {
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
-    history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
+    history.observe_list(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
     assert_eq!(active_version(&mut history), Some(2));
 }
 
@@ -432,7 +445,8 @@ async fn the_list_of_a_standby_is_accepted_after_ten_minutes() {
     for (seconds, is_accepted) in [(0, false), (599, false), (1, true)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         let result =
-            history.observe(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
+            history
+                .observe_list(Some(key(&[(1, 10)])), RequiredNode::Any, Instant::now(), |_| true);
         assert_eq!(result, is_accepted, "{seconds}");
         assert_eq!(history.is_awaiting_confirmation(), !is_accepted, "{seconds}");
     }
@@ -441,9 +455,12 @@ async fn the_list_of_a_standby_is_accepted_after_ten_minutes() {
 #[tokio::test(start_paused = true)]
 async fn a_list_that_suggests_a_loss_is_not_accepted() {
     let mut history = history_with(&[&[(1, 10), (2, 20)]]);
-    assert!(
-        !history.observe(Some(key(&[(1, 10)])), RequiredNode::Active, Instant::now(), |_| true)
-    );
+    assert!(!history.observe_list(
+        Some(key(&[(1, 10)])),
+        RequiredNode::Active,
+        Instant::now(),
+        |_| true
+    ));
 }
 
 #[tokio::test(start_paused = true)]

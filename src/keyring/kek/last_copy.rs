@@ -1,30 +1,24 @@
-//! Prevents a change of the configuration from discarding the last copy of a local key.
+//! Prevents a reload from discarding the last copy of a local key.
 //!
 //! If Vault has lost a key version, its local key (see [`crate::keyring::outage`]) is the only key
 //! that still decrypts the objects. A local key is therefore discarded only if Vault can supply it
 //! again, or if the operator lists it in the `retired` setting. A reload that would discard any
-//! other local key is rejected. A restart cannot be rejected, so the daemon keeps the encrypted
-//! records in the state file without using them.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
+//! other local key is rejected. [`super::stored`] has the same rule for a restart.
 
 use futures_util::future::{join_all, select_ok};
 use tokio::time::sleep;
 
-use super::{
-    Kek, METADATA_TIMEOUT, RETRY_DELAY, SELF_TEST_TIMEOUT, State, StoredKek, VersionCheck,
-    has_time_to_retry, record_associated_data,
+use super::stored::{
+    StoredKek, is_local_key_retired, record_associated_data, version_or_placeholder,
 };
-use crate::clock::{Deadline, UnixSeconds};
-use crate::health::component::Subject;
-use crate::health::findings::{Finding, Level};
-use crate::keyring::history::History;
+use super::{
+    Kek, METADATA_TIMEOUT, RETRY_DELAY, SELF_TEST_TIMEOUT, VersionCheck, has_time_to_retry,
+};
+use crate::clock::Deadline;
 use crate::keyring::local_key::LocalKey;
-use crate::keyring::outage::{LocalKeyEntry, OutageProtection, StoredKey, StoredKeys, TestOutcome};
-use crate::keyring::rotation::KeyVersion;
+use crate::keyring::outage::{LocalKeyEntry, OutageProtection, TestOutcome};
 use crate::keyring::{Encrypter, KeyringError};
-use crate::transit::{RequiredNode, TransitError, VaultRefusal};
+use crate::transit::{RequiredNode, VaultRefusal};
 
 /// A reload would discard local keys that Vault did not supply when the daemon asked for them.
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +29,6 @@ pub struct LastCopyError {
     /// Why Vault did not supply the first of them.
     source: KeyringError,
 }
-
-// === impl Kek: reloads ===
 
 impl Kek {
     /// Checks that no local key is lost if a reload replaces this KEK with `next`, which may be the
@@ -61,7 +53,7 @@ impl Kek {
             let version = entry
                 .version
                 .unwrap_or_else(|| version_or_placeholder(&self.state.lock().history, number));
-            if self.is_local_key_retired(version, retired) {
+            if is_local_key_retired(&self.settings, version, retired) {
                 return None;
             }
             let mut fetches = vec![Box::pin(next.fetch_local_key(entry, deadline))];
@@ -70,7 +62,7 @@ impl Kek {
                 fetches.push(Box::pin(self.fetch_local_key(entry, deadline)));
             }
             let error = select_ok(fetches).await.err()?;
-            Some((self.local_key_id(version), error))
+            Some((self.key_id(version, Encrypter::LocalKey).as_str().to_owned(), error))
         });
 
         let (key_ids, errors): (Vec<_>, Vec<_>) =
@@ -101,10 +93,7 @@ impl Kek {
 
         let state = self.state.lock();
         // If there is another key at the current path, other nodes may have encrypted with it.
-        let refusal = state.metadata_error.as_ref().and_then(TransitError::refusal);
-        let is_path_empty =
-            matches!(refusal, Some(VaultRefusal::KeyNotFound | VaultRefusal::Misconfigured(_)));
-        state.history.is_replaced() && (is_same_path || is_path_empty)
+        state.history.is_replaced() && (is_same_path || state.is_path_empty())
     }
 
     /// Whether Vault may deny `next` access to this KEK's local keys, which would erase them.
@@ -127,9 +116,7 @@ impl Kek {
     /// Returns `next`, the state of a KEK with a new epoch, with only those encrypted records that
     /// this KEK could not open. [`Self::check_no_local_key_is_lost`] covers the others.
     pub fn pass_on_records(&self, next: StoredKek) -> StoredKek {
-        let state = self.state.lock();
-        let records = state.local_keys.missing().iter().filter_map(StoredKey::for_new_epoch);
-        StoredKek { local_keys: Arc::new(records.collect()), ..next }
+        self.state.lock().pass_on_records(next)
     }
 
     /// Asks Vault to decrypt the local key in `entry`. Retries until Vault gives a conclusive
@@ -167,91 +154,4 @@ impl Kek {
             self.not_ready_error("Vault decrypts a local key to a different value".to_owned())
         })
     }
-
-    /// Whether `retired` lists `version`, or this KEK as a whole.
-    fn is_local_key_retired(&self, version: KeyVersion, retired: &[String]) -> bool {
-        self.is_retired(version, retired) || retired.iter().any(|name| name == self.name().as_str())
-    }
-
-    fn local_key_id(&self, version: KeyVersion) -> String {
-        self.key_id(version, Encrypter::LocalKey).as_str().to_owned()
-    }
-}
-
-// === impl Kek: restarts ===
-
-impl Kek {
-    /// Returns the entries for the state file.
-    pub(super) fn records_with_key_ids(&self, state: &mut State) -> StoredKeys {
-        let history = &state.history;
-        let key_id = |record: &StoredKey| self.record_key_id(history, record);
-        state.local_keys.stored_keys(history.record.active, key_id)
-    }
-
-    fn record_key_id(&self, history: &History, record: &StoredKey) -> String {
-        record.key_id.clone().unwrap_or_else(|| self.local_key_id(version_of(history, record)))
-    }
-
-    /// Removes the unused encrypted records whose versions are retired, or still exist in Vault.
-    /// `is_metadata_current` is whether a trusted Vault node has just listed the versions.
-    pub(super) fn release_unused_records(&self, state: &mut State, is_metadata_current: bool) {
-        let history = &state.history;
-        let key = history.metadata.as_ref().filter(|key| is_metadata_current && !key.soft_deleted);
-        let is_released = |record: &&StoredKey| {
-            let version = version_of(history, record);
-            let is_listed = key.is_some_and(|key| version.is_listed_in(key));
-            // After a loss, a number alone does not identify a version, because Vault reuses it.
-            let is_identified =
-                record.version.is_some() || (history.is_intact() && !record.is_from_other_epoch);
-            let is_retired = state.retired.contains(&self.record_key_id(history, record))
-                || (!record.is_from_other_epoch
-                    && self.is_local_key_retired(version, &state.retired));
-            (is_listed && is_identified) || is_retired
-        };
-        let released: Vec<_> =
-            state.local_keys.unused_records().filter(is_released).cloned().collect();
-        state.local_keys.remove_records(&released);
-    }
-
-    /// Returns a warning if encrypted records remain that this configuration cannot use.
-    pub(super) fn unused_records_finding(&self, state: &State) -> Option<Finding> {
-        let records = state.local_keys.unused_records();
-        let key_ids: BTreeSet<_> =
-            records.map(|record| self.record_key_id(&state.history, record)).collect();
-        // The first metadata fetch normally releases all records.
-        if key_ids.is_empty() || self.refresh_progress.borrow().finished == 0 {
-            return None;
-        }
-
-        let switch = if state.local_keys.protection.is_some() { "on" } else { "off" };
-        let text = format!(
-            "turned {switch}, but state.json contains local keys that Vault may not be able to \
-             supply again. The daemon keeps them without using them. To decrypt with them, undo \
-             the change to `outage` or `keyNames`, and reload the daemon. If no object or backup \
-             needs them, add {} to `retired`",
-            Vec::from_iter(key_ids).join(", ")
-        );
-        Some(Finding::new(Subject::OutageProtection(self.name().to_string()), Level::Warning, text))
-    }
-}
-
-// === impl StoredKek ===
-
-impl StoredKek {
-    /// Returns what a restart with a new epoch keeps: the encrypted records, but not the history.
-    pub fn for_new_epoch(&self) -> Self {
-        let records = self.local_keys.iter().filter_map(StoredKey::for_new_epoch);
-        Self { local_keys: Arc::new(records.collect()), ..Self::default() }
-    }
-}
-
-/// Returns the recorded version with this number. If there is none, the creation time is zero,
-/// which matches no version in Vault but still yields a key_id for the `retired` setting.
-fn version_or_placeholder(history: &History, number: u32) -> KeyVersion {
-    history.version(number).unwrap_or(KeyVersion { number, created: UnixSeconds(0) })
-}
-
-fn version_of(history: &History, record: &StoredKey) -> KeyVersion {
-    let number = record.number.unwrap_or_default();
-    record.version.unwrap_or_else(|| version_or_placeholder(history, number))
 }

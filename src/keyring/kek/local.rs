@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tracing::Span;
 
-use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck};
+use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck, messages};
 use crate::clock::Deadline;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
 use crate::keyring::outage::{LocalKeyEntry, TestOutcome};
@@ -18,7 +18,6 @@ use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{DecryptPurpose, EncryptCaller, Encrypted, Encrypter, KeyringError};
 use crate::secret::Plaintext;
 use crate::telemetry::traces::{self, ServedBy};
-use crate::text::capitalize;
 use crate::transit::RequiredNode;
 
 /// The timeout for wrapping a new local key and verifying the result. Those are two consecutive
@@ -86,10 +85,10 @@ impl Kek {
             // derived again, so KMS v1 falls back to encrypting through Vault.
             let is_missing_or_expired =
                 entry.is_none_or(|entry| !state.local_keys.can_decrypt(entry));
-            if state.is_encrypt_only() && *caller == EncryptCaller::V1 && is_missing_or_expired {
+            if is_missing_or_expired && state.may_encrypt_without_metadata(caller) {
                 return Ok(None);
             }
-            return Err(self.not_ready_error(format!("no local key. {}", capitalize(reason))));
+            return Err(self.not_ready_error(messages::no_local_key(&reason)));
         }
 
         let Some(entry) = entry else { return Ok(None) };
@@ -173,7 +172,7 @@ impl Kek {
         let passed = self.state.lock().local_keys.record_test(entry, &result);
         if passed && version.is_some() && version == self.activate_status_version().ok() {
             // This also counts as a self-test of the active version.
-            self.record_success(version);
+            self.state.lock().record_success(version);
         }
     }
 
@@ -182,8 +181,7 @@ impl Kek {
     pub(super) async fn update_local_keys(&self) -> bool {
         {
             let state = &mut *self.state.lock();
-            state.update_last_copies();
-            state.local_keys.erase_expired(state.loss_check);
+            state.erase_expired_local_keys();
             // Without current metadata, the Transit key may have been replaced.
             if state.local_keys.protection.is_none() || state.metadata_error.is_some() {
                 return true;
@@ -194,7 +192,9 @@ impl Kek {
         let _ = self.activate_due_version();
         let mut derive_error = None;
         let mut is_settled = true;
-        for version in self.versions_needing_local_key() {
+        let now = self.vault_now();
+        let versions = self.state.lock().versions_needing_local_key(now);
+        for version in versions {
             match self.derive_if_missing(version).await {
                 Ok(()) => {}
                 // If Vault rejects the request, for example because of a policy, fall back to

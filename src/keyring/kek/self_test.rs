@@ -19,7 +19,6 @@ use crate::keyring::history::Comparison;
 use crate::keyring::{EncryptCaller, KeyringError};
 use crate::secret::Plaintext;
 use crate::telemetry::traces;
-use crate::transit::TransitError;
 use crate::vault::MAX_SELF_TEST_PERIOD;
 
 /// The maximum backoff between failed self-tests. It matches the interval at which kube-apiserver
@@ -42,7 +41,7 @@ impl Kek {
 
             let result = if is_primary {
                 self.self_test(deadline).await
-            } else if self.is_legacy_rsa_key() {
+            } else if self.state.lock().is_legacy_rsa_key() {
                 // An RSA key only decrypts old objects, so it needs no version that can encrypt.
                 Ok(())
             } else {
@@ -50,8 +49,7 @@ impl Kek {
                 // key_id.
                 self.activate_version_for(&EncryptCaller::V1).map(drop)
             };
-            let is_metadata_fetch_rejected =
-                self.state.lock().metadata_error.as_ref().and_then(TransitError::refusal).is_some();
+            let is_metadata_fetch_rejected = self.state.lock().metadata_refusal().is_some();
             if result.is_ok() || is_metadata_fetch_rejected || !has_time_to_retry(deadline) {
                 return result;
             }
@@ -65,13 +63,13 @@ impl Kek {
     /// Fails if Vault appears to have lost a version of the key, because the key was deleted or
     /// replaced, or because Vault was restored from an older backup.
     fn check_no_suspected_loss(&self) -> Result<(), KeyringError> {
-        let suspected_loss = self.state.lock().history.suspected_loss;
-        match suspected_loss {
+        let history = &self.state.lock().history;
+        match history.suspected_loss() {
             None => Ok(()),
-            Some((Comparison::RolledBack { newest_lost }, _)) => {
+            Some(Comparison::RolledBack { newest_lost }) => {
                 Err(KeyringError::VersionMissing { kek: self.name().clone(), version: newest_lost })
             }
-            Some(_) => Err(self.replaced_error(&self.state.lock())),
+            Some(_) => Err(self.replaced_error(history.loss_cause())),
         }
     }
 
@@ -126,10 +124,7 @@ impl Kek {
         let result = self.encrypt(&plaintext, &EncryptCaller::V1, deadline).await;
         let (ciphertext, _) = result.inspect_err(|error| self.record_failure(error))?;
 
-        let canary = &mut self.state.lock().history.canary;
-        if canary.as_ref().is_none_or(|canary| canary.version() < ciphertext.version()) {
-            *canary = Some(ciphertext);
-        }
+        self.state.lock().record_self_test(ciphertext);
         Ok(())
     }
 }

@@ -210,18 +210,18 @@ async fn only_a_scheduled_rotation_becomes_overdue() {
     let kek = harness.keyring.primary();
     let hours = |duration: Option<Duration>| duration.unwrap().as_secs() / HOUR;
     harness.wait_seconds(5 * HOUR).await;
-    assert_eq!(hours(kek.active_version_age()), 6);
-    assert_eq!(hours(kek.rotation_overdue()), 0);
+    assert_eq!(hours(kek.snapshot().version_age), 6);
+    assert_eq!(hours(kek.snapshot().rotation_overdue), 0);
 
     harness.fake_vault(0).key.as_mut().unwrap().auto_rotate_period = 2 * HOUR;
     harness.keyring.refresh(call_deadline()).await;
-    assert_eq!(hours(kek.rotation_overdue()), 6 - 2 - 3);
+    assert_eq!(hours(kek.snapshot().rotation_overdue), 6 - 2 - 3);
 
     harness.fakes[0].rotate();
     harness.wait_seconds(2 * HOUR).await;
-    assert_eq!(hours(kek.rotation_overdue()), 0, "the new version is pending");
+    assert_eq!(hours(kek.snapshot().rotation_overdue), 0, "the new version is pending");
 
     harness.fake_vault(0).is_down = true;
     harness.wait_seconds(2 * HOUR).await;
-    assert_eq!(hours(kek.rotation_overdue()), 1, "the new version was not activated");
+    assert_eq!(hours(kek.snapshot().rotation_overdue), 1, "the new version was not activated");
 }

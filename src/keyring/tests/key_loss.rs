@@ -41,7 +41,7 @@ async fn does_not_report_the_loss_of_a_retired_version() {
     let harness = Harness::start(&["kube"], |_| ());
     harness.fake_vault(0).key = Some(key_with_version_count(2));
     harness.wait_seconds(1).await;
-    let v2 = harness.keyring.keks[0].active_version_and_key_id().unwrap().1.as_str().to_owned();
+    let v2 = harness.keyring.keks[0].snapshot().active.unwrap().1.as_str().to_owned();
     let harness = harness.restart();
     harness.keyring.keks[0].retire(&[v2]);
     let mut older = key_with_version_count(2);

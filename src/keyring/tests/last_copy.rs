@@ -227,13 +227,13 @@ async fn records_are_kept_unused_until_the_active_node_lists_their_versions() {
     harness.fake_vault(0).is_leaderless = true;
     let harness = restart(harness, TURN_OFF).await;
     assert!(has_encrypted_records(&harness));
-    assert!(!harness.keyring.primary().can_replace_state_key());
+    assert!(!harness.keyring.primary().snapshot().can_replace_state_key);
     assert_ne!(harness.keyring.status().unwrap().key_id, local_key_id);
 
     harness.fake_vault(0).is_leaderless = false;
     harness.wait_seconds(30).await;
     assert!(!has_encrypted_records(&harness));
-    assert!(harness.keyring.primary().can_replace_state_key());
+    assert!(harness.keyring.primary().snapshot().can_replace_state_key);
     assert_eq!(problem_text(&harness, "outage protection kube"), None);
 }
 

@@ -127,7 +127,7 @@ async fn the_loss_of_a_pending_version_is_a_warning() {
     assert!(finding.text.contains("`vault-kms-proxy scan --verify`"), "{finding}");
     assert!(finding.text.contains(&kek.lost_key_ids()[0]), "{finding}");
     assert!(!kek.finding().diagnosis.kind.is_loss());
-    assert!(!kek.can_replace_state_key());
+    assert!(!kek.snapshot().can_replace_state_key);
 }
 
 /// The other node has a short activation delay, so it uses the version that is pending on this one.

@@ -308,11 +308,11 @@ async fn lost_state_key_is_reported_and_not_replaced_until_vault_responds() {
         "{}",
         outage_finding_text(&restarted)
     );
-    assert!(!restarted.keyring.keks[0].can_replace_state_key());
+    assert!(!restarted.keyring.keks[0].snapshot().can_replace_state_key);
 
     restarted.fake_vault(0).is_down = false;
     restarted.wait_seconds(60).await;
-    assert!(restarted.keyring.keks[0].can_replace_state_key());
+    assert!(restarted.keyring.keks[0].snapshot().can_replace_state_key);
 }
 
 /// `state.json` may hold the only copy of the local key, and a new state key could not decrypt that
@@ -325,7 +325,7 @@ async fn state_key_is_not_replaced_while_the_transit_key_is_lost() {
     harness.fake_vault(0).key = None;
     let restarted = harness.restart();
     restarted.wait_seconds(120).await;
-    assert!(!restarted.keyring.keks[0].can_replace_state_key());
+    assert!(!restarted.keyring.keks[0].snapshot().can_replace_state_key);
 }
 
 #[tokio::test(start_paused = true)]
@@ -372,18 +372,18 @@ async fn the_state_key_is_not_replaced_while_a_local_key_is_in_doubt() {
         let (harness, _state_key) = start_with_state_key().await;
         let encrypted = harness.encrypt_v2().await.unwrap();
         rotate_and_wait(&harness).await;
-        assert!(harness.keyring.primary().can_replace_state_key());
+        assert!(harness.keyring.primary().snapshot().can_replace_state_key);
         change(&harness);
         harness.wait_seconds(60).await;
         harness.decrypt(&encrypted.ciphertext).await.unwrap();
-        assert!(!harness.keyring.primary().can_replace_state_key(), "{case}");
+        assert!(!harness.keyring.primary().snapshot().can_replace_state_key, "{case}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_state_key_is_not_replaced_before_the_first_fetch() {
     let (harness, _state_key) = start_with_state_key().await;
-    assert!(!harness.restart().keyring.primary().can_replace_state_key());
+    assert!(!harness.restart().keyring.primary().snapshot().can_replace_state_key);
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,7 +140,7 @@ async fn a_pending_version_is_announced_unless_another_is_pinned() {
         });
         harness.fakes[0].rotate();
         harness.wait_seconds(25).await;
-        assert_eq!(harness.keyring.primary().next_version(), next);
+        assert_eq!(harness.keyring.primary().snapshot().next_version, next);
     }
 }
 

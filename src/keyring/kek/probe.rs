@@ -1,0 +1,104 @@
+//! Tests a Transit key with test values, where its metadata says too little.
+//!
+//! A key in an HSM has no creation times and may use any cipher, and a key in another Vault cluster
+//! may have the same creation times as the original.
+
+use super::{METADATA_TIMEOUT, TEST_VALUE};
+use crate::clock::Deadline;
+use crate::config::settings::KekSettings;
+use crate::secret::Plaintext;
+use crate::transit::{
+    RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
+};
+
+/// The tests of one Transit key. They neither read nor change the state of its KEK.
+pub(super) struct Probe<'a> {
+    pub(super) transit: &'a dyn TransitKey,
+    pub(super) settings: &'a KekSettings,
+}
+
+impl Probe<'_> {
+    /// Asks Vault to decrypt `canary`. Returns `false` only if the result shows that the key in
+    /// Vault is not the one that produced the canary.
+    pub(super) async fn matches_canary(
+        &self,
+        canary: &VaultCiphertext,
+        is_same_cluster: bool,
+        deadline: Deadline,
+    ) -> Result<bool, TransitError> {
+        let error = match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
+            Ok(plaintext) => return Ok(plaintext.expose() == TEST_VALUE),
+            Err(error) => error,
+        };
+        match error.refusal() {
+            // The canary's version is below `min_decryption_version`, so the failure proves
+            // nothing.
+            Some(VaultRefusal::TooOld) => Ok(true),
+            // Vault was restored from a backup. `History` detects that from the list of versions,
+            // so do not treat the key as a different one.
+            Some(VaultRefusal::TooNew) if is_same_cluster => Ok(true),
+            Some(VaultRefusal::WrongKey | VaultRefusal::TooNew) => Ok(false),
+            // An HSM's error does not indicate whether the key has changed, so probe further.
+            Some(VaultRefusal::BadRequest(_)) => {
+                // If the canary's version can encrypt and decrypt a new value, the canary probably
+                // came from a different key.
+                if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
+                    // Try the canary again, because the rejection may instead have come from a
+                    // faulty endpoint while the others were briefly down. A slow HSM may have used
+                    // most of the time.
+                    let deadline = Deadline::after(METADATA_TIMEOUT);
+                    return match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
+                        Ok(plaintext) => Ok(plaintext.expose() == TEST_VALUE),
+                        Err(error) => match error.refusal() {
+                            Some(VaultRefusal::BadRequest(_) | VaultRefusal::WrongKey) => Ok(false),
+                            _ => Err(error),
+                        },
+                    };
+                }
+                // If only a newer version works, the canary's version was deleted from the HSM,
+                // and the failure proves nothing.
+                match self.round_trip(None, deadline).await {
+                    Ok(latest) if latest.version() > canary.version() => Ok(true),
+                    _ => Err(error),
+                }
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Checks that the key rejects a tampered ciphertext.
+    ///
+    /// An HSM may use an unauthenticated cipher such as AES-CBC. Such a key must not be used,
+    /// because decrypting with the wrong key could return the wrong plaintext instead of an error.
+    pub(super) async fn check_authenticated_cipher(
+        &self,
+        deadline: Deadline,
+    ) -> Result<(), TransitError> {
+        let ciphertext = self.round_trip(None, deadline).await?;
+        match self.transit.decrypt(&ciphertext.tampered(), RequiredNode::Any, deadline).await {
+            Err(error) if error.refusal().is_some() => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => {
+                let KekSettings { mount, transit_key, .. } = self.settings;
+                let reason = "the key decrypts a tampered ciphertext, so its cipher is not \
+                              authenticated; use an AES-GCM key in the HSM";
+                let refusal = VaultRefusal::BadRequest(reason.to_owned());
+                let cause =
+                    TransitCause::Refused { refusal, address: self.settings.cluster.to_string() };
+                Err(TransitError { mount: mount.clone(), key: transit_key.clone(), cause })
+            }
+        }
+    }
+
+    /// Encrypts and decrypts the test value, and returns its ciphertext.
+    async fn round_trip(
+        &self,
+        version: Option<u32>,
+        deadline: Deadline,
+    ) -> Result<VaultCiphertext, TransitError> {
+        let plaintext = Plaintext::new(TEST_VALUE.to_vec());
+        let ciphertext = self.transit.encrypt(&plaintext, version, deadline).await?;
+        self.transit.decrypt(&ciphertext, RequiredNode::Any, deadline).await?;
+        Ok(ciphertext)
+    }
+}
