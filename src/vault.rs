@@ -11,7 +11,8 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Requests, responses and their meaning | [`request`], `response`, [`error`] |
-//! | Which endpoints exist | [`endpoints`], `endpoint_name`, `clone_detection` |
+//! | Which endpoints exist | [`endpoints`], `endpoint_name` |
+//! | Which Vault cluster receives the calls | `selection`, `clone_detection` |
 //! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects` |
 //! | TLS certificates | `certificates`, `certificate_report` |
 //! | When a circuit breaker opens and closes | `circuit_state` |
@@ -43,6 +44,7 @@ pub mod request;
 pub(crate) mod response;
 pub mod role;
 mod secret_id;
+mod selection;
 pub mod stack;
 pub mod token;
 pub(crate) mod transport;

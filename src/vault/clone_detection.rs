@@ -11,9 +11,8 @@
 //! `active_time`s.
 //!
 //! A leader election can briefly look the same, so a clone is only *suspected* at first. That
-//! delays the activation of new key versions, and limits which rejections another endpoint may
-//! overrule. It does not restrict the first attempt of a call, its hedges, or its retries after a
-//! failure, because elections depend on those.
+//! delays the activation of new key versions. [`selection`](super::selection) decides how a
+//! suspected or detected clone affects the calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt as _;
 
 use super::endpoint_name::EndpointName;
-use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
+use super::endpoints::{Endpoint, Endpoints};
 use super::request::{Call, Verb};
 use super::role::Role;
+use super::selection::{ClonedCluster, SUSPICION_PERIOD, is_recent_conflict};
 use crate::clock::{APISERVER_TIMEOUT, Deadline};
 
 /// The interval between checks for a clone.
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the set of active nodes must stay the same before a clone is reported, or the report is
 /// cleared. After an election, a former active node whose process was suspended still claims to be
 /// active for a moment.
-const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
+const CONFIRMATION_PERIOD: Duration = SUSPICION_PERIOD;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -90,21 +90,11 @@ fn are_all_up(endpoints: &Endpoints) -> bool {
 }
 
 /// Checks whether two nodes claim to be active. If one of them stops responding, the suspicion
-/// remains for [`CONFIRMATION_PERIOD`], so that a brief failure cannot hide a clone.
+/// remains for [`SUSPICION_PERIOD`], so that a brief failure cannot hide a clone.
 pub(crate) async fn is_suspected(endpoints: &Endpoints) -> bool {
     let _ = timeout(SUSPICION_TIMEOUT, wait_for_roles(endpoints)).await;
     competing_leaders(endpoints, SUSPICION_TIMEOUT).await;
-    endpoints.last_leader_conflict.lock().is_some_and(is_recent)
-}
-
-/// Whether a clone has been detected, or was suspected at the last check. Unlike [`is_suspected`],
-/// this sends no request.
-pub(super) fn is_detected_or_suspected(endpoints: &Endpoints) -> bool {
-    endpoints.has_cloned_cluster() || endpoints.last_leader_conflict.lock().is_some_and(is_recent)
-}
-
-fn is_recent(conflict: Instant) -> bool {
-    conflict.elapsed() < CONFIRMATION_PERIOD
+    endpoints.last_leader_conflict.lock().is_some_and(is_recent_conflict)
 }
 
 /// Waits for the first health check of every endpoint, which shows whether its node is active.
@@ -134,10 +124,10 @@ pub(crate) async fn wait_for_detection(endpoints: &Endpoints) {
 /// Updates `endpoints.last_leader_conflict`.
 async fn competing_leaders(endpoints: &Endpoints, limit: Duration) -> Vec<Leader> {
     let current = endpoints.current();
-    let cluster_id = endpoints.cluster_id();
+    let selection = endpoints.selection();
     let is_active = |endpoint: &&Arc<Endpoint>| {
         let health = endpoint.health.state();
-        health.role == Role::Active && health.cluster_id == cluster_id
+        health.role == Role::Active && selection.matches(&health)
     };
     let active: Vec<_> = current.iter().filter(is_active).collect();
     if active.len() < 2 {
@@ -156,7 +146,7 @@ async fn competing_leaders(endpoints: &Endpoints, limit: Duration) -> Vec<Leader
     }
     if let [first, second, ..] = leaders.as_slice() {
         let previous = endpoints.last_leader_conflict.lock().replace(Instant::now());
-        if !previous.is_some_and(is_recent) {
+        if !previous.is_some_and(is_recent_conflict) {
             tracing::info!(
                 first = %first.endpoint, second = %second.endpoint,
                 "Two Vault nodes claim to be active. No new key version is activated meanwhile."

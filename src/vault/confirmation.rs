@@ -83,7 +83,7 @@ async fn confirm(
     // If the `addr` setting also lists a clone of the Vault cluster (see `clone_detection`), the
     // clone may be able to decrypt a ciphertext that this endpoint rejects, so the rejection is not
     // final.
-    let clone_may_differ = || attempt.endpoints.has_cloned_cluster() && call.may_reach_clone();
+    let clone_may_differ = || attempt.endpoints.clone_status().may_serve_rejected(call);
     let is_confirmed =
         async || !clone_may_differ() && is_from_active_node(attempt, was_active || is_login).await;
 

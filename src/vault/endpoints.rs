@@ -22,9 +22,11 @@ use super::certificate_report::CertificateReport;
 use super::endpoint_name::EndpointName;
 use super::error::{AttemptError, Fault};
 use super::forwarding::Forwarding;
-use super::health::Health;
+use super::health::{Health, State};
 use super::health_check;
+use super::request::Call;
 use super::role::Role;
+use super::selection::{self, CloneStatus, ClonedCluster, Route, Selectable, Selection};
 use super::transport::Transport;
 use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
@@ -76,19 +78,6 @@ pub struct Endpoints {
     pub(crate) certificates: ArcSwap<CertificateReport>,
 }
 
-/// The active nodes of a Vault cluster and its clone, in the order of `addr`.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "{first} and {second} are the active nodes of two Vaults, and one is a copy of the other. Only \
-     the first one encrypts. Do not rotate the key now. Make sure that the Vault that you want to \
-     keep comes first in `addr`. Then run `vault-kms-proxy reencrypt`, and remove the other Vault \
-     from `addr` or DNS"
-)]
-pub(crate) struct ClonedCluster {
-    pub(super) first: EndpointName,
-    pub(super) second: EndpointName,
-}
-
 /// One URL from the `addr` setting, and the IP addresses that its host resolves to.
 struct Address {
     url: Uri,
@@ -98,6 +87,18 @@ struct Address {
     ips: Vec<Option<IpAddr>>,
     /// Why the last DNS lookup failed.
     dns_error: Option<String>,
+}
+
+// === impl Endpoint ===
+
+impl Selectable for Endpoint {
+    fn name(&self) -> &EndpointName {
+        &self.name
+    }
+
+    fn state(&self) -> State {
+        self.health.state()
+    }
 }
 
 // === impl Address ===
@@ -162,20 +163,19 @@ impl Endpoints {
         self.current.load_full()
     }
 
-    /// Returns the ID of the Vault cluster that receives the calls. This is the cluster of the
-    /// first working endpoint. If that cluster fails, calls can move to another one, such as a
-    /// Vault Enterprise replica that has the same Transit keys.
-    pub fn cluster_id(&self) -> Option<String> {
-        self.first_working().map(|(_, cluster_id)| cluster_id)
+    /// Selects the Vault cluster that receives the calls, given the endpoints' current health.
+    pub(super) fn selection(&self) -> Selection<Endpoint> {
+        selection::select(&self.current())
     }
 
-    /// Returns the endpoint that determines [`Self::cluster_id`], and that ID.
-    fn first_working(&self) -> Option<(Arc<Endpoint>, String)> {
-        self.current()
-            .iter()
-            .map(|endpoint| (endpoint, endpoint.health.state()))
-            .filter(|(_, health)| !health.is_down())
-            .find_map(|(endpoint, health)| Some((Arc::clone(endpoint), health.cluster_id?)))
+    /// Returns the ID of the Vault cluster that receives the calls, if one is selected.
+    pub fn cluster_id(&self) -> Option<String> {
+        self.selection().into_cluster_id()
+    }
+
+    /// Decides which endpoints may receive `call`, given their current health.
+    pub(super) fn route(&self, call: &Call) -> Route<Endpoint> {
+        selection::route(call, &self.current(), self.cloned_cluster.load().as_deref())
     }
 
     /// Whether a node reports that it is not initialized, and none reports that it is, as after
@@ -194,19 +194,15 @@ impl Endpoints {
         self.cloned_cluster.load().is_some()
     }
 
-    /// Returns the only endpoint that may encrypt while [`Self::has_cloned_cluster`] is true.
-    ///
-    /// This is the first endpoint, in the order of the `addr` setting, that qualifies. To qualify,
-    /// an endpoint must not be down, and must either be an active node now, or have been the first
-    /// active node when the clone was detected. The latter rule prevents a brief failure from
-    /// diverting calls to the clone.
-    pub(super) fn encrypting_endpoint(&self) -> Option<Arc<Endpoint>> {
-        let cloned = self.cloned_cluster.load_full()?;
-        let may_encrypt = |endpoint: &&Arc<Endpoint>| {
-            let health = endpoint.health.state();
-            (health.role == Role::Active || endpoint.name == cloned.first) && !health.is_down()
-        };
-        self.current().iter().find(may_encrypt).cloned()
+    /// Returns what clone detection found at its last check. This sends no request.
+    pub(super) fn clone_status(&self) -> CloneStatus {
+        if self.has_cloned_cluster() {
+            CloneStatus::Detected
+        } else if self.last_leader_conflict.lock().is_some_and(selection::is_recent_conflict) {
+            CloneStatus::Suspected
+        } else {
+            CloneStatus::Absent
+        }
     }
 
     /// Makes logins prefer the active node again. After a rejection, the endpoints take turns.

@@ -49,7 +49,6 @@ use tower::{Service, ServiceExt as _};
 use self::overruling::PendingRejection;
 use self::retry_policy::RETRY_DELAY;
 use super::attempt::{Attempt, AttemptService, Reason};
-use super::clone_detection;
 use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::error::{AttemptError, CallError, CallErrorKind, Fault, VaultRefusal};
@@ -321,11 +320,8 @@ impl<'a> CallState<'a> {
             .map(|endpoint| (endpoint.health.state(), Arc::clone(endpoint)))
             .collect();
 
-        if let Some(current_id) = self.endpoints.cluster_id() {
-            candidates.retain(|(health, _)| {
-                health.cluster_id.as_ref().is_none_or(|id| *id == current_id)
-            });
-        }
+        let route = self.endpoints.route(&self.call);
+        candidates.retain(|(health, endpoint)| route.admits(endpoint, health));
         if self.call.node == RequiredNode::Active && self.endpoints.forwarding.header().is_none() {
             // Without a header that makes it forward the request (see `forwarding`), a standby
             // qualifies only if it always forwards.
@@ -333,13 +329,6 @@ impl<'a> CallState<'a> {
                 health.role == Role::Active
                     || health.standbys_forward
                     || self.index_for_login(endpoint, health).is_some()
-            });
-        }
-        // Keep the call away from a restored copy of the Vault cluster. See `clone_detection`.
-        if self.endpoints.has_cloned_cluster() && !self.call.may_reach_clone() {
-            let encrypting = self.endpoints.encrypting_endpoint();
-            candidates.retain(|(_, endpoint)| {
-                encrypting.as_ref().is_some_and(|encrypting| Arc::ptr_eq(endpoint, encrypting))
             });
         }
         if self.call.verb == Verb::Login {
@@ -359,9 +348,11 @@ impl<'a> CallState<'a> {
         // A busy endpoint may be a frozen node, where another attempt would hang too.
         sort_by_preference(&mut candidates, prefers_active);
         sort_by_preference(&mut busy, prefers_active);
-        // An earlier login may have been rejected because of its endpoint. But if another endpoint
-        // is a clone, its token would move all calls there.
-        if self.call.verb == Verb::Login && !self.needs_active && !self.may_have_clone() {
+        // An earlier login may have been rejected because of its endpoint.
+        if self.call.verb == Verb::Login
+            && !self.needs_active
+            && self.endpoints.clone_status().lets_logins_take_turns()
+        {
             candidates
                 .sort_by_key(|(health, _)| (health.is_circuit_open(), health.login_failed_at));
         }
@@ -496,10 +487,6 @@ impl<'a> CallState<'a> {
         }
     }
 
-    fn may_have_clone(&self) -> bool {
-        clone_detection::is_detected_or_suspected(self.endpoints)
-    }
-
     fn is_busy(&self, endpoint: &Arc<Endpoint>) -> bool {
         self.in_flight_at(endpoint).next().is_some()
     }
@@ -542,7 +529,10 @@ impl CallState<'_> {
                 return Some(Ok(response));
             }
             // A clone's policies may differ, so its rejection does not replace the pending one.
-            Err(Fault::Refused(_)) if self.pending_rejection.is_some() && self.may_have_clone() => {
+            Err(Fault::Refused(_))
+                if self.pending_rejection.is_some()
+                    && !self.endpoints.clone_status().trusts_other_rejections() =>
+            {
                 return Some(Err(self.take_error()));
             }
             Err(Fault::Refused(refusal)) => {
@@ -636,7 +626,10 @@ impl CallState<'_> {
         if let Some(PendingRejection { endpoint, message, .. }) = self.pending_rejection.take() {
             // The rejection must not hide an invalid token, which only a new login can repair. A
             // clone rejects valid tokens too.
-            errors.retain(|error| error.fault == Fault::TokenRejected && !self.may_have_clone());
+            errors.retain(|error| {
+                error.fault == Fault::TokenRejected
+                    && self.endpoints.clone_status().trusts_other_rejections()
+            });
             let error = self.refusal_error(VaultRefusal::BadRequest(message), &endpoint);
             return CallError { attempts: errors, ..error };
         }

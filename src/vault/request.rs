@@ -109,13 +109,6 @@ impl Call {
     pub fn method(&self) -> Method {
         if self.body.is_some() { Method::POST } else { Method::GET }
     }
-
-    /// Whether the call may also go to a [clone](super::clone_detection), a second Vault cluster
-    /// that was restored from a snapshot. Only Decrypt may, because the clone may have encrypted
-    /// data before the daemon detected it.
-    pub(super) fn may_reach_clone(&self) -> bool {
-        self.verb == Verb::Decrypt && self.node == RequiredNode::Any
-    }
 }
 
 impl fmt::Debug for Call {

@@ -10,8 +10,9 @@ use http::{HeaderMap, StatusCode};
 use secrecy::ExposeSecret as _;
 
 use super::attempt::{Attempt, Reason};
-use super::endpoints::{ClonedCluster, Endpoint, Endpoints};
+use super::endpoints::{Endpoint, Endpoints};
 use super::role::{HealthReport, Role};
+use super::selection::ClonedCluster;
 use super::{
     AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
     RequiredNode, Response, Transport, VaultRefusal, Verb,
@@ -217,7 +218,7 @@ pub(crate) fn cluster_with_app_role(
 
 /// Records that the endpoints include a clone of the Vault cluster, as clone detection would.
 pub(crate) fn mark_as_cloned(endpoints: &Endpoints) {
-    let cloned = super::endpoints::ClonedCluster { first: endpoint(), second: endpoint() };
+    let cloned = ClonedCluster { first: endpoint(), second: endpoint() };
     endpoints.cloned_cluster.store(Some(Arc::new(cloned)));
 }
 

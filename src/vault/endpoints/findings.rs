@@ -54,11 +54,12 @@ impl Endpoints {
     /// Names the endpoints that get no calls because they belong to another Vault cluster. Returns
     /// `None` if there are none. An endpoint that is failing may since have left that cluster.
     pub(in crate::vault) fn describe_other_clusters(&self) -> Option<String> {
-        let (first, cluster_id) = self.first_working()?;
+        let selection = self.selection();
+        let first = selection.first_working()?;
         let current = self.current();
         let others = current.iter().filter(|endpoint| {
             let health = endpoint.health.state();
-            health.outage().is_none() && health.cluster_id.is_some_and(|id| id != cluster_id)
+            health.outage().is_none() && selection.excludes(&health)
         });
         let names: Vec<_> = others.map(|endpoint| endpoint.name.as_str()).collect();
         (!names.is_empty()).then(|| {
@@ -112,10 +113,11 @@ impl Endpoints {
     /// redirecting requests.
     fn endpoint_finding(&self, endpoint: &Endpoint) -> Option<Finding> {
         let health = endpoint.health.state();
+        let selection = self.selection();
         let (level, text) = if let Some((duration, error)) = health.outage() {
             self.describe_outage(endpoint, duration, error)
-        } else if let Some((first, cluster_id)) = self.first_working()
-            && health.cluster_id.is_some_and(|id| id != cluster_id)
+        } else if let Some(first) = selection.first_working()
+            && selection.excludes(&health)
         {
             let text = format!(
                 "belongs to a different Vault cluster than the first working address, {}, whose \

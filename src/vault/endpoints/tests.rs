@@ -6,9 +6,11 @@ use hyper_util::client::proxy::matcher::Matcher;
 use super::dns::store_ips;
 use super::*;
 use crate::health::findings::Level;
+use crate::vault::Verb;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::testing::{
-    endpoints, record_clone, record_node, settings, silent_endpoints, static_token,
+    default_deadline, endpoints, record_clone, record_node, settings, silent_endpoints,
+    static_token,
 };
 
 fn ip(number: u8) -> IpAddr {
@@ -89,7 +91,13 @@ async fn only_a_change_in_dns_wakes_the_waiting_calls() {
 async fn a_clone_encrypts_only_while_the_first_cluster_is_down() {
     let endpoints = endpoints(&[Role::Standby, Role::Active, Role::Active]).await;
     let nodes = endpoints.current();
-    let encrypting = || endpoints.encrypting_endpoint().unwrap().name.clone();
+    let encrypting = || {
+        let route = endpoints.route(&Call::new(Verb::Encrypt, "/", default_deadline()));
+        let admitted: Vec<_> =
+            nodes.iter().filter(|node| route.admits(node, &node.health.state())).collect();
+        assert_eq!(admitted.len(), 1);
+        admitted[0].name.clone()
+    };
     record_clone(&endpoints, 1, 2);
     assert_eq!(encrypting(), nodes[1].name);
 

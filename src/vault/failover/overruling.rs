@@ -15,9 +15,8 @@
 //! Within that time, hedging and the active node's confirmation work as usual. These limits do not
 //! apply to an endpoint that is already [known to reject everything](CallState::is_discredited).
 //!
-//! While a [clone](crate::vault::clone_detection) is suspected or detected, a pending rejection can
-//! be overruled only if the call [may reach it](crate::vault::Call::may_reach_clone). Otherwise,
-//! the clone could encrypt with a key version that the original does not have.
+//! While a clone is suspected or detected, [`CloneStatus`](crate::vault::selection::CloneStatus)
+//! limits which rejections can be overruled, and whether an endpoint is blamed for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +82,7 @@ impl CallState<'_> {
         !has_had_its_turn
             && !self.has_failed_with(endpoint, |fault| matches!(fault, Fault::Unrecognized(_)))
             && !endpoint.health.state().is_circuit_open()
-            && (self.call.may_reach_clone() || !self.may_have_clone())
+            && self.endpoints.clone_status().allows_overruling(&self.call)
     }
 
     /// Whether an attempt in flight, or one that starts at `next_eligible_at`, may still overrule
@@ -101,10 +100,9 @@ impl CallState<'_> {
     pub(super) fn record_overruled_by(&self, winner: &Arc<Endpoint>) {
         for attempt in &self.attempts {
             let fault = attempt.failure.as_ref().map(|failure| &failure.fault);
-            // The winner may be a clone. An open circuit at the original would let it encrypt.
             if let Some(Fault::Unrecognized(message) | Fault::Overruled(message)) = fault
                 && !Arc::ptr_eq(&attempt.endpoint, winner)
-                && !self.may_have_clone()
+                && self.endpoints.clone_status().allows_blaming_overruled()
             {
                 attempt.endpoint.health.record_overruled(message.clone());
             }

@@ -14,12 +14,13 @@ use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
 use crate::clock::{Deadline, backoff, jitter};
+use crate::vault::RECOVERY_INTERVAL;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::error::{Explanation, Fault};
 use crate::vault::request::Call;
 use crate::vault::role::Role;
-use crate::vault::{RECOVERY_INTERVAL, clone_detection};
+use crate::vault::selection::CloneStatus;
 
 /// The longest time between two probes. It is long, because each probe adds one request per
 /// endpoint to Vault's audit log. A probe also follows each login.
@@ -113,19 +114,14 @@ impl TokenManager {
         }
     }
 
-    /// Returns the healthy endpoints that should accept the token. Skips the endpoints of other
-    /// Vault clusters, which have their own tokens.
-    ///
-    /// Returns no endpoints if the `addr` setting includes a clone of this Vault cluster, such as
-    /// one restored from a snapshot. A clone issues its own tokens too, but has the same cluster
-    /// ID, so its endpoints cannot be filtered out.
+    /// Returns the healthy endpoints that should accept the token.
     fn endpoints_to_probe(&self) -> Vec<Arc<Endpoint>> {
         let endpoints = self.endpoints.current();
-        let cluster_id = self.endpoints.cluster_id();
+        let selection = self.endpoints.selection();
+        let clone = self.endpoints.clone_status();
         let should_accept_token = |endpoint: &&Arc<Endpoint>| {
             let health = endpoint.health.state();
-            let is_same_cluster = health.cluster_id.is_none() || health.cluster_id == cluster_id;
-            health.passes_checks() && is_same_cluster && !self.endpoints.has_cloned_cluster()
+            health.passes_checks() && selection.should_accept_token(&health, clone)
         };
         endpoints.iter().filter(should_accept_token).cloned().collect()
     }
@@ -138,8 +134,7 @@ impl TokenManager {
         let results = join_all(endpoints.iter().map(|endpoint| self.probe(endpoint, token))).await;
         let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint.health.state().role).collect();
 
-        let may_have_clone = clone_detection::is_detected_or_suspected(&self.endpoints);
-        let problems = diagnose(&roles, &results, may_have_clone);
+        let problems = diagnose(&roles, &results, self.endpoints.clone_status());
         for ((endpoint, result), problem) in endpoints.iter().zip(&results).zip(&problems) {
             match (result, problem) {
                 (Ok(()), _) => endpoint.health.record_probe_success(),
@@ -172,14 +167,14 @@ impl TokenManager {
 fn diagnose(
     roles: &[Role],
     results: &[Result<(), Fault>],
-    may_have_clone: bool,
+    clone: CloneStatus,
 ) -> Vec<Option<Problem>> {
     let probes = || roles.iter().zip(results);
     let is_token_accepted = results.iter().any(Result::is_ok);
     let is_active_unresponsive =
         probes().any(|(role, result)| *role == Role::Active && *result == Err(Fault::Deadline));
     let can_blame_standby = is_token_accepted && !is_active_unresponsive;
-    let can_overrule = is_token_accepted && !may_have_clone;
+    let can_overrule = is_token_accepted && clone.allows_blaming_overruled();
 
     probes()
         .map(|(role, result)| match result {
@@ -234,10 +229,12 @@ mod tests {
             ([timed_out(), timed_out(), timed_out()], [Some(Unresponsive), None, None]),
             ([other(), timed_out(), timed_out()], [None; 3]),
         ] {
-            assert_eq!(diagnose(&roles, &results, false), expected, "{results:?}");
+            assert_eq!(diagnose(&roles, &results, CloneStatus::Absent), expected, "{results:?}");
         }
-        let with_clone = diagnose(&roles, &[unrecognized(), accepted(), accepted()], true);
-        assert_eq!(with_clone, [None; 3]);
+        for clone in [CloneStatus::Suspected, CloneStatus::Detected] {
+            let with_clone = diagnose(&roles, &[unrecognized(), accepted(), accepted()], clone);
+            assert_eq!(with_clone, [None; 3]);
+        }
     }
 
     #[test]
@@ -246,7 +243,10 @@ mod tests {
         for (other, expected) in
             [(Ok(()), Some(NotVault)), (page(), None), (Err(Fault::TokenRejected), None)]
         {
-            assert_eq!(diagnose(&[Role::Unknown; 2], &[page(), other], false), [expected, None]);
+            assert_eq!(
+                diagnose(&[Role::Unknown; 2], &[page(), other], CloneStatus::Absent),
+                [expected, None]
+            );
         }
     }
 }
