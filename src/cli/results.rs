@@ -15,7 +15,7 @@ use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::expected::Storage;
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::resource;
-use crate::commands::reencrypt::engine::Outcome;
+use crate::commands::reencrypt::engine::Summary;
 use crate::commands::reencrypt::{self, LOST_KEY_ADVICE, failure};
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
@@ -76,7 +76,7 @@ pub(super) fn drift_verdict(drift: &DriftCheck) -> Option<String> {
 
 /// Prints the last line of a complete re-encryption, which ends with `remark`. Returns the exit
 /// code.
-pub(super) fn print_conclusion(result: &Outcome, drift: &DriftCheck, remark: &str) -> ExitCode {
+pub(super) fn print_conclusion(result: &Summary, drift: &DriftCheck, remark: &str) -> ExitCode {
     let coverage = format_coverage(result);
     let conclusion = match drift_verdict(drift) {
         Some(verdict) => format!("{coverage} {verdict}"),
@@ -98,7 +98,7 @@ pub(super) fn print_defragmentation_advice() {
 }
 
 /// Prints why re-encryption did not complete, and returns the exit code.
-pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
+pub(super) fn print_failure(result: &Summary, settings: &Settings) -> ExitCode {
     print_untested(&result.untested);
     let Some(verification) = &result.verification else {
         print_obstacles(result);
@@ -129,7 +129,7 @@ pub(super) fn print_failure(result: &Outcome, settings: &Settings) -> ExitCode {
 
 /// Prints each cause of an unfinished re-encryption with its remedy. The last line has the one that
 /// stops the most: a shortage in etcd, then a kube-apiserver, then the failure of some objects.
-fn print_obstacles(result: &Outcome) {
+fn print_obstacles(result: &Summary) {
     failure::list_examples(&result.failures).iter().for_each(print_line);
     let mut obstacles = Vec::from_iter(result.shortage.as_ref().map(Shortage::describe_stop));
     obstacles.extend(result.problems.iter().map(|problem| problem.explain()));
@@ -160,7 +160,7 @@ fn print_obstacles(result: &Outcome) {
 }
 
 /// Prints what a successful re-encryption did not cover, and what the operator should do next.
-pub(super) fn print_notes(result: &Outcome) {
+pub(super) fn print_notes(result: &Summary) {
     let expected = &result.expected;
     let unencrypted = result.objects.by_resource(|stored| expected.is_left_unencrypted(stored));
     if !unencrypted.is_empty() {
@@ -198,7 +198,7 @@ pub(super) fn print_notes(result: &Outcome) {
 
 /// Summarizes how each resource was stored at the last scan. For example: `Encrypted with key
 /// prod-1:v1:…: secrets (12).`
-fn format_coverage(result: &Outcome) -> String {
+fn format_coverage(result: &Summary) -> String {
     let expected = &result.expected;
     let mut groups = BTreeMap::<String, BTreeMap<String, u64>>::new();
     for (name, storage) in &expected.covered {

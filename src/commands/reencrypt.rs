@@ -95,7 +95,7 @@ pub(crate) enum Outcome {
     /// An operator must fix this drift first. Only objects whose key is lost were re-encrypted.
     Blocked(DriftCheck),
     Finished {
-        result: Box<engine::Outcome>,
+        result: Box<engine::Summary>,
         drift: DriftCheck,
         pending_version: Option<PendingVersion>,
     },
@@ -182,13 +182,13 @@ pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Ou
     let _activity = progress.begin_command();
     let settings = options.settings;
     let report = ScanReport::read(&settings.state_dir);
-    let mut run = Run { options, progress, denials: &Denials::default(), report };
+    let mut invocation = Invocation { options, progress, denials: &Denials::default(), report };
     let result = match LocalNode::inspect(options.location.file.as_deref(), &settings.socket.path) {
         Ok(node) if lock_status::is_held(&node.file) => {
             return Ok(Outcome::Skipped(SkipReason::RolloutRunning));
         }
         Ok(node) => {
-            let result = Box::pin(run.check_and_reencrypt(&node)).await;
+            let result = Box::pin(invocation.check_and_reencrypt(&node)).await;
             if lock_status::is_held(&node.file) {
                 // `enable` or `disable` started in the meantime and will save its own result, so do
                 // not save this run's result.
@@ -199,15 +199,15 @@ pub(crate) async fn run(options: &Options<'_>, progress: &Progress) -> Result<Ou
         Err(error) => {
             let node =
                 LocalNode::best_effort(options.location.file.as_deref(), &settings.socket.path);
-            run.rescue(&node).await.and(Err(error.into()))
+            invocation.rescue(&node).await.and(Err(error.into()))
         }
     };
-    run.record_result(&result);
+    invocation.record_result(&result);
     result
 }
 
 /// The state of one run of the command.
-struct Run<'a> {
+struct Invocation<'a> {
     options: &'a Options<'a>,
     progress: &'a Progress,
     denials: &'a Denials,
@@ -215,9 +215,9 @@ struct Run<'a> {
     report: ScanReport,
 }
 
-// === impl Run ===
+// === impl Invocation ===
 
-impl Run<'_> {
+impl Invocation<'_> {
     /// Checks the preconditions, then re-encrypts.
     async fn check_and_reencrypt(&mut self, node: &LocalNode) -> Result<Outcome, Error> {
         let Options { settings, location, resources, limits, allows_older_version } = self.options;
@@ -536,7 +536,7 @@ fn choose_scope(baseline: Option<&Baseline>, now: UnixSeconds) -> Scope {
 /// Returns the [`Baseline`] for the next run. Only a successful full scan sets a new baseline, and
 /// an incomplete run clears it.
 fn next_baseline(
-    result: &engine::Outcome,
+    result: &engine::Summary,
     previous: Option<Baseline>,
     now: UnixSeconds,
 ) -> Option<Baseline> {

@@ -101,7 +101,7 @@ pub(crate) enum Outcome {
     /// The rollout reached its goal.
     Finished {
         /// The result of the final scan.
-        result: Box<engine::Outcome>,
+        result: Box<engine::Summary>,
         /// Whether the EncryptionConfiguration still contains a KMS provider.
         has_kms_provider: bool,
         /// Whether etcd's data files may still contain old, unencrypted revisions of objects.
@@ -116,7 +116,7 @@ pub(crate) enum Outcome {
     /// `nodes`.
     Blocked { blocker: Blocker, nodes: Vec<String>, drift: DriftCheck },
     /// Some objects could not be re-encrypted.
-    Incomplete(Box<engine::Outcome>),
+    Incomplete(Box<engine::Summary>),
 }
 
 /// An error that stops a rollout.

@@ -81,7 +81,7 @@ pub(crate) enum Scope {
 
 /// The result of a run, based on its final scan.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct Summary {
     /// How objects should be stored.
     pub(crate) expected: Expected,
     /// The SHA-256 hash of the EncryptionConfiguration from which [`Self::expected`] was derived.
@@ -130,7 +130,7 @@ struct Observation {
 }
 
 /// The state of one [`Engine::run`].
-struct Run<'a> {
+struct EngineRun<'a> {
     engine: Engine<'a>,
     clients: &'a mut Clients,
     job: &'a Job<'a>,
@@ -152,8 +152,8 @@ impl Engine<'_> {
     ///
     /// # Errors
     /// Fails if the cluster cannot be observed, or the kube-apiservers do not agree in time.
-    /// Failures of individual objects are reported in the [`Outcome`] instead.
-    pub(crate) async fn run(self, clients: &mut Clients, job: &Job<'_>) -> Result<Outcome, Error> {
+    /// Failures of individual objects are reported in the [`Summary`] instead.
+    pub(crate) async fn run(self, clients: &mut Clients, job: &Job<'_>) -> Result<Summary, Error> {
         let discovery = Discovery::read(&clients.kubernetes).await?;
         for unknown in
             discovery.unknown_resources(self.node.require_file()?.config.named_resources())
@@ -171,7 +171,7 @@ impl Engine<'_> {
             ));
         }
 
-        Box::pin(Run::new(self, clients, job, discovery).converge()).await
+        Box::pin(EngineRun::new(self, clients, job, discovery).converge()).await
     }
 
     /// Re-encrypts only the objects whose key Vault has lost, from the caches of the
@@ -183,13 +183,13 @@ impl Engine<'_> {
             Ok(discovery) => discovery,
             Err(_) => clients.kubernetes.try_each(Discovery::read_core_group).await?,
         };
-        Box::pin(Run::new(self, clients, job, discovery).rescue()).await
+        Box::pin(EngineRun::new(self, clients, job, discovery).rescue()).await
     }
 }
 
-// === impl Run ===
+// === impl EngineRun ===
 
-impl<'a> Run<'a> {
+impl<'a> EngineRun<'a> {
     fn new(
         engine: Engine<'a>,
         clients: &'a mut Clients,
@@ -209,7 +209,7 @@ impl<'a> Run<'a> {
 
     /// Alternates between scanning and re-encrypting until no stale objects remain or no further
     /// progress is possible.
-    async fn converge(&mut self) -> Result<Outcome, Error> {
+    async fn converge(&mut self) -> Result<Summary, Error> {
         let limits = self.engine.limits;
         let mut untested = self.check_resources_are_stored_here().await?;
         let mut pass = Pass::default();
@@ -290,7 +290,7 @@ impl<'a> Run<'a> {
 
             let stopped =
                 observation.servers.absent.into_iter().filter(|absent| !absent.may_be_running);
-            return Ok(Outcome {
+            return Ok(Summary {
                 expected: observation.expected,
                 file_hash: observation.file_hash,
                 objects,
@@ -670,9 +670,9 @@ impl Observation {
     }
 }
 
-// === impl Outcome ===
+// === impl Summary ===
 
-impl Outcome {
+impl Summary {
     /// Whether no stale objects remain, and Vault can decrypt the data encryption keys in use.
     pub(crate) fn is_complete(&self) -> bool {
         self.untested.is_empty()

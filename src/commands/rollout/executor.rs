@@ -45,7 +45,7 @@ pub(super) enum ReencryptionOutcome {
     /// Every object is stored with the current provider, and with this key.
     Complete { key_id: String },
     /// Some objects could not be re-encrypted or verified.
-    Incomplete(Box<engine::Outcome>),
+    Incomplete(Box<engine::Summary>),
 }
 
 // === impl Executor ===
@@ -252,7 +252,7 @@ impl<'a> Executor<'a> {
     /// without waiting for the next scheduled run of `reencrypt`. Returns the detected drift.
     pub(super) async fn save_scan_report(
         &mut self,
-        result: Option<&engine::Outcome>,
+        result: Option<&engine::Summary>,
     ) -> DriftCheck {
         let drift = match result {
             Some(result) => self.observer.check_drift(Some(&result.objects)).await,

@@ -78,7 +78,7 @@ struct Comparison {
 /// The record of the last successful re-encryption. The record is discarded as soon as any
 /// kube-apiserver might be writing with a different provider.
 struct Reencryption {
-    result: engine::Outcome,
+    result: engine::Summary,
     finished_at: Instant,
     /// The files during the re-encryption. `None` if this node's file has changed since then.
     servers: Option<LoadedFiles>,
@@ -456,7 +456,7 @@ impl<'a> Observer<'a> {
     }
 
     /// Records a complete re-encryption, which began when the kube-apiservers were as in `servers`.
-    pub(super) fn record_reencryption(&mut self, result: engine::Outcome, servers: &[ApiServer]) {
+    pub(super) fn record_reencryption(&mut self, result: engine::Summary, servers: &[ApiServer]) {
         let finished_at = Instant::now();
         let servers = loaded_files(servers);
         let objects = self.summarize(&result.objects);
@@ -465,7 +465,7 @@ impl<'a> Observer<'a> {
     }
 
     /// Removes the record of the last complete re-encryption, and returns its result.
-    pub(super) fn take_reencryption(&mut self) -> Option<engine::Outcome> {
+    pub(super) fn take_reencryption(&mut self) -> Option<engine::Summary> {
         self.reencryption.take().map(|reencryption| reencryption.result)
     }
 
