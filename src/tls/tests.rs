@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DistinguishedName,
-    DnType, GeneralSubtree, IsCa, KeyPair, NameConstraints,
+    DnType, DnValue, GeneralSubtree, IsCa, KeyPair, NameConstraints,
 };
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::crypto::SupportedKxGroup;
@@ -33,9 +33,50 @@ fn load_error(settings: &TlsSettings) -> String {
     LoadedTls::read(settings).unwrap_err().to_string()
 }
 
+/// Verifies a certificate that names the public CA "ISRG Root X2" as its issuer, and returns the
+/// error. Only that CA could sign a valid one, but the error shows whether the CA is trusted: a
+/// verifier checks the signature only if it trusts the issuer.
+fn error_for_public_issuer(settings: &TlsSettings) -> rustls::Error {
+    // Names are compared byte for byte, so the order and the string type must match the real CA.
+    let mut issuer = CertificateParams::default();
+    issuer.distinguished_name = DistinguishedName::new();
+    for (attribute, text) in [
+        (DnType::CountryName, "US"),
+        (DnType::OrganizationName, "Internet Security Research Group"),
+        (DnType::CommonName, "ISRG Root X2"),
+    ] {
+        let value = DnValue::PrintableString(text.try_into().unwrap());
+        issuer.distinguished_name.push(attribute, value);
+    }
+    let issuer_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let issuer = CertifiedIssuer::self_signed(issuer, issuer_key).unwrap();
+    let server = CertificateParams::new(["vault".to_owned()]).unwrap();
+    let certificate = server.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+
+    let tls = LoadedTls::read(settings).unwrap().snapshot();
+    let name = ServerName::try_from("vault").unwrap();
+    tls.verifier
+        .verify_server_cert(certificate.der(), &[], &name, &[], UnixTime::now())
+        .unwrap_err()
+}
+
+#[test]
+fn the_default_settings_are_usable() {
+    LoadedTls::read(&TlsSettings::default()).unwrap();
+}
+
 #[test]
 fn public_cas_are_trusted_without_a_ca_file() {
-    LoadedTls::read(&TlsSettings::default()).unwrap();
+    let error = error_for_public_issuer(&TlsSettings::default());
+    assert_eq!(error, rustls::CertificateError::BadSignature.into());
+}
+
+#[test]
+fn a_ca_file_replaces_the_public_cas() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = with_ca(Authority::new("ca").write(directory.path(), "ca.pem"));
+    let error = error_for_public_issuer(&settings);
+    assert_eq!(error, rustls::CertificateError::UnknownIssuer.into());
 }
 
 #[test]
