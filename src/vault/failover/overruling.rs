@@ -13,7 +13,7 @@
 //! batch that is too large needs its remaining time to be split. So the request is repeated only
 //! once at each endpoint, only if that endpoint's circuit is closed, and only for a short time.
 //! Within that time, hedging and the active node's confirmation work as usual. These limits do not
-//! apply to an endpoint that is already [known to reject everything](CallState::is_discredited).
+//! apply to an endpoint that is already [known to reject everything](is_discredited).
 //!
 //! While a clone is suspected or detected, [`CloneStatus`](crate::vault::selection::CloneStatus)
 //! limits which rejections can be overruled, and whether an endpoint is blamed for them.
@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{AttemptRecord, CallState, Failure};
-use crate::vault::endpoints::Endpoint;
+use super::CallView;
+use crate::vault::endpoints::{Endpoint, Endpoints};
 use crate::vault::{EndpointName, Fault};
 
 /// The longest time for which a rejection stays pending.
@@ -40,72 +40,71 @@ pub(super) struct PendingRejection {
     earlier_attempts: usize,
 }
 
-impl CallState<'_> {
-    /// Whether `endpoint` is known to reject everything, and another endpoint may still work. Its
-    /// rejection then counts as an ordinary failure, so that a slow response or an election at the
-    /// other endpoints does not end the call.
-    ///
-    /// An endpoint qualifies only if it rejects health checks too. Otherwise, it may reject only
-    /// some requests, such as large batches.
-    pub(super) fn is_discredited(&self, endpoint: &Endpoint) -> bool {
-        let health = endpoint.health.state();
-        let is_closed = |other: &Arc<Endpoint>| !other.health.state().is_circuit_open();
-        health.is_overruled()
-            && health.proxy_rejects_client
-            && self.endpoints.current().iter().any(is_closed)
+impl PendingRejection {
+    /// Holds the rejection with `message` that `endpoint` has sent at the time `now`.
+    pub(super) fn new(
+        view: CallView<'_>,
+        endpoint: &Endpoint,
+        message: String,
+        now: Instant,
+    ) -> Self {
+        Self {
+            endpoint: endpoint.name.clone(),
+            message,
+            final_at: now + OVERRULING_TIMEOUT.min(view.call.deadline.remaining() / 2),
+            earlier_attempts: view.log.attempts().len(),
+        }
     }
 
-    /// Records that the attempt at `index` was rejected with `message`, and schedules the next one.
-    pub(super) fn hold_rejection(&mut self, index: usize, message: String) {
-        let now = Instant::now();
-        self.pending_rejection.get_or_insert_with(|| PendingRejection {
-            endpoint: self.attempts[index].endpoint.name.clone(),
-            message: message.clone(),
-            final_at: now + OVERRULING_TIMEOUT.min(self.call.deadline.remaining() / 2),
-            earlier_attempts: self.attempts.len(),
-        });
-        let fault = Fault::Unrecognized(message);
-        self.attempts[index].failure = Some(Failure { fault, retry_at: now });
-        self.next_attempt_at = now;
-        self.next_is_hedge = false;
-    }
-
-    /// Whether `endpoint` may still overrule the pending rejection. Always true if there is none.
-    pub(super) fn may_overrule(&self, endpoint: &Arc<Endpoint>) -> bool {
-        let Some(rejection) = &self.pending_rejection else { return true };
-        let has_had_its_turn = self.attempts[rejection.earlier_attempts..]
+    /// Whether `endpoint` may still overrule this rejection.
+    pub(super) fn may_be_overruled_by(&self, view: CallView<'_>, endpoint: &Arc<Endpoint>) -> bool {
+        let has_had_its_turn = view.log.attempts()[self.earlier_attempts..]
             .iter()
             .filter(|attempt| Arc::ptr_eq(&attempt.endpoint, endpoint))
             .filter_map(|attempt| attempt.failure.as_ref())
             // A lagging standby may still forward the request to the active node.
             .any(|failure| !matches!(failure.fault, Fault::Stale(_)));
         !has_had_its_turn
-            && !self.has_failed_with(endpoint, |fault| matches!(fault, Fault::Unrecognized(_)))
+            && !view.log.has_failed_with(endpoint, |fault| matches!(fault, Fault::Unrecognized(_)))
             && !endpoint.health.state().is_circuit_open()
-            && self.endpoints.clone_status().allows_overruling(&self.call)
+            && view.endpoints.clone_status().allows_overruling(view.call)
     }
 
     /// Whether an attempt in flight, or one that starts at `next_eligible_at`, may still overrule
-    /// the pending rejection. Always true if there is none.
-    pub(super) fn is_overruling_possible(&self, next_eligible_at: Option<Instant>) -> bool {
-        let Some(rejection) = &self.pending_rejection else { return true };
-        let is_promising = |attempt: &AttemptRecord| {
-            attempt.failure.is_none() && self.may_overrule(&attempt.endpoint)
-        };
-        self.attempts.iter().any(is_promising)
-            || next_eligible_at.is_some_and(|eligible_at| eligible_at < rejection.final_at)
+    /// this rejection.
+    pub(super) fn may_be_overruled(
+        &self,
+        view: CallView<'_>,
+        next_eligible_at: Option<Instant>,
+    ) -> bool {
+        view.log.in_flight().any(|attempt| self.may_be_overruled_by(view, &attempt.endpoint))
+            || next_eligible_at.is_some_and(|eligible_at| eligible_at < self.final_at)
     }
+}
 
-    /// Records a failure for each unrecognized rejection, because `winner` has served the request.
-    pub(super) fn record_overruled_by(&self, winner: &Arc<Endpoint>) {
-        for attempt in &self.attempts {
-            let fault = attempt.failure.as_ref().map(|failure| &failure.fault);
-            if let Some(Fault::Unrecognized(message) | Fault::Overruled(message)) = fault
-                && !Arc::ptr_eq(&attempt.endpoint, winner)
-                && self.endpoints.clone_status().allows_blaming_overruled()
-            {
-                attempt.endpoint.health.record_overruled(message.clone());
-            }
+/// Whether `endpoint` is known to reject everything, and another endpoint may still work. Its
+/// rejection then counts as an ordinary failure, so that a slow response or an election at the
+/// other endpoints does not end the call.
+///
+/// An endpoint qualifies only if it rejects health checks too. Otherwise, it may reject only some
+/// requests, such as large batches.
+pub(super) fn is_discredited(endpoints: &Endpoints, endpoint: &Endpoint) -> bool {
+    let health = endpoint.health.state();
+    let is_closed = |other: &Arc<Endpoint>| !other.health.state().is_circuit_open();
+    health.is_overruled()
+        && health.proxy_rejects_client
+        && endpoints.current().iter().any(is_closed)
+}
+
+/// Records a failure for each unrecognized rejection, because `winner` has served the request.
+pub(super) fn record_overruled_by(view: CallView<'_>, winner: &Arc<Endpoint>) {
+    for attempt in view.log.attempts() {
+        let fault = attempt.failure.as_ref().map(|failure| &failure.fault);
+        if let Some(Fault::Unrecognized(message) | Fault::Overruled(message)) = fault
+            && !Arc::ptr_eq(&attempt.endpoint, winner)
+            && view.endpoints.clone_status().allows_blaming_overruled()
+        {
+            attempt.endpoint.health.record_overruled(message.clone());
         }
     }
 }

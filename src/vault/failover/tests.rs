@@ -15,13 +15,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::{HeaderMap, StatusCode, Uri};
 
+use super::hedging::INITIAL_HEDGE_DELAY;
+use super::next_attempt::sort_by_preference;
 use super::*;
+use crate::clock::Deadline;
 use crate::config::settings::{ClusterName, ClusterSettings, TlsSettings};
 use crate::vault::circuit_state::OpenCircuit;
-use crate::vault::error::CallErrorKind;
+use crate::vault::endpoints::Endpoint;
+use crate::vault::error::{CallErrorKind, VaultRefusal};
 use crate::vault::forwarding::X_VAULT_INDEX;
+use crate::vault::health::State;
 use crate::vault::request::Verb;
-use crate::vault::role::HealthReport;
+use crate::vault::role::{HealthReport, Role};
 use crate::vault::testing::{error, record_clone, static_token};
 use crate::vault::{ClusterService, EndpointName, Transport, stack};
 
