@@ -68,7 +68,8 @@ fn the_default_settings_are_usable() {
 #[test]
 fn public_cas_are_trusted_without_a_ca_file() {
     let error = error_for_public_issuer(&TlsSettings::default());
-    assert_eq!(error, rustls::CertificateError::BadSignature.into());
+    let hint = "if ISRG Root X2 is no longer a public CA, name another one in this test";
+    assert_eq!(error, rustls::CertificateError::BadSignature.into(), "{hint}");
 }
 
 #[test]

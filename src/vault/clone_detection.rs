@@ -25,7 +25,7 @@ use super::endpoint_name::EndpointName;
 use super::endpoints::{Endpoint, Endpoints};
 use super::request::{Call, Verb};
 use super::role::Role;
-use super::selection::{ClonedCluster, SUSPICION_PERIOD, is_recent_conflict};
+use super::selection::{ClonedCluster, is_recent_conflict};
 use crate::clock::{APISERVER_TIMEOUT, Deadline};
 
 /// The interval between checks for a clone.
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the set of active nodes must stay the same before a clone is reported, or the report is
 /// cleared. After an election, a former active node whose process was suspended still claims to be
 /// active for a moment.
-const CONFIRMATION_PERIOD: Duration = SUSPICION_PERIOD;
+const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -90,7 +90,7 @@ fn are_all_up(endpoints: &Endpoints) -> bool {
 }
 
 /// Checks whether two nodes claim to be active. If one of them stops responding, the suspicion
-/// remains for [`SUSPICION_PERIOD`], so that a brief failure cannot hide a clone.
+/// remains [for a while](is_recent_conflict), so that a brief failure cannot hide a clone.
 pub(crate) async fn is_suspected(endpoints: &Endpoints) -> bool {
     let _ = timeout(SUSPICION_TIMEOUT, wait_for_roles(endpoints)).await;
     competing_leaders(endpoints, SUSPICION_TIMEOUT).await;
@@ -127,7 +127,7 @@ async fn competing_leaders(endpoints: &Endpoints, limit: Duration) -> Vec<Leader
     let selection = endpoints.selection();
     let is_active = |endpoint: &&Arc<Endpoint>| {
         let health = endpoint.health.state();
-        health.role == Role::Active && selection.matches(&health)
+        health.role == Role::Active && selection.has_selected_id(&health)
     };
     let active: Vec<_> = current.iter().filter(is_active).collect();
     if active.len() < 2 {

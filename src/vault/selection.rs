@@ -7,9 +7,12 @@
 //!   Enterprise replica. [`select`] chooses one of the clusters.
 //! - **They include a clone**, a second cluster that was restored from a snapshot of the first. It
 //!   reports the same cluster ID, so only [`clone_detection`](super::clone_detection) can tell the
-//!   two apart. [`CloneStatus`] has the rules that apply in the meantime.
+//!   two apart. [`CloneStatus`] has the rules that apply while a clone is suspected or detected.
 //!
 //! [`route`] combines both into the endpoints that may receive a call.
+//!
+//! Which version of a key may encrypt while there is a clone is not a matter of routing, so the
+//! keyring decides that.
 //!
 //! The functions here send no request and change no state.
 //! [`Endpoints`](super::endpoints::Endpoints) supplies them with the current facts.
@@ -25,7 +28,7 @@ use super::request::{Call, RequiredNode, Verb};
 use super::role::Role;
 
 /// How long a clone stays suspected after two nodes last claimed to be active at the same time.
-pub(super) const SUSPICION_PERIOD: Duration = Duration::from_secs(60);
+const SUSPICION_PERIOD: Duration = Duration::from_secs(60);
 
 /// What the selection needs to know about an endpoint.
 pub(super) trait Selectable {
@@ -41,7 +44,7 @@ pub(super) enum Selection<E> {
     Undecided,
     Cluster {
         id: String,
-        /// The endpoint because of which this cluster was selected.
+        /// The endpoint whose cluster ID was selected.
         first_working: Arc<E>,
     },
 }
@@ -153,7 +156,7 @@ impl<E> Selection<E> {
         }
     }
 
-    /// The endpoint because of which the cluster was selected.
+    /// The endpoint whose cluster ID was selected.
     pub(super) fn first_working(&self) -> Option<&E> {
         match self {
             Self::Undecided => None,
@@ -163,7 +166,7 @@ impl<E> Selection<E> {
 
     /// Whether an endpoint reports the ID of the selected cluster. While the selection is
     /// undecided, this is true for the endpoints that report no ID.
-    pub(super) fn matches(&self, health: &State) -> bool {
+    pub(super) fn has_selected_id(&self, health: &State) -> bool {
         match self {
             Self::Undecided => health.cluster_id.is_none(),
             Self::Cluster { id, .. } => health.cluster_id.as_ref() == Some(id),
@@ -183,7 +186,7 @@ impl<E> Selection<E> {
     /// tokens. So does a clone, but its endpoints cannot be told from those of the original, so no
     /// endpoint qualifies once a clone is detected.
     pub(super) fn should_accept_token(&self, health: &State, clone: CloneStatus) -> bool {
-        let is_same_cluster = health.cluster_id.is_none() || self.matches(health);
+        let is_same_cluster = health.cluster_id.is_none() || self.has_selected_id(health);
         is_same_cluster && clone != CloneStatus::Detected
     }
 }
@@ -211,8 +214,9 @@ impl CloneStatus {
         self == Self::Absent || may_reach_clone(call)
     }
 
-    /// Whether an endpoint has failed if it rejects a request that another endpoint serves. If the
-    /// other endpoint is a clone, an open circuit at the original would let the clone encrypt.
+    /// Whether to record a failure for an endpoint that rejects a request that another endpoint
+    /// serves. If the other endpoint is a clone, an open circuit at the original would let the
+    /// clone encrypt.
     pub(super) fn allows_blaming_overruled(self) -> bool {
         self == Self::Absent
     }
@@ -227,6 +231,12 @@ impl CloneStatus {
     /// clone, its token would move all calls there.
     pub(super) fn lets_logins_take_turns(self) -> bool {
         self == Self::Absent
+    }
+
+    /// Whether a secret that an active node has rejected may be valid, and missing only from a
+    /// clone.
+    pub(super) fn may_explain_wrong_secret(self) -> bool {
+        self == Self::Detected
     }
 
     /// Whether a clone may be able to serve `call` although an active node has rejected it.

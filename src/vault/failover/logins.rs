@@ -1,10 +1,12 @@
 //! The rules that failover applies only to logins.
 //!
 //! An AppRole secret ID may be valid only once, and a rejected login counts toward Vault's user
-//! lockout. A login is therefore never hedged, and is retried only if Vault cannot have processed
-//! it. To avoid a rejection by a lagging standby, even the first attempt instructs a standby to
-//! forward the login to the active node. After a rejection, the next login prefers another
-//! endpoint.
+//! lockout. A login is therefore not repeatable (see `Verb::is_repeatable`): it is never hedged,
+//! and is retried only if Vault cannot have processed it.
+//!
+//! This file adds two rules. To avoid a rejection by a lagging standby, even the first attempt
+//! instructs a standby to forward the login to the active node. After a rejection, the next login
+//! prefers another endpoint.
 
 use std::sync::Arc;
 

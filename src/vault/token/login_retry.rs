@@ -101,7 +101,7 @@ impl TokenManager {
     fn wrong_secret_delay(&self, is_confirmed: bool) -> Duration {
         if !is_confirmed {
             WRONG_SECRET_DELAY_ON_STANDBY
-        } else if self.endpoints.has_cloned_cluster() {
+        } else if self.endpoints.clone_status().may_explain_wrong_secret() {
             WRONG_SECRET_DELAY_WITH_CLONE
         } else {
             WRONG_SECRET_DELAY
