@@ -19,7 +19,9 @@ use crate::clock::{UnixSeconds, node_time};
 use crate::transit::{KeyMetadata, VaultCiphertext};
 use loss::Detection;
 
-pub(super) use loss::{CONFIRMATION_DELAY, Comparison, LastCopies, LossCheck, LossSign, Reading};
+pub(super) use loss::{
+    CONFIRMATION_DELAY, Comparison, LastCopies, LossCheck, LossSign, Reading, is_other_key,
+};
 
 mod loss;
 

@@ -1,7 +1,7 @@
 //! What one read of a Transit key has shown.
 //!
-//! The refresh task of a key encryption key (KEK) gathers an [`Observation`], and draws no
-//! conclusion from it. The KEK's state does that, without contacting Vault.
+//! The refresh task of a key encryption key (KEK) gathers an [`Observation`]. The KEK's state
+//! decides what follows from it, without contacting Vault.
 
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@
 //! | The version is below `min_decryption_version`, or was trimmed | no | until it expires |
 //!
 //! A local key expires, and is erased, `outage.maxAge` after Vault last decrypted it. A timeout, a
-//! encrypted Vault node and a failed login are all inconclusive. While the Transit key or one of its
+//! sealed Vault node and a failed login are all inconclusive. While the Transit key or one of its
 //! versions is reported as lost, local keys keep decrypting indefinitely, unless a policy denies
 //! the test request. A version that was lost before its activation exempts only its own local key.
 //! Until a suspected loss is confirmed or ruled out, an expired local key is kept, but not used
@@ -76,8 +76,8 @@ pub struct OutageProtection {
 pub(super) struct LocalKeys {
     /// `None` if outage protection is disabled, in which case there are no local keys.
     pub(super) protection: Option<OutageProtection>,
-    /// The associated data of the encrypted records. It identifies the Transit key, so a record that
-    /// was saved for one Transit key cannot be used for another.
+    /// The associated data of the encrypted records. It identifies the Transit key, so a record
+    /// that was saved for one Transit key cannot be used for another.
     associated_data: String,
     /// The local keys that keep decrypting after they have expired.
     pub(super) last_copies: LastCopies,
@@ -88,12 +88,12 @@ pub(super) struct LocalKeys {
     ///
     /// Status still reports the key_id of a missing local key, and Vault must not produce
     /// ciphertexts with that key_id. The placeholder therefore prevents a fallback to Vault. If
-    /// this process cannot decrypt an encrypted record, the placeholder keeps that record in the state
-    /// file, because the next process may have the state key.
+    /// this process cannot decrypt an encrypted record, the placeholder keeps that record in the
+    /// state file, because the next process may have the state key.
     /// While outage protection is disabled, keeping a record is a placeholder's only effect.
     missing: Vec<StoredKey>,
-    /// The last result of [`Self::stored_keys`]. Every method that changes `protection`, `entries` or
-    /// `missing` must discard it.
+    /// The last result of [`Self::stored_keys`]. Every method that changes `protection`, `entries`
+    /// or `missing` must discard it.
     encoded: Option<EncodedKeys>,
     /// The entries that were last read back from the state file with the current state key.
     checked: Option<StoredKeys>,

@@ -1,8 +1,10 @@
 //! Decides whether Vault has lost a Transit key, or some of its versions.
 //!
-//! No other file makes that decision. [`History::observe`] reduces each read of the key to
-//! [`Evidence`], and [`History::step`] moves the [`LossCheck`] to its next state. Only a complete
-//! check changes what counts as lost:
+//! No other file makes that decision. Others gather Vault's responses, and a call or a local key
+//! that fails its own verification is rejected without the key counting as lost.
+//!
+//! [`History::observe`] reduces each read of the key to [`Evidence`], and [`History::step`] moves
+//! the [`LossCheck`] to its next state. A loss is recorded only when the check is complete:
 //!
 //! | Evidence | Next state |
 //! |---|---|
@@ -10,6 +12,8 @@
 //! | A trusted list shows the suspected loss again, [`CONFIRMATION_DELAY`] later. | `Complete` |
 //! | A trusted list shows any other new loss. | `Suspected` |
 //! | There is no trusted list. | `Suspected` stays. Otherwise, `AwaitingConfirmation` or `Failed`. |
+//! | The list may be from a confirmed clone. | `AwaitingConfirmation` or `Failed` |
+//! | `state.json` was read. | `Suspected` stays. Otherwise, `AwaitingConfirmation`. |
 //!
 //! `docs/development/keys.md` explains the reaction to each [`Comparison`], and why a loss must be
 //! confirmed.
@@ -67,7 +71,7 @@ enum Evidence {
     /// A trusted list, which was requested at `requested_at`, lacks recorded versions.
     NewLoss { loss: Comparison, requested_at: Instant },
     /// The read failed, or its source is not trusted.
-    Inconclusive,
+    NoTrustedList,
     /// A Vault cluster and its clone both respond. Each may have versions that the other lacks, so
     /// an earlier suspicion proves nothing either.
     ClonedCluster,
@@ -149,7 +153,7 @@ impl History {
             Response::OtherKey => None,
             Response::Failed(_) if is_key_missing(refusal, has_cluster_changed) => None,
             Response::Failed(_) => {
-                self.step(Evidence::Inconclusive);
+                self.step(Evidence::NoTrustedList);
                 return Reading::Inconclusive;
             }
         };
@@ -164,7 +168,7 @@ impl History {
         }
         if observation.is_clone_suspected {
             self.observe_untrusted(listed);
-            self.step(Evidence::Inconclusive);
+            self.step(Evidence::NoTrustedList);
             return Reading::MayBeFromClone;
         }
 
@@ -190,7 +194,7 @@ impl History {
             *missing_since = None;
         } else if missing_since.get_or_insert_with(Instant::now).elapsed() < TRUST_STANDBYS_AFTER {
             self.observe_untrusted(listed);
-            self.step(Evidence::Inconclusive);
+            self.step(Evidence::NoTrustedList);
             return false;
         } else if let Some(listed) = &mut listed {
             self.remove_lost_versions(listed);
@@ -213,7 +217,7 @@ impl History {
 
     /// Moves the check to its next state.
     fn step(&mut self, evidence: Evidence) {
-        use Evidence::{ClonedCluster, Inconclusive, NewLoss, NoNewLoss, RecordRestored};
+        use Evidence::{ClonedCluster, NewLoss, NoNewLoss, NoTrustedList, RecordRestored};
         use LossCheck::{AwaitingConfirmation, Complete, Failed, Suspected};
 
         let current = self.detection.check;
@@ -229,12 +233,12 @@ impl History {
                 }
             }
             (_, NewLoss { loss, .. }) => Suspected { loss, since: Instant::now() },
-            (Suspected { .. }, Inconclusive | RecordRestored) => current,
+            (Suspected { .. }, NoTrustedList | RecordRestored) => current,
             (_, RecordRestored) => AwaitingConfirmation,
-            (_, Inconclusive | ClonedCluster) if self.is_awaiting_confirmation() => {
+            (_, NoTrustedList | ClonedCluster) if self.is_awaiting_confirmation() => {
                 AwaitingConfirmation
             }
-            (_, Inconclusive | ClonedCluster) => Failed,
+            (_, NoTrustedList | ClonedCluster) => Failed,
         };
     }
 
@@ -426,6 +430,22 @@ impl History {
         } else {
             LastCopies::Versions(self.lost_versions().collect())
         }
+    }
+}
+
+/// Whether Vault's reason for rejecting the canary shows that it has another key than the one that
+/// produced the canary. Returns `None` if the reason does not tell.
+pub(in crate::keyring) fn is_other_key(
+    refusal: &VaultRefusal,
+    is_same_cluster: bool,
+) -> Option<bool> {
+    match refusal {
+        // The canary's version is below `min_decryption_version`, so the failure proves nothing.
+        VaultRefusal::TooOld => Some(false),
+        // Vault was restored from a backup. The list of versions shows what that has lost.
+        VaultRefusal::TooNew if is_same_cluster => Some(false),
+        VaultRefusal::WrongKey | VaultRefusal::TooNew => Some(true),
+        _ => None,
     }
 }
 

@@ -75,7 +75,7 @@ pub(super) fn unhealthy(
         (Some(seconds), _) => {
             format!("KEK `{name}`: not usable for {seconds} s. {}", capitalize(reason))
         }
-        // A `KeyringError` already names its KEK.
+        // The errors of a round trip already name their KEK.
         (None, EncryptProblem::RoundTripFailed(_)) => reason,
         (None, _) => format!("KEK `{name}`: {reason}"),
     }

@@ -6,6 +6,7 @@
 use super::{METADATA_TIMEOUT, TEST_VALUE};
 use crate::clock::Deadline;
 use crate::config::settings::KekSettings;
+use crate::keyring::history::is_other_key;
 use crate::secret::Plaintext;
 use crate::transit::{
     RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
@@ -30,38 +31,43 @@ impl Probe<'_> {
             Ok(plaintext) => return Ok(plaintext.expose() == TEST_VALUE),
             Err(error) => error,
         };
-        match error.refusal() {
-            // The canary's version is below `min_decryption_version`, so the failure proves
-            // nothing.
-            Some(VaultRefusal::TooOld) => Ok(true),
-            // Vault was restored from a backup. `History` detects that from the list of versions,
-            // so do not treat the key as a different one.
-            Some(VaultRefusal::TooNew) if is_same_cluster => Ok(true),
-            Some(VaultRefusal::WrongKey | VaultRefusal::TooNew) => Ok(false),
-            // An HSM's error does not indicate whether the key has changed, so probe further.
-            Some(VaultRefusal::BadRequest(_)) => {
-                // If the canary's version can encrypt and decrypt a new value, the canary probably
-                // came from a different key.
-                if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
-                    // Try the canary again, because the rejection may instead have come from a
-                    // faulty endpoint while the others were briefly down. A slow HSM may have used
-                    // most of the time.
-                    let deadline = Deadline::after(METADATA_TIMEOUT);
-                    return match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
-                        Ok(plaintext) => Ok(plaintext.expose() == TEST_VALUE),
-                        Err(error) => match error.refusal() {
-                            Some(VaultRefusal::BadRequest(_) | VaultRefusal::WrongKey) => Ok(false),
-                            _ => Err(error),
-                        },
-                    };
-                }
-                // If only a newer version works, the canary's version was deleted from the HSM,
-                // and the failure proves nothing.
-                match self.round_trip(None, deadline).await {
-                    Ok(latest) if latest.version() > canary.version() => Ok(true),
-                    _ => Err(error),
-                }
+        let Some(refusal) = error.refusal() else { return Err(error) };
+        match is_other_key(refusal, is_same_cluster) {
+            Some(is_other) => Ok(!is_other),
+            None if matches!(refusal, VaultRefusal::BadRequest(_)) => {
+                self.retry_canary(canary, error, deadline).await
             }
+            None => Err(error),
+        }
+    }
+
+    /// Continues [`Self::matches_canary`] after an `error` from an HSM, which does not indicate
+    /// whether the key has changed.
+    async fn retry_canary(
+        &self,
+        canary: &VaultCiphertext,
+        error: TransitError,
+        deadline: Deadline,
+    ) -> Result<bool, TransitError> {
+        // If the canary's version can encrypt and decrypt a new value, the canary probably came
+        // from a different key.
+        if self.round_trip(Some(canary.version()), deadline).await.is_ok() {
+            // Try the canary again, because the rejection may instead have come from a faulty
+            // endpoint while the others were briefly down. A slow HSM may have used most of the
+            // time.
+            let deadline = Deadline::after(METADATA_TIMEOUT);
+            return match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
+                Ok(plaintext) => Ok(plaintext.expose() == TEST_VALUE),
+                Err(error) => match error.refusal() {
+                    Some(VaultRefusal::BadRequest(_) | VaultRefusal::WrongKey) => Ok(false),
+                    _ => Err(error),
+                },
+            };
+        }
+        // If only a newer version works, the canary's version was deleted from the HSM, and the
+        // failure proves nothing.
+        match self.round_trip(None, deadline).await {
+            Ok(latest) if latest.version() > canary.version() => Ok(true),
             _ => Err(error),
         }
     }

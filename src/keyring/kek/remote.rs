@@ -18,7 +18,7 @@ use crate::transit::{RequiredNode, TransitCause, VaultCiphertext, VaultRefusal};
 const VERIFY_HEDGE_FACTOR: u32 = 4;
 
 impl Kek {
-    /// Asks Vault to encrypt `plaintext` with the active version (see [`crate::keyring::rotation`]).
+    /// Asks Vault to encrypt `plaintext` with the [active version](crate::keyring::rotation).
     ///
     /// If Status reported another version to `caller`, the reported version is used instead for as
     /// long as it is allowed to encrypt. If an error may be due to stale metadata, this refreshes

@@ -33,7 +33,7 @@ pub(in crate::keyring) struct StoredKey {
     /// A [`LocalKeyRecord`], encrypted with the state key. `None` if there is no state key.
     #[serde(rename = "sealed")]
     pub(super) encrypted: Option<String>,
-    /// Identifies the state key that encrypted `encrypted`, if that key does not survive a reboot.
+    /// Identifies the state key of the encrypted record, if that key does not survive a reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) volatile_key_id: Option<String>,
     /// The reason that the local key was erased, if it was.

@@ -88,9 +88,9 @@ impl LocalKeys {
     /// Adds the local keys from the state file. Keys that cannot be decrypted are marked as
     /// missing, and are derived again later.
     ///
-    /// `active` is the number of the active version. If an encrypted record contains a higher number,
-    /// `active` is raised to that number. The number in the encrypted record takes precedence because,
-    /// unlike the rest of the file, it is protected against tampering.
+    /// `active` is the number of the active version. If an encrypted record contains a higher
+    /// number, `active` is raised to that number. The number in the record takes precedence
+    /// because, unlike the rest of the file, it is protected against tampering.
     pub(in crate::keyring) fn restore(
         &mut self,
         stored_keys: &[StoredKey],
@@ -158,7 +158,7 @@ impl LocalKeys {
         })
     }
 
-    /// Returns the encrypted records that are kept only because each may be the last copy of its key.
+    /// Returns the encrypted records that are kept only because each may be a key's last copy.
     pub(in crate::keyring) fn unused_records(&self) -> impl Iterator<Item = &StoredKey> {
         self.missing.iter().filter(|missing| {
             self.protection.is_none() || missing.version.is_none() || missing.is_from_other_epoch

@@ -14,7 +14,7 @@ use crate::text::{capitalize, human_duration};
 pub(in crate::keyring::kek) const NOT_AVAILABLE_IN_HSM: &str =
     "not available for a key in an HSM, so every call requires Vault";
 
-pub(in crate::keyring::kek) const ONLY_DECRYPT: &str =
+pub(in crate::keyring::kek) const KEY_IS_MISSING: &str =
     "the local keys still decrypt, but they do not encrypt while the Transit key is missing";
 
 /// Lists the local keys that can decrypt, and says which events they survive.

@@ -90,7 +90,7 @@ fn local_keys_finding(
 
     let is_replaced = matches!(state.condition(), Condition::Replaced { .. });
     if is_replaced && local_keys.usable_for_decrypt().next().is_some() {
-        return warning(state, messages::ONLY_DECRYPT, key::diagnosis(state));
+        return warning(state, messages::KEY_IS_MISSING, key::diagnosis(state));
     }
 
     let lacks_local_key = lifetime.is_none() && !state.is_legacy_rsa_key();

@@ -65,8 +65,8 @@ pub enum Persistence {
     Reboot,
 }
 
-/// Copies everything from `state` except [`KekSnapshot::creation_times`]. `now` is a time on Vault's
-/// clock.
+/// Copies everything from `state` except [`KekSnapshot::creation_times`]. `now` is a time on
+/// Vault's clock.
 pub(super) fn without_creation_times(state: &State, now: UnixSeconds) -> KekSnapshot {
     let active_version = state.active_version(now).ok();
     let status_version = state.status_version(now).ok();
