@@ -18,12 +18,15 @@ use super::rotation::{self, KeyVersion};
 use crate::clock::{UnixSeconds, node_time};
 use crate::transit::{KeyMetadata, VaultCiphertext};
 use loss::Detection;
+use migration::Fault;
 
 pub(super) use loss::{
     CONFIRMATION_DELAY, Comparison, LastCopies, LossCheck, LossSign, Reading, is_other_key,
 };
+pub(super) use migration::deserialize_record;
 
 mod loss;
+mod migration;
 
 const SECONDS_PER_HOUR: i64 = 3_600;
 
@@ -46,7 +49,8 @@ pub(super) struct History {
 }
 
 /// The form in which a [`History`] is saved in `state.json`. It must survive an upgrade and a
-/// downgrade, so fields can be added but not changed or removed.
+/// downgrade, so fields can be added but not changed or removed. Every field is optional, because
+/// format 2 began with fewer of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct KeyRecord {
@@ -81,6 +85,9 @@ pub struct KeyRecord {
     pub cluster_id: Option<String>,
     /// The canary ciphertext (see `History::canary`), indexed by its key version.
     pub canaries: BTreeMap<u32, String>,
+    /// Always `None` after [`deserialize_record`].
+    #[serde(skip_serializing)]
+    fault: Option<Fault>,
 }
 
 /// A version that disappeared when Vault was restored from a backup.

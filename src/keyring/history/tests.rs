@@ -363,6 +363,7 @@ fn full_record() -> KeyRecord {
         vault_needed: Some(UnixSeconds(25 * DAY)),
         cluster_id: Some("original".into()),
         canaries: [(2, "vault:v2:AAEC".into())].into(),
+        fault: None,
     }
 }
 

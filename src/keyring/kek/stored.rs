@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::state::{State, is_retired};
 use crate::clock::UnixSeconds;
 use crate::config::settings::KekSettings;
-use crate::keyring::history::{History, KeyRecord};
+use crate::keyring::history::{History, KeyRecord, deserialize_record};
 use crate::keyring::outage::{StoredKey, StoredKeys};
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, key_id};
@@ -26,6 +26,7 @@ use crate::keyring::{Encrypter, key_id};
 pub struct StoredKek {
     pub name: String,
     pub epoch: Option<String>,
+    #[serde(deserialize_with = "deserialize_record")]
     pub record: KeyRecord,
     /// The saved local keys.
     #[serde(rename = "sealed_keys", default, skip_serializing_if = "Vec::is_empty")]

@@ -59,6 +59,11 @@ fn suspected_loss() -> lab::Result<Fixture> {
     Fixture::copy("suspected-loss", vault.with("keyNames", keys))
 }
 
+fn fault_field() -> lab::Result<Fixture> {
+    let vault = Config::new().addresses(&[DEAD_VAULT]).token("none").with("transitPath", "kms");
+    Fixture::copy("fault-field", vault.keys(&["prod-1", "prod-0", "prod-2"]))
+}
+
 #[tokio::test]
 async fn saved_local_keys_decrypt_without_vault() -> lab::Result {
     let fixture = lost_version()?;
@@ -116,6 +121,47 @@ async fn a_local_key_of_an_earlier_epoch_decrypts_once_that_epoch_is_restored() 
     fixture.config = fixture.config.keys(&["prod-1", "prod-0", "prod-2"]);
     let daemon = fixture.start_daemon().await?;
     fixture.sample("prod-0:v1")?.expect_decrypted_by(&daemon).await
+}
+
+#[tokio::test]
+async fn losses_in_the_field_fault_are_migrated() -> lab::Result {
+    let fixture = fault_field()?;
+    let daemon = fixture.start_daemon().await?;
+    daemon.wait_readyz("version v3 is lost", WAIT_TIMEOUT).await?;
+    daemon.wait_readyz("kms/prod-0 was deleted or replaced", WAIT_TIMEOUT).await?;
+    // The build that wrote the fixture logged this key ID.
+    assert_eq!(daemon.kms().v2().status().await?.key_id, "prod-1:v2:12b3fd5f12d5748d");
+    assert_eq!(daemon.stop().await?, 0);
+
+    let written: Value = serde_json::from_slice(&fs::read(fixture.state_file())?)?;
+    let losses = |index: usize| {
+        let record = &written["keks"][index]["record"];
+        (record["isReplaced"].as_bool(), record["lost"].as_array().map(Vec::len))
+    };
+    assert_eq!(losses(0), (Some(true), Some(0)), "prod-0 in {written:#}");
+    assert_eq!(losses(1), (Some(false), Some(1)), "prod-1 in {written:#}");
+    assert_eq!(losses(2), (Some(false), Some(0)), "prod-2 in {written:#}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_migrated_lost_version_can_be_retired() -> lab::Result {
+    let mut fixture = fault_field()?;
+    let lost_key_ids = async |daemon: &Daemon| -> lab::Result<Vec<String>> {
+        let (_, body) = daemon.admin_get("/configz").await?;
+        Ok(serde_json::from_value(serde_json::from_str::<Value>(&body)?["lost"].take())?)
+    };
+    let daemon = fixture.start_daemon().await?;
+    let lost = lost_key_ids(&daemon).await?;
+    assert!(matches!(&lost[..], [key_id] if key_id.starts_with("prod-1:v3:")), "{lost:?}");
+    assert_eq!(daemon.stop().await?, 0);
+
+    fixture.config = fixture.config.with("retired", json!(lost));
+    let daemon = fixture.start_daemon().await?;
+    lab::eventually("the loss is no longer reported", WAIT_TIMEOUT, || async {
+        Ok(lost_key_ids(&daemon).await?.is_empty().then_some(()))
+    })
+    .await
 }
 
 /// After a downgrade, the build that wrote the fixture must find everything that it had stored.
