@@ -76,8 +76,8 @@ tlsServerName: vault.example
 allowPlaintext: false
 
 # ---------------------------------------------------------------------------------------
-# All values below are the defaults, except `owner`, `group`, `legacy`, `traces.endpoint`
-# and `retired`.
+# All values below are the defaults, except `owner`, `group`, `legacy`, `traces.endpoint`,
+# `knownKeys` and `retired`.
 
 # The socket that kube-apiserver connects to. In the EncryptionConfiguration, the endpoint is
 # unix:// followed by this path.
@@ -152,6 +152,10 @@ reloadTimeout: 15s
 
 # Set this to `true` to reload this file whenever its content changes, without SIGHUP.
 watchConfig: false
+
+# For each name in keyNames, one version of its Transit key and that version's creation time in
+# seconds. Even a new node then refuses another key of the same name.
+knownKeys: ["kube-2026:v1@1767225600"]
 
 # Transit keys that are no longer needed. A reload can remove a key from keyNames only if the key is
 # listed here.

@@ -7,6 +7,7 @@
 mod auth;
 mod cluster;
 mod keyring;
+mod known_keys;
 mod names;
 mod socket;
 mod telemetry;
@@ -23,7 +24,9 @@ use super::report::{FileKind, FileStatus, Report};
 pub(super) use auth::TOP_LEVEL_AUTH_KEYS;
 pub use auth::{AuthSettings, Login, SecretSource};
 pub use cluster::{ClientIdentity, ClusterSettings, Proxies, TlsSettings};
-pub use keyring::{KekSettings, KeyringSettings, OutageSettings, RotationSettings, WriteFormat};
+pub use keyring::{
+    KekSettings, KeyringSettings, KnownVersion, OutageSettings, RotationSettings, WriteFormat,
+};
 pub use names::{ClusterName, InvalidName, KekName, vault_label};
 pub use socket::{SocketSettings, socket_path};
 pub use telemetry::{LogFormat, LogSettings, parse_filter};
@@ -76,7 +79,9 @@ pub(super) fn read(
 ) -> Settings {
     let clusters = cluster::read_clusters(report, root);
     let state_dir = read_state_dir(report, root);
-    let keyring = keyring::read_keyring(report, root, &clusters, &state_dir);
+    let mut keyring = keyring::read_keyring(report, root, &clusters, &state_dir);
+    let retired = keyring::read_retired(report, root, &keyring.keks);
+    known_keys::read_known_keys(report, root, &mut keyring.keks, &retired);
     Settings {
         socket: socket::read_socket(report, root),
         clusters: clusters.into_iter().map(|cluster| cluster.settings).collect(),
@@ -87,7 +92,7 @@ pub(super) fn read(
         reload: ReloadSettings {
             timeout: report.read_duration(root, "reloadTimeout", SECOND..=10 * MINUTE),
             watch: report.read_boolean(root, "watchConfig"),
-            retired: keyring::read_retired(report, root, &keyring.keks),
+            retired,
         },
         state_dir,
         keyring,

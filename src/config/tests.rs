@@ -4,6 +4,7 @@ mod accepted;
 mod changes;
 mod documents;
 mod hostile;
+mod known_keys;
 mod oracle;
 mod rejected;
 mod sources;

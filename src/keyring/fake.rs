@@ -146,6 +146,7 @@ impl Harness {
                 cluster: ClusterName::try_new("default").unwrap(),
                 epoch: None,
                 pinned_version: None,
+                known_version: None,
             })
         });
         let mut settings = KeyringSettings {

@@ -114,6 +114,7 @@ mod tests {
             cluster: ClusterName::try_new("default").unwrap(),
             epoch: None,
             pinned_version: None,
+            known_version: None,
         }
     }
 

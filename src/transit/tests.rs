@@ -94,6 +94,7 @@ fn access_test_requests(primary: &str, outage: Option<OutageSettings>) -> Vec<St
         cluster: ClusterName::try_new("bao").unwrap(),
         epoch: None,
         pinned_version: None,
+        known_version: None,
     };
     let keyring = KeyringSettings {
         keks: vec![Arc::new(kek(primary))],

@@ -83,6 +83,7 @@ pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
     with_default("shutdownGrace", "10s"),
     with_default("reloadTimeout", "15s"),
     with_default("watchConfig", "false"),
+    key("knownKeys", List),
     key("retired", List),
     key("stateDir", Scalar),
 ];

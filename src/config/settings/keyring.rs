@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::cluster::ParsedCluster;
 use super::names::{ClusterName, KekName};
 use super::{HOUR, SECOND};
+use crate::clock::UnixSeconds;
 use crate::config::merged::Field;
 use crate::config::report::{FileKind, FileStatus, Report, WORLD_READ_WRITE, printable};
 
@@ -46,6 +47,16 @@ pub struct KekSettings {
     pub epoch: Option<String>,
     /// The version to encrypt with, if an operator pinned one in an emergency.
     pub pinned_version: Option<u32>,
+    /// The version by which the `knownKeys` setting identifies the Transit key.
+    pub known_version: Option<KnownVersion>,
+}
+
+/// The key version that an entry of `knownKeys` names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct KnownVersion {
+    pub number: u32,
+    /// The creation time according to Vault's clock.
+    pub created: UnixSeconds,
 }
 
 /// Controls when a new key version is put into use.
@@ -79,6 +90,13 @@ pub enum WriteFormat {
     Named,
     /// `vault:vN:<base64>`, Transit's own format, which other plugins can read.
     Vault,
+}
+
+impl KnownVersion {
+    /// Formats the entry of `knownKeys` for the KEK `name`, such as `prod-1:v1@1767225600`.
+    pub fn to_entry(self, name: &KekName) -> String {
+        format!("{name}:v{}@{}", self.number, self.created.0)
+    }
 }
 
 /// Reads `keyNames` and the settings that apply to all KEKs.
@@ -255,6 +273,7 @@ fn read_kek(
         cluster: cluster.settings.name.clone(),
         epoch: item.get_str("epoch").map(str::to_owned),
         pinned_version,
+        known_version: None,
     })
 }
 

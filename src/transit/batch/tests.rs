@@ -40,6 +40,7 @@ fn key(
         cluster: ClusterName::try_new("bao").unwrap(),
         epoch: None,
         pinned_version: None,
+        known_version: None,
     };
     (HttpTransitKey::new(cluster, &kek), scripted)
 }

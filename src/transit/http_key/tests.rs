@@ -17,6 +17,7 @@ fn kek(namespace: Option<&str>) -> KekSettings {
         cluster: ClusterName::try_new("bao").unwrap(),
         epoch: None,
         pinned_version: None,
+        known_version: None,
     }
 }
 

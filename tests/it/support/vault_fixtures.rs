@@ -36,6 +36,7 @@ pub(crate) fn key_in(cluster: &Arc<Cluster>, mount: &str, key: &str) -> HttpTran
         cluster: cluster.name().clone(),
         epoch: None,
         pinned_version: None,
+        known_version: None,
     };
     HttpTransitKey::new(Arc::clone(cluster), &kek)
 }

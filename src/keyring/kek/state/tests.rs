@@ -23,6 +23,7 @@ fn new_state() -> State {
         cluster: ClusterName::try_new("default").unwrap(),
         epoch: None,
         pinned_version: None,
+        known_version: None,
     };
     State::new(Arc::new(settings), Duration::from_secs(60), LocalKeys::default())
 }
