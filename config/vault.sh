@@ -222,6 +222,12 @@ has_key() {
     has_mount secrets "$TRANSIT_MOUNT" transit && is_listed "$key"
 }
 
+is_key_in_hsm() {
+    local type
+    type=$(read_field "$key" type) || exit
+    [ "$type" = external-key ]
+}
+
 has_policy() {
     is_listed "sys/policies/acl/$policy"
 }
@@ -393,15 +399,31 @@ print_ca_certificates() {
     fi
 }
 
+# Prints the key's entry for knownKeys, which is its oldest listed version with that version's
+# creation time. Prints nothing for a key in an HSM, which has no creation times.
+print_known_key() {
+    local versions oldest
+    ! is_key_in_hsm || return 0
+    # The field has the form `map[10:1798761600 9:1767225600]`.
+    versions=$(read_field "$key" keys) || exit
+    oldest=$(tr '[] ' '\n' <<<"$versions" | sed -n '/^[1-9][0-9]*:[1-9][0-9]*$/p' | sort -n | sed -n 1p)
+    [ -n "$oldest" ] || fail "$key lists no version with a creation time. Is it a symmetric key?"
+    echo "$cluster:v${oldest/:/@}"
+}
+
 # Prints vault-plugin.yaml. $1 is the key's rotation period in seconds, or 0. $2 contains the CA
-# certificates, if any.
+# certificates, if any. $3 is the entry for knownKeys, if any.
 print_configuration() {
     local address namespace server_name
     address=$(cli_setting ADDR)
     namespace=$(cli_setting NAMESPACE)
     server_name=$(cli_setting TLS_SERVER_NAME)
+    echo "keyNames: [\"$cluster\"]"
+    [ -z "$3" ] || cat <<END
+# Identifies the key, so that no node encrypts with another key of the same name. Keep it when you rotate the key.
+knownKeys: ["$3"]
+END
     cat <<END
-keyNames: ["$cluster"]
 transitPath: $TRANSIT_MOUNT
 # List every Vault node, or the load balancer.
 addr: ["${address:-https://127.0.0.1:8200}"]
@@ -460,6 +482,7 @@ warn_about_other_connection_settings() {
         CLIENT_TIMEOUT MAX_RETRIES RATE_LIMIT DISABLE_REDIRECTS
 }
 
+# $1 is the entry for knownKeys, if any.
 write_configuration() {
     local rotation_period certificates
     rotation_period=$(read_field "$key" auto_rotate_period)
@@ -468,13 +491,22 @@ write_configuration() {
         echo "$certificates" >"$cluster/.ca.pem"
         mv -f "$cluster/.ca.pem" "$cluster/ca.pem"
     fi
-    print_configuration "$rotation_period" "$certificates" >"$config_file"
+    print_configuration "$rotation_period" "$certificates" "$1" >"$config_file"
     note "Wrote $config_file. In that file, list every Vault node in addr."
     if [ -z "$certificates" ]; then
         note "The daemon will trust only public CAs. If a private CA signed Vault's certificate, set vaultCACert."
         warn_if_set "The daemon does not use the system's trust store." SSL_CERT_FILE SSL_CERT_DIR
     fi
     warn_about_other_connection_settings
+}
+
+# The script does not add the entry, because only a node can tell whether Vault still has the key
+# that encrypted the cluster's Secrets.
+warn_about_missing_known_key() {
+    grep -qs '^[^#]*knownKeys' "$config_file" || is_key_in_hsm ||
+        warn "$config_file has no knownKeys, so a new node would accept any key named $cluster." \
+            "On a node where 'vault-kms-proxy scan --verify' passes, 'vault-kms-proxy check --online'" \
+            'prints the line to add.'
 }
 
 # ---- The steps of `setup`
@@ -567,7 +599,7 @@ report_cidrs() {
 # ---- Commands
 
 command_setup() {
-    local cidrs='' rotation_period='' is_new=true
+    local cidrs='' rotation_period='' known_key='' is_new=true
     while [ $# -gt 0 ]; do
         case $1 in
             --cidr)
@@ -597,6 +629,8 @@ command_setup() {
     failure_state="The setup of $cluster is incomplete."
     failure_advice='Fix the cause, and run the same command again.'
     set_up_key "$rotation_period"
+    # This must fail before the role exists, or the next run would issue no credential.
+    [ -e "$config_file" ] || known_key=$(print_known_key)
     set_up_policy
     set_up_auth_mount
     if $is_new; then
@@ -609,7 +643,11 @@ command_setup() {
     warn_about_key_settings
     report_cidrs
 
-    [ -e "$config_file" ] || write_configuration
+    if [ -e "$config_file" ]; then
+        warn_about_missing_known_key
+    else
+        write_configuration "$known_key"
+    fi
     if $is_new; then
         issue_credential "$FIRST_CREDENTIAL"
         note 'Back up Vault before you enable encryption. If the key is lost, all Secrets are lost.'

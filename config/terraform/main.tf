@@ -43,6 +43,27 @@ resource "vault_transit_secret_backend_key" "kek" {
   }
 }
 
+# The key's entry in knownKeys: its oldest listed version, with that version's creation time. The
+# state keeps the first value, so that the nodes refuse a key that a later apply creates again. To
+# accept such a key, apply with -replace for this resource.
+resource "terraform_data" "known_key" {
+  # Vault lists the versions from min_decryption_version on. The provider has their creation times
+  # in `id`, in no order and without their numbers, so the oldest version is found by its time.
+  input = format(
+    "%s:v%d@%d",
+    var.cluster,
+    vault_transit_secret_backend_key.kek.min_decryption_version,
+    min(vault_transit_secret_backend_key.kek.keys[*].id...),
+  )
+  # An entry belongs to a name. The key's ID would not do here, because it is unknown in a plan that
+  # creates the key again, which would replace the entry.
+  triggers_replace = var.cluster
+
+  lifecycle {
+    ignore_changes = [input]
+  }
+}
+
 # The managed-by comment makes `vault.sh setup` refuse changes that the next apply would undo.
 #
 # The four rules for the token replace Vault's `default` policy. That policy also grants a cubbyhole,

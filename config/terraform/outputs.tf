@@ -2,6 +2,7 @@ output "vault_plugin_yaml" {
   description = "The first vault-plugin.yaml of the cluster. You must add addr. If necessary, also add vaultCACert and namespace."
   value       = <<-END
     keyNames: ["${vault_transit_secret_backend_key.kek.name}"]
+    knownKeys: ["${terraform_data.known_key.output}"]
     transitPath: ${var.transit_mount}
     auth:
       appRole:

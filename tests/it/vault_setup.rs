@@ -2,10 +2,12 @@
 //!
 //! [`shared`] tests the guarantees that both tools must provide. [`script`] and [`module`] test
 //! those that are specific to one tool, and [`credentials`] replaces and revokes credentials.
-//! [`connection`] tests what the script does with the CLI's environment variables.
+//! [`connection`] tests what the script does with the CLI's environment variables, and
+//! [`known_keys`] tests how both tools identify the key.
 
 mod connection;
 mod credentials;
+mod known_keys;
 mod module;
 mod script;
 mod shared;
@@ -60,6 +62,14 @@ impl Credential {
 
 fn text(value: &Value) -> lab::Result<String> {
     value.as_str().map(str::to_owned).context("a field is missing")
+}
+
+/// Returns the entry in `knownKeys` for `name`, with the oldest version of the key at `path`.
+pub(crate) async fn known_key(admin: &Admin, name: &str, path: &str) -> lab::Result<String> {
+    let listed = admin.read(path).await?["data"]["keys"].take();
+    let versions: BTreeMap<u32, u64> = serde_json::from_value(listed)?;
+    let (version, created) = versions.first_key_value().context("the key has no version")?;
+    Ok(format!("{name}:v{version}@{created}"))
 }
 
 /// Logs in at the shared mount `auth/approle`, as an unrelated application does.

@@ -199,6 +199,8 @@ async fn a_replacement_fails_no_call_after_a_move_to_another_key() -> lab::Resul
     let new_rules = node.team.script("policy prod-1-b")?.run().await?.stdout;
     admin.create_key("prod-1-b").await?;
     admin.write_policy("kms-prod-1", &format!("{old_policy}\n{new_rules}")).await?;
+    let new_entry = super::known_key(&admin, "prod-1-b", "kms/keys/prod-1-b").await?;
+    node.config["knownKeys"] = json!([node.config["knownKeys"][0], new_entry]);
     for keys in [["prod-1", "prod-1-b"], ["prod-1-b", "prod-1"]] {
         node.config["keyNames"] = json!(keys);
         node.daemon.reload(&node.config, RELOAD_SUCCEEDED).await?;
@@ -207,6 +209,7 @@ async fn a_replacement_fails_no_call_after_a_move_to_another_key() -> lab::Resul
 
     // The key that the setup created is retired, and loses its rules.
     node.config["keyNames"] = json!(["prod-1-b"]);
+    node.config["knownKeys"] = json!([new_entry]);
     node.daemon = Daemon::start(DAEMON, &node.config).await?;
     node.daemon.wait_ready(WAIT_TIMEOUT).await?;
     admin.write_policy("kms-prod-1", &old_policy.replace("/prod-1\"", "/prod-1-b\"")).await?;

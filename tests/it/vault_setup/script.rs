@@ -8,18 +8,22 @@ use tokio::process::Command;
 
 use super::{
     PREPARE_VAULT, ROLE, SHORT_WAIT, Team, Tool, assert_refused, assert_succeeded, can_use_key,
-    has_cubbyhole, text,
+    has_cubbyhole, known_key, text,
 };
 use crate::support::{Output, Run as _, block};
 
 /// The exit code of the CLI for an error of the server.
-const SERVER_ERROR: &str = "2";
+pub(super) const SERVER_ERROR: &str = "2";
 
 /// With this exit code, the CLI claims to have done what it has not.
-const SUCCESS: &str = "0";
+pub(super) const SUCCESS: &str = "0";
 
 /// Runs the script with a CLI that skips the commands that begin with `prefix`, and exits with `code`.
-async fn run_with_fault(mut script: Command, prefix: &str, code: &str) -> lab::Result<Output> {
+pub(super) async fn run_with_fault(
+    mut script: Command,
+    prefix: &str,
+    code: &str,
+) -> lab::Result<Output> {
     let cli = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/vault_setup/failing_cli.sh");
     script.env("VAULT", cli).env("CLI", lab::install::server()?);
     script.env("FAIL_ON", prefix).env("FAIL_WITH", code).run().await
@@ -147,8 +151,10 @@ async fn the_documented_certificate_role_works_without_a_cubbyhole() -> lab::Res
     assert!(!has_cubbyhole(&holder).await?);
     holder.write("auth/token/revoke-self", json!({})).await?;
 
+    let entry = known_key(&admin, "prod-1", "kms/keys/prod-1").await?;
     let config = json!({
-        "keyNames": ["prod-1"], "transitPath": "kms", "addr": team.vault.addresses(),
+        "keyNames": ["prod-1"], "knownKeys": [entry],
+        "transitPath": "kms", "addr": team.vault.addresses(),
         "vaultCACert": team.vault.ca_file(), "clientCert": client.cert, "clientKey": client.key,
     });
     team.check_online_with(&config.to_string()).await
