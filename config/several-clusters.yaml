@@ -8,6 +8,9 @@ keyNames:
   - { name: kube-2026, transitKey: kube, cluster: bao }
   # Pinning a version with activeVersion causes a warning.
   - { name: kube, cluster: vault, mount: team/transit, activeVersion: 7 }
+# Each entry begins with a `name` from keyNames, not with the `transitKey`. Use the oldest version
+# that each Vault cluster lists for your key, with its creation time.
+knownKeys: ["kube-2026:v1@1767225600", "kube:v5@1704067200"]
 
 clusters:
   bao:

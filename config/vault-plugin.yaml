@@ -3,6 +3,9 @@
 
 # The Transit keys. The first key is used to encrypt, and any of them can decrypt.
 keyNames: [prod-1]
+# The creation time of each key's oldest version, so that no node encrypts with another key of the same
+# name. `vault-kms-proxy check --online` prints the line for your key.
+#knownKeys: ["prod-1:v1@CREATION_TIME"]
 transitPath: kms                            # the Transit mount path; vault.sh creates this mount
 addr: [https://vault.example:8200]          # every Vault node, or the load balancer
 #vaultCACert: /etc/vault-kms-proxy/ca.pem   # if a private CA signed Vault's certificate

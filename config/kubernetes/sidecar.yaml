@@ -6,6 +6,9 @@ metadata: { name: vault-kms-proxy, namespace: prod-1 }
 data:
   vault-plugin.yaml: |
     keyNames: [prod-1] # each hosted cluster needs its own Transit key
+    # The time of version 1 in `vault read -field=keys kms/keys/prod-1`. A new pod has no other way
+    # to tell this key from one that was created again.
+    knownKeys: ["prod-1:v1@CREATION_TIME"]
     transitPath: kms
     addr: [https://vault.example:8200]
     #vaultCACert: /etc/vault-kms-proxy/ca.pem # for a private CA; also add ca.pem to this ConfigMap

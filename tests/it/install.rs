@@ -125,7 +125,13 @@ async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
         let text = text.as_str().expect("a text");
         std::fs::write(at(name), text.replace("/var/run/secrets/vault", &root))?;
     }
-    let checked = cli(["check", "--config"]).arg(at("vault-plugin.yaml")).run().await?;
+    let file = at("vault-plugin.yaml");
+    let unedited = cli(["check", "--config"]).arg(&file).run().await?;
+    let names_placeholder = unedited.to_string().contains("CREATION_TIME is the placeholder");
+    assert!(unedited.code != 0 && names_placeholder, "{unedited}");
+
+    std::fs::write(&file, std::fs::read_to_string(&file)?.replace("CREATION_TIME", "1767225600"))?;
+    let checked = cli(["check", "--config"]).arg(&file).run().await?;
     assert_eq!(checked.code, 0, "{checked}");
     assert!(checked.stdout.contains("Encrypts with prod-1;"), "{checked}");
 

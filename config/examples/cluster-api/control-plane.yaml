@@ -56,6 +56,7 @@ spec:
         permissions: "0644"
         content: |
           keyNames: [prod-1]
+          knownKeys: ["prod-1:v1@CREATION_TIME"] # copy this line from the file that vault.sh wrote
           transitPath: kms
           addr: [https://vault.example:8200] # every Vault node, or the load balancer
           vaultCACert: /etc/vault-kms-proxy/ca.pem

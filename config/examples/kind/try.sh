@@ -112,9 +112,12 @@ start_vault() {
 
 start_daemon() {
     echo '== Start vault-kms-proxy as a static pod'
+    local known_keys
+    known_keys=$(grep '^knownKeys:' prod-1/vault-plugin.yaml)
     write_on_node /etc/vault-kms-proxy/ca.pem <prod-1/ca.pem
     write_on_node /etc/vault-kms-proxy/secret-id <prod-1/secret-id
-    sed "s|https://vault.example:8200|$VAULT_URL|" "$config/examples/static-pod/vault-plugin.yaml" |
+    sed -e "s|https://vault.example:8200|$VAULT_URL|" -e "s|^knownKeys:.*|$known_keys|" \
+        "$config/examples/static-pod/vault-plugin.yaml" |
         write_on_node /etc/vault-kms-proxy/vault-plugin.yaml
     sed "s|image: .*|image: $tagged_image|" "$config/examples/static-pod/static-pod.yaml" |
         write_on_node /etc/kubernetes/manifests/vault-kms-proxy.yaml

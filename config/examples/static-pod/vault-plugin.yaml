@@ -1,6 +1,7 @@
 # The daemon's configuration. Install it as /etc/vault-kms-proxy/vault-plugin.yaml. It contains no
 # secret.
 keyNames: [prod-1]
+knownKeys: ["prod-1:v1@CREATION_TIME"] # copy this line from the file that vault.sh wrote
 transitPath: kms
 addr: [https://vault.example:8200] # every Vault node, or the load balancer
 # Remove vaultCACert if a public CA signed Vault's certificate.

@@ -8,6 +8,7 @@ name: vault-kms-proxy/vault-plugin.yaml
 mode: 0o644
 contents: |
   keyNames: [prod-1]
+  knownKeys: ["prod-1:v1@CREATION_TIME"] # copy this line from the file that vault.sh wrote
   transitPath: kms
   addr: [https://vault.example:8200] # every Vault node, or the load balancer
   # Remove vaultCACert if a public CA signed Vault's certificate.

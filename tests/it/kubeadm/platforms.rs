@@ -1,7 +1,7 @@
 //! The examples in `config/examples`, for control planes that another tool manages. Each test reads the example files
 //! themselves, and replaces only what is specific to a site, such as Vault's address.
 
-use lab::{Context, Machine};
+use lab::{Context, Machine, Site};
 
 use crate::support::{sum_of_lines, unencrypted_secrets_search};
 
@@ -31,6 +31,15 @@ pub(super) fn example(path: &str) -> lab::Result<String> {
 pub(super) fn substitute(text: &str, placeholder: &str, value: &str) -> lab::Result<String> {
     let found = text.contains(placeholder).then(|| text.replace(placeholder, value));
     found.context(format!("the example does not contain {placeholder}"))
+}
+
+/// The line in the examples that users replace with the one that `vault.sh` has written.
+const KNOWN_KEYS_PLACEHOLDER: &str = r#"knownKeys: ["prod-1:v1@CREATION_TIME"]"#;
+
+/// Copies `knownKeys` from the file that `vault.sh setup prod-1` has written into an example.
+async fn copy_known_keys(site: &Site, example: &str) -> lab::Result<String> {
+    let line = site.administer("grep ^knownKeys: prod-1/vault-plugin.yaml").await?;
+    substitute(example, KNOWN_KEYS_PLACEHOLDER, line.trim_end())
 }
 
 /// How many Secrets the database file and the write-ahead log of an etcd member contain, including old revisions.

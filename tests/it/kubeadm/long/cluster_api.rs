@@ -8,10 +8,14 @@ use serde_json::{Value, json};
 
 use crate::DAEMON;
 use crate::kubeadm::platforms::cluster::{ControlPlane, example_for_site, replace_block};
-use crate::kubeadm::platforms::{ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, substitute};
+use crate::kubeadm::platforms::{
+    ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, example, substitute,
+};
 use crate::kubeadm::{MANIFEST, block, wait_for, wait_for_status};
 
 const PAGE: &str = include_str!("../../../../docs/get-started/cluster-api.md");
+
+const EXAMPLE: &str = "cluster-api/control-plane.yaml";
 
 const NEW_CLUSTER: &str = "## Create a new cluster";
 
@@ -103,7 +107,7 @@ async fn a_new_cluster_is_encrypted_on_every_machine() -> lab::Result {
         let site = Site::start(DAEMON).await?;
         let management = Management::start().await?;
         management.store_credential(&site, PREPARE_VAULT).await?;
-        let example = example_for_site(&site, "cluster-api/control-plane.yaml")?;
+        let example = example_for_site(&site, EXAMPLE).await?;
         management.apply(&example).await?;
         management.assert_credential(&site, "initial").await?;
 
@@ -132,14 +136,14 @@ async fn two_rollouts_encrypt_an_existing_cluster() -> lab::Result {
     lab::with_machines(async || {
         let site = Site::start(DAEMON).await?;
         let management = Management::start().await?;
-        let example = example_for_site(&site, "cluster-api/control-plane.yaml")?;
-        let mut unencrypted: Value = serde_saphyr::from_str(&example)?;
+        let mut unencrypted: Value = serde_saphyr::from_str(&example(EXAMPLE)?)?;
         unencrypted["spec"]["kubeadmConfigSpec"] = json!({ "format": "cloud-config" });
         management.apply(&unencrypted.to_string()).await?;
         let mut cluster = ControlPlane::new(&site, 2).await?;
         cluster.add_node(&management.render("init").await?).await?;
 
         management.store_credential(&site, PREPARE_VAULT).await?;
+        let example = example_for_site(&site, EXAMPLE).await?;
         for encryption in [ENCRYPTION_READ, ENCRYPTION_WRITE] {
             management.apply(&replace_block(&example, ENCRYPTION, encryption)?).await?;
             let user_data = management.prepare_join(cluster.oldest()).await?;

@@ -26,8 +26,8 @@ exit 1";
 
 /// Prepares Vault, and returns the user data of the first node.
 pub(crate) async fn first_user_data(site: &Site) -> lab::Result<String> {
-    site.write("init.yaml", &example_for_site(site, "kubeadm/init.yaml")?)?;
     site.administer(&block(PAGE, "## Prepare Vault", "./vault.sh")?).await?;
+    site.write("init.yaml", &example_for_site(site, "kubeadm/init.yaml").await?)?;
     site.administer(&block(PAGE, "## Create a new cluster", "(")?).await?;
     site.administer("cat user-data").await
 }
@@ -38,7 +38,7 @@ pub(crate) async fn join_user_data(
     member: &Machine,
     encryption: &str,
 ) -> lab::Result<String> {
-    let template = example_for_site(site, "kubeadm/join.yaml")?;
+    let template = example_for_site(site, "kubeadm/join.yaml").await?;
     site.write("join.yaml", &replace_block(&template, ENCRYPTION, encryption)?)?;
     member.run(&block(PAGE, "## Add a node", "key=")?).await?;
     site.fetch(member, "root/join-command", "join-command")?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lab::{Context, FaultProxy, Machine, Site};
 
-use super::{DECLARED_CLUSTERS, SecretsOnDisk, example, substitute};
+use super::{DECLARED_CLUSTERS, SecretsOnDisk, copy_known_keys, example, substitute};
 use crate::kubeadm::{READY, block, etcdctl, wait_for};
 
 /// The address of `kubernetes.example`, the `controlPlaneEndpoint` in the examples.
@@ -23,9 +23,10 @@ while sleep 1; do
     send --write-out 'LIST %{http_code}\n'
 done"#;
 
-/// Returns an example with the address and the CA of the site's Vault.
-pub(crate) fn example_for_site(site: &Site, path: &str) -> lab::Result<String> {
-    let text = substitute(&example(path)?, "//vault.example:", "//vault-0.example:")?;
+/// Returns an example with the address, the CA and the key of the site's prepared Vault.
+pub(crate) async fn example_for_site(site: &Site, path: &str) -> lab::Result<String> {
+    let with_key = copy_known_keys(site, &example(path)?).await?;
+    let text = substitute(&with_key, "//vault.example:", "//vault-0.example:")?;
     let ca = std::fs::read_to_string(site.vault.ca_file())?;
     replace_block(&text, "REPLACE_WITH_THE_CA_CERTIFICATE_OF_VAULT", &ca)
 }

@@ -3,7 +3,7 @@
 use lab::Context;
 use serde_json::Value;
 
-use super::{ENCRYPTION, example};
+use super::{ENCRYPTION, KNOWN_KEYS_PLACEHOLDER, example};
 
 fn parse(text: &str) -> lab::Result<Value> {
     Ok(serde_saphyr::from_str(text)?)
@@ -24,6 +24,7 @@ fn every_node_gets_the_shipped_files() -> lab::Result {
 
     let mut daemon_config = parse(include_str!("../../../../config/vault-plugin.yaml"))?;
     daemon_config["vaultCACert"] = "/etc/vault-kms-proxy/ca.pem".into();
+    daemon_config["knownKeys"] = parse(KNOWN_KEYS_PLACEHOLDER)?["knownKeys"].take();
     for files in [&init["write_files"], &join["write_files"], &cluster_api["files"]] {
         assert_eq!(content(files, "/etc/kubernetes/encryption/config.yaml")?, ENCRYPTION);
         assert_eq!(
@@ -36,5 +37,16 @@ fn every_node_gets_the_shipped_files() -> lab::Result {
     let kubeadm = parse(content(&init["write_files"], "/etc/kubernetes/kubeadm.yaml")?)?;
     assert_eq!(kubeadm["apiServer"], shipped["apiServer"]);
     assert_eq!(cluster_api["clusterConfiguration"]["apiServer"], shipped["apiServer"]);
+    Ok(())
+}
+
+/// The tests on machines replace this exact text, and `kind/try.sh` the line that begins with it.
+#[test]
+fn the_examples_have_the_placeholder_for_the_known_key() -> lab::Result {
+    for path in ["kubeadm/init.yaml", "kubeadm/join.yaml", "cluster-api/control-plane.yaml"] {
+        assert!(example(path)?.contains(KNOWN_KEYS_PLACEHOLDER), "{path}");
+    }
+    let static_pod = example("static-pod/vault-plugin.yaml")?;
+    assert!(static_pod.lines().any(|line| line.starts_with(KNOWN_KEYS_PLACEHOLDER)));
     Ok(())
 }

@@ -4,7 +4,7 @@
 use lab::{Context, Machine, Site};
 use serde_json::{Value, json};
 
-use super::{ENCRYPTION, SecretsOnDisk, example, substitute};
+use super::{ENCRYPTION, SecretsOnDisk, copy_known_keys, example, substitute};
 use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, wait_for};
 
@@ -25,9 +25,9 @@ async fn a_new_cluster_never_stores_an_unencrypted_secret() -> lab::Result {
         let site = Site::start(DAEMON).await?;
         let node = site.boot(1).await?;
         node.load_image(DAEMON).await?;
-        copy_example(&node).await?;
-
         site.grant(&node).await?;
+        copy_example(&site, &node).await?;
+
         for phrase in ["install", "kubeadm init phase certs", "chown"] {
             node.run(&step(phrase)?).await?;
         }
@@ -55,8 +55,8 @@ fn step(phrase: &str) -> lab::Result<String> {
     block(PAGE, "### With kubeadm", phrase)
 }
 
-/// Copies the example to `/root`, with the addresses of the lab.
-async fn copy_example(node: &Machine) -> lab::Result {
+/// Copies the example to `/root`, with the addresses and the key of the lab.
+async fn copy_example(site: &Site, node: &Machine) -> lab::Result {
     node.run("mkdir patches").await?;
     for name in
         ["static-pod.yaml", "encryption.yaml", "reencrypt.yaml", "patches/kube-apiserver.yaml"]
@@ -64,8 +64,8 @@ async fn copy_example(node: &Machine) -> lab::Result {
         node.write(name, &example(&format!("static-pod/{name}"))?).await?;
     }
 
-    let plugin =
-        substitute(&example("static-pod/vault-plugin.yaml")?, "vault.example", "vault-0.example")?;
+    let with_key = copy_known_keys(site, &example("static-pod/vault-plugin.yaml")?).await?;
+    let plugin = substitute(&with_key, "vault.example", "vault-0.example")?;
     node.write(
         "vault-plugin.yaml",
         &format!("{plugin}rotation: {{ refresh: 2s, activationDelay: 5s }}"),
