@@ -293,8 +293,10 @@ async fn prepare(site: &Site, node: &Machine) -> lab::Result {
     for phrase in ["apt install", "install", "mkdir"] {
         node.run(&block(PAGE, PREPARE, phrase)?).await?;
     }
-    let config = block(PAGE, PREPARE, "keyNames")?.replace("vault.example", "vault-0.example");
-    node.write(CONFIG, &config).await?;
+    let example = block(PAGE, PREPARE, "keyNames")?.replace("vault.example", "vault-0.example");
+    let entry =
+        crate::vault_setup::known_key(site.vault.admin(), "kms", "transit/keys/kms").await?;
+    node.write(CONFIG, &example.replace("kms:vVERSION@CREATION_TIME", &entry)).await?;
     node.run(&block(PAGE, PREPARE, "vault-kms-proxy check")?).await.map(drop)
 }
 

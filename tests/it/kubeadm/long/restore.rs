@@ -1,12 +1,13 @@
 //! The procedures that restore etcd and recover a lost key version, with their commands taken from
 //! the pages.
 
-use lab::{Machine, Site};
+use lab::{Context as _, Machine, Site};
+use serde_json::Value;
 
 use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
 use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, join, wait_for, wait_for_status};
-use crate::vault_setup::Credential;
+use crate::vault_setup::{Credential, known_key};
 
 const BACKUP: &str = include_str!("../../../../docs/operate/backup.md");
 const RESTORE: &str = include_str!("../../../../docs/incidents/restore-etcd.md");
@@ -144,8 +145,8 @@ async fn restore_on_new_machines() -> lab::Result {
     node.copy(&lab::install::build_etcdutl()?, "usr/bin/etcdutl")?;
     site.deliver(&node, "backup.tar")?;
     node.run("tar -xf backup.tar; mv backup/vault-plugin.yaml .").await?;
-    let latest = "keyNames: [prod-1-b]\nretired: [prod-1]";
-    write_config(&node, "backup/vault-plugin.yaml", latest).await?;
+    let latest = "keyNames: [prod-1-b]\nknownKeys: [prod-1-b:v1@CREATION_TIME]\nretired: [prod-1]";
+    write_config(&site, &node, "backup/vault-plugin.yaml", latest).await?;
 
     let old_credential = Credential::new("prod-1", site.secret_id()?);
     assert!(old_credential.log_in(&site.vault).await?.is_some());
@@ -161,7 +162,7 @@ async fn restore_on_new_machines() -> lab::Result {
     assert!(code == 2 && output.contains("which is not configured"), "{output}");
     let heading = "### The key was retired";
     site.administer(&block(BACKUP, heading, "vault policy")?).await?;
-    write_config(&node, CONFIG, &block(BACKUP, heading, "keyNames")?).await?;
+    write_config(&site, &node, CONFIG, &block(BACKUP, heading, "keyNames")?).await?;
     node.run(&block(BACKUP, heading, "systemctl")?).await?;
     let (code, output) = node.exit_code(&verify).await?;
     assert!(code == 2 && output.contains("below min_decryption_version"), "{output}");
@@ -289,16 +290,39 @@ async fn export_key(site: &Site) -> lab::Result {
     site.administer(&step("rm")?).await.map(drop)
 }
 
-/// Replaces `keyNames` in a copy of the configuration that `vault.sh` has written.
-async fn write_config(node: &Machine, path: &str, key_names: &str) -> lab::Result {
-    node.write(path, key_names).await?;
-    node.run(&format!("grep -v ^keyNames: vault-plugin.yaml >>{path}")).await.map(drop)
+/// Replaces each entry in `knownKeys` of an example with that of the Transit key behind its name.
+async fn fill_in_known_keys(site: &Site, example: &str) -> lab::Result<String> {
+    let settings: Value = serde_saphyr::from_str(example)?;
+    let keys = settings["keyNames"].as_array().context("no keyNames")?;
+    let mut filled_in = example.to_owned();
+    for entry in settings["knownKeys"].as_array().into_iter().flatten() {
+        let shown = entry.as_str().context("an entry is not a string")?;
+        let (name, _) = shown.split_once(':').context(shown)?;
+        let mapping = keys.iter().find(|key| key["name"] == name);
+        let transit_key = mapping.and_then(|key| key["transitKey"].as_str()).unwrap_or(name);
+        let real = known_key(site.vault.admin(), name, &format!("kms/keys/{transit_key}")).await?;
+        filled_in = filled_in.replace(shown, &real);
+    }
+    Ok(filled_in)
+}
+
+/// Replaces `keyNames` in a copy of the configuration that `vault.sh` has written. Also replaces
+/// `knownKeys` if `example` has that setting.
+async fn write_config(site: &Site, node: &Machine, path: &str, example: &str) -> lab::Result {
+    node.write(path, &fill_in_known_keys(site, example).await?).await?;
+    let replaced = if example.contains("\nknownKeys:") { "keyNames|knownKeys" } else { "keyNames" };
+    node.run(&format!("grep -vE '^({replaced}):' vault-plugin.yaml >>{path}")).await.map(drop)
 }
 
 /// Applies the setting below `heading` whose first entry begins with `first_entry`.
-async fn set_key_names(node: &Machine, heading: &str, first_entry: &str) -> lab::Result {
+async fn set_key_names(
+    site: &Site,
+    node: &Machine,
+    heading: &str,
+    first_entry: &str,
+) -> lab::Result {
     let key_names = block(LOST_KEY, heading, &format!("keyNames:\n  - {first_entry}"))?;
-    write_config(node, CONFIG, &key_names).await?;
+    write_config(site, node, CONFIG, &key_names).await?;
     let reloads = "journalctl -u vault-kms-proxy | grep -c 'Reloaded; the new' || true";
     let before = node.run(reloads).await?;
     node.run(&block(LOST_KEY, "## Find the cause", "systemctl")?).await?;
@@ -329,12 +353,12 @@ async fn lose_first_version(site: &Site, node: &mut Machine) -> lab::Result {
     Ok(())
 }
 
-async fn verify_backup_with_recovered_key(node: &Machine) -> lab::Result {
+async fn verify_backup_with_recovered_key(site: &Site, node: &Machine) -> lab::Result {
     let (code, output) =
         node.exit_code(&block(BACKUP, "## Verify a backup", "vault-kms-proxy")?).await?;
     assert!(code == 2 && output.contains("was trimmed"), "{output}");
     let heading = "### The key version was trimmed or the key was deleted";
-    write_config(node, "recovered.yaml", &block(BACKUP, heading, "keyNames")?).await?;
+    write_config(site, node, "recovered.yaml", &block(BACKUP, heading, "keyNames")?).await?;
     node.run(&block(BACKUP, heading, "systemd-run")?).await.map(drop)
 }
 
@@ -358,14 +382,14 @@ async fn recover_key_version() -> lab::Result {
     let heading = "### 2. Import the key under a new name";
     site.administer(&block(LOST_KEY, heading, "vault write")?).await?;
     site.administer(&block(LOST_KEY, heading, "vault policy")?).await?;
-    verify_backup_with_recovered_key(&node).await?;
+    verify_backup_with_recovered_key(&site, &node).await?;
 
     for phrase in ["vault write -f", "vault write kms/keys/prod-1/config"] {
         site.administer(&block(LOST_KEY, FIRST_PASS, phrase)?).await?;
     }
     wait_for_status(&node, "prod-1:v3:").await?;
-    set_key_names(&node, FIRST_PASS, "prod-1").await?;
-    set_key_names(&node, FIRST_PASS, "{ name: prod-1-alias").await?;
+    set_key_names(&site, &node, FIRST_PASS, "prod-1").await?;
+    set_key_names(&site, &node, FIRST_PASS, "{ name: prod-1-alias").await?;
     let (_, output) =
         node.exit_code(&block(LOST_KEY, FIRST_PASS, "vault-kms-proxy reencrypt")?).await?;
     assert!(output.contains("Not finished") && output.contains("default/before"), "{output}");
@@ -374,12 +398,12 @@ async fn recover_key_version() -> lab::Result {
     assert!(matches!(results[..], [only] if only.contains("cannot be decrypted")), "{output}");
 
     let heading = "### 4. Re-encrypt the objects that need the lost version";
-    set_key_names(&node, heading, "").await?;
+    set_key_names(&site, &node, heading, "").await?;
     node.run(&block(LOST_KEY, heading, "vault-kms-proxy")?).await?;
     node.run(READY).await?;
 
     let heading = "### 5. Remove the recovered key";
-    set_key_names(&node, heading, "").await?;
+    set_key_names(&site, &node, heading, "").await?;
     site.administer(&block(LOST_KEY, heading, "vault policy")?).await?;
     node.run(&block(LOST_KEY, heading, "vault-kms-proxy")?).await?;
 
