@@ -135,6 +135,10 @@ pub struct KekStatus {
     pub next_version: Option<NextVersion>,
     /// When Vault created each version, by key ID.
     pub creation_times: BTreeMap<String, UnixSeconds>,
+    /// The number of each version that Vault has lost and the operator has not retired, by key ID.
+    /// A daemon that is still running an earlier release omits this field.
+    #[serde(default)]
+    pub lost_versions: BTreeMap<String, u32>,
 }
 
 /// A key version that is not used for encryption yet.
@@ -313,6 +317,7 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding], untested: &[KekName]) -> K
             .next_version
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),
         creation_times: kek.creation_times,
+        lost_versions: kek.lost_versions,
     }
 }
 

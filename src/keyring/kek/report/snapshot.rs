@@ -35,6 +35,8 @@ pub struct KekSnapshot {
     /// When Vault created each version that this node has recorded, by key_id. Unlike a version
     /// number, a key_id is not reused when a key is recreated or restored from a backup.
     pub creation_times: BTreeMap<String, UnixSeconds>,
+    /// The number of each version that Vault has lost and the operator has not retired, by key_id.
+    pub lost_versions: BTreeMap<String, u32>,
     /// The time since the KEK last encrypted a value and decrypted it correctly.
     pub since_last_success: Option<Duration>,
     /// `None` if outage protection is disabled, or does not support this type of key.
@@ -79,6 +81,7 @@ pub(super) fn without_creation_times(state: &State, now: UnixSeconds) -> KekSnap
         rotation_overdue: active_version.and_then(|active| rotation_overdue(state, active, now)),
         next_version: next_version(state, active_version, now),
         creation_times: BTreeMap::new(),
+        lost_versions: lost_versions(state),
         since_last_success: state.last_success.map(|time| time.elapsed()),
         protection: protection(state, status_version),
         can_replace_state_key: can_replace_state_key(state, now),
@@ -99,6 +102,17 @@ pub(super) fn creation_times(
         }
     }
     times
+}
+
+fn lost_versions(state: &State) -> BTreeMap<String, u32> {
+    let mut numbers = BTreeMap::new();
+    for version in state.history.lost_versions() {
+        for encrypter in [Encrypter::Vault, Encrypter::LocalKey] {
+            let key_id = key_id::compute(&state.settings, version, encrypter);
+            numbers.insert(key_id.as_str().to_owned(), version.number);
+        }
+    }
+    numbers
 }
 
 fn rotation_overdue(state: &State, active: KeyVersion, now: UnixSeconds) -> Option<Duration> {
