@@ -46,6 +46,14 @@ pub(super) struct Reencrypt {
     /// with. Without this option, that happens only if Vault has lost the newer version.
     #[arg(long, hide_short_help = true)]
     allow_older_version: bool,
+    /// Also re-encrypt objects that Vault cannot decrypt, and whose key has the same name as the
+    /// current key but is unknown to this node.
+    ///
+    /// Use this option only if you are sure that this node's key is the one to keep. If the Transit
+    /// key was created again, or another Vault cluster responds, it may be the wrong one. Do not
+    /// add this option to the timer.
+    #[arg(long, hide_short_help = true)]
+    keep_current_key: bool,
     #[command(flatten)]
     limits: LimitArgs,
     #[command(flatten)]
@@ -62,6 +70,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
         location: args.location.location()?,
         resources: args.resource.clone(),
         allows_older_version: args.allow_older_version,
+        keeps_current_key: args.keep_current_key,
         limits: args.limits.limits(),
     };
 

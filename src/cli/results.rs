@@ -128,10 +128,13 @@ pub(super) fn print_failure(result: &Summary, settings: &Settings) -> ExitCode {
 }
 
 /// Prints each cause of an unfinished re-encryption with its remedy. The last line has the one that
-/// stops the most: a shortage in etcd, then a kube-apiserver, then the failure of some objects.
+/// matters most: a key that may be the wrong one, then a shortage in etcd, then a kube-apiserver,
+/// then the failure of some objects.
 fn print_obstacles(result: &Summary) {
     failure::list_examples(&result.failures).iter().for_each(print_line);
-    let mut obstacles = Vec::from_iter(result.shortage.as_ref().map(Shortage::describe_stop));
+    let unseen_key = result.unseen_key();
+    let mut obstacles = Vec::from_iter(unseen_key.as_ref().map(ToString::to_string));
+    obstacles.extend(result.shortage.as_ref().map(Shortage::describe_stop));
     obstacles.extend(result.problems.iter().map(|problem| problem.explain()));
     obstacles.extend(failure::summarize(&result.failures));
     obstacles.iter().skip(1).for_each(print_line);
@@ -155,7 +158,9 @@ fn print_obstacles(result: &Summary) {
     if obstacles.len() > 1 {
         sentences.push("Also fix the other problems above.");
     }
-    sentences.push("Then run this command again.");
+    if unseen_key.is_none() {
+        sentences.push("Then run this command again.");
+    }
     print_line(sentences.join(" "));
 }
 

@@ -32,11 +32,12 @@ use crate::commands::encryption_config::{hash, header};
 use crate::commands::etcd::{EtcdError, KeyPrefix};
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
-use crate::health::scan_report::{Baseline, ScanReport};
+use crate::health::scan_report::{Baseline, ScanReport, UnseenKey};
 use crate::text::human_duration;
 
 pub(crate) mod engine;
 pub(crate) mod failure;
+mod key_check;
 mod pass;
 pub(crate) mod permissions;
 mod readiness;
@@ -70,6 +71,9 @@ pub(crate) struct Options<'a> {
     pub(crate) resources: Vec<String>,
     /// Whether objects may move to an older key version although Vault can decrypt theirs.
     pub(crate) allows_older_version: bool,
+    /// Whether objects may move to this node's key from a key of the same name that this node has
+    /// never seen.
+    pub(crate) keeps_current_key: bool,
     pub(crate) limits: Limits,
 }
 
@@ -157,6 +161,9 @@ pub(crate) enum Error {
     FilesDiffer(String),
     #[error("{0} When all kube-apiservers use the same file and key, run this command again")]
     ServersDisagree(String),
+    /// Like [`Self::ServersDisagree`], but this node's key may be the one that must change.
+    #[error("the kube-apiservers do not agree with this node: {problems}. {unseen_key}")]
+    UnseenKey { problems: String, unseen_key: UnseenKey },
     #[error(
         "re-encryption stopped, because Vault did not confirm that it can decrypt with the current \
          key: {0}. Run `vault-kms-proxy status`"
@@ -220,7 +227,7 @@ struct Invocation<'a> {
 impl Invocation<'_> {
     /// Checks the preconditions, then re-encrypts.
     async fn check_and_reencrypt(&mut self, node: &LocalNode) -> Result<Outcome, Error> {
-        let Options { settings, location, resources, limits, allows_older_version } = self.options;
+        let Options { settings, location, resources, limits, .. } = self.options;
         if !node.has_apiserver(location) {
             return Ok(Outcome::Skipped(SkipReason::NoApiServer));
         }
@@ -249,7 +256,7 @@ impl Invocation<'_> {
         });
         let job = Job {
             resources,
-            permissions: Permissions { decrypt: &[], older_version: *allows_older_version },
+            permissions: self.options.permissions(),
             equivalent_file_hashes: &[],
             settled_key_id: baseline.as_ref().map(|baseline| baseline.key_id.as_str()),
             scope: choose_scope(baseline.as_ref(), node_time()),
@@ -277,13 +284,14 @@ impl Invocation<'_> {
         let Options { settings, location, resources, limits, .. } = self.options;
         let engine =
             Engine { node, settings, limits, progress: self.progress, denials: self.denials };
+        let permissions = Permissions { older_version: false, ..self.options.permissions() };
         let attempt = async {
-            let job = Job { resources, ..Job::default() };
+            let job = Job { resources, permissions, ..Job::default() };
             engine.rescue(&mut Clients::try_new(location, node)?, &job).await
         };
         match Box::pin(attempt).await {
             // This does not show that etcd has room, so only a complete run clears that state.
-            Ok(()) => {}
+            Ok(unseen_key) => self.report.unseen_key = unseen_key,
             Err(Error::NoRoomForRescue(shortage)) => {
                 self.progress.report(shortage.describe_stop());
                 self.report.shortage = Some(shortage);
@@ -426,6 +434,7 @@ impl Invocation<'_> {
             Ok(Outcome::Finished { result, drift, .. }) => {
                 drift.record(report, now);
                 report.shortage.clone_from(&result.shortage);
+                report.unseen_key = result.unseen_key();
                 let mut scan = result.completed_scan(now);
                 if result.scope != Scope::Everything {
                     // For resources that this scan skipped, carry over the previous result.
@@ -445,6 +454,14 @@ impl Invocation<'_> {
                 }
             }
             Err(Error::NoRoomForRescue(shortage)) => report.shortage = Some(shortage.clone()),
+            Err(Error::UnseenKey { unseen_key, .. }) => {
+                report.unseen_key = Some(unseen_key.clone())
+            }
+            Err(error @ Error::ServersDisagree(_)) => {
+                // The rescue has run, and has held nothing back.
+                report.unseen_key = None;
+                report.error = Some(error.to_string());
+            }
             Err(error) => report.error = Some(error.to_string()),
         }
         self.save_report();
@@ -554,13 +571,31 @@ fn next_baseline(
     })
 }
 
+// === impl Options ===
+
+impl Options<'_> {
+    fn permissions(&self) -> Permissions<'static> {
+        Permissions {
+            decrypt: &[],
+            older_version: self.allows_older_version,
+            keep_current_key: self.keeps_current_key,
+        }
+    }
+}
+
 // === impl Error ===
 
 impl Error {
     /// Whether a problem was observed in the cluster, as opposed to a failure to observe it. The
     /// engine tries the rescue before it returns such an error.
     pub(crate) fn needs_attention(&self) -> bool {
-        matches!(self, Self::FilesDiffer(_) | Self::ServersDisagree(_) | Self::NoRoomForRescue(_))
+        matches!(
+            self,
+            Self::FilesDiffer(_)
+                | Self::ServersDisagree(_)
+                | Self::UnseenKey { .. }
+                | Self::NoRoomForRescue(_)
+        )
     }
 }
 

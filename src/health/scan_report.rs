@@ -27,6 +27,10 @@ use crate::clock::UnixSeconds;
 use crate::file::{self, Access};
 use crate::text::human_duration;
 
+pub(crate) use unseen_key::UnseenKey;
+
+mod unseen_key;
+
 const FILE_NAME: &str = "scan.json";
 const MAX_BYTES: u64 = 1 << 20;
 
@@ -56,6 +60,8 @@ pub(crate) struct ScanReport {
     pub(crate) error: Option<String>,
     /// Set if the last re-encryption stopped to protect etcd's quota.
     pub(crate) shortage: Option<Shortage>,
+    /// Set if the last re-encryption held back objects, because this node has never seen their key.
+    pub(crate) unseen_key: Option<UnseenKey>,
     /// The most recent scan that completed.
     pub(crate) last_scan: Option<CompletedScan>,
     /// Allows the next run to skip the full scan. Set only if the last scan was clean.
@@ -180,6 +186,7 @@ impl ScanReport {
         let kinds: BTreeSet<_> = drift.iter().map(|drift| ProblemKind::Drift(drift.kind)).collect();
         let mut sentences: Vec<_> = drift.into_iter().map(|drift| drift.message).collect();
         sentences.extend(self.shortage.as_ref().map(Shortage::describe_stop));
+        sentences.extend(self.unseen_key.as_ref().map(UnseenKey::to_string));
         let stale_objects = self.last_scan.map_or(0, |scan| scan.stale_objects);
         if sentences.is_empty() && stale_objects > 0 {
             sentences.push(format!(
@@ -211,13 +218,14 @@ impl ScanReport {
                 "Last checked {age} ago. To check again, run `vault-kms-proxy reencrypt`."
             ));
         }
+        let incomplete = ProblemKind::ReencryptionIncomplete.of(Component::Encryption);
         let mut problems = kinds
             .into_iter()
             .map(|kind| kind.of(Component::Encryption))
-            .chain(self.shortage.as_ref().map(Shortage::diagnosis));
-        let incomplete = ProblemKind::ReencryptionIncomplete.of(Component::Encryption);
+            .chain(self.shortage.as_ref().map(Shortage::diagnosis))
+            .chain(self.unseen_key.as_ref().map(|_| incomplete.clone()));
         let finding = Finding::new(Component::Encryption, level, sentences.join(" "))
-            .with_diagnosis(problems.next().unwrap_or(incomplete))
+            .with_diagnosis(problems.next().unwrap_or_else(|| incomplete.clone()))
             .with_further_problems(problems);
         Some(finding)
     }

@@ -47,6 +47,19 @@ pub(crate) enum DecryptOutcome {
     Inconclusive(String),
 }
 
+/// What the attempt to decrypt a DEK shows about its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyTest {
+    Decrypted,
+    /// The DEK's key version cannot be used: it is archived, trimmed or newer than the latest one,
+    /// or the whole key is disabled or not configured.
+    VersionUnavailable,
+    /// The DEK is corrupt or belongs to another key, or the key does not exist.
+    Rejected,
+    /// The call failed for a reason that may be temporary.
+    Inconclusive,
+}
+
 /// An error from a call on the KMS socket.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DaemonError {
@@ -76,6 +89,24 @@ pub(crate) enum AdminError {
     Status(u16),
     #[error("the response is not from vault-kms-proxy")]
     UnexpectedResponse,
+}
+
+// === impl KeyTest ===
+
+impl KeyTest {
+    /// Interprets the codes that [`crate::server::grpc_code`] assigns.
+    fn of_error(status: &tonic::Status) -> Self {
+        match status.code() {
+            Code::FailedPrecondition => Self::VersionUnavailable,
+            Code::InvalidArgument | Code::NotFound => Self::Rejected,
+            _ => Self::Inconclusive,
+        }
+    }
+
+    /// Whether Vault cannot decrypt the DEK, and retrying will not help.
+    pub(crate) fn is_key_lost(self) -> bool {
+        matches!(self, Self::VersionUnavailable | Self::Rejected)
+    }
 }
 
 // === impl Plugin ===
@@ -121,20 +152,29 @@ impl Plugin {
     /// Asks the daemon to decrypt a DEK. The request carries [`VERIFY_UID`], so the daemon contacts
     /// Vault even if outage protection would let it use a local key.
     pub(crate) async fn decrypt(&self, body: Body) -> DecryptOutcome {
+        let Err(status) = self.verify(body).await else { return DecryptOutcome::Decrypted };
+        let reason = status.message().to_owned();
+        if KeyTest::of_error(&status).is_key_lost() {
+            DecryptOutcome::Undecryptable(reason)
+        } else {
+            DecryptOutcome::Inconclusive(reason)
+        }
+    }
+
+    /// Like [`Self::decrypt`], but returns the kind of failure instead of its message.
+    pub(crate) async fn test_key(&self, body: Body) -> KeyTest {
+        match self.verify(body).await {
+            Ok(()) => KeyTest::Decrypted,
+            Err(status) => KeyTest::of_error(&status),
+        }
+    }
+
+    async fn verify(&self, body: Body) -> Result<(), tonic::Status> {
         let Body { key_id, ciphertext, annotations } = body;
         let annotations = annotations.into_iter().collect();
         let message =
             v2::DecryptRequest { ciphertext, uid: VERIFY_UID.into(), key_id, annotations };
-        let Err(status) = self.v2().decrypt(request(message, VAULT_TIMEOUT)).await else {
-            return DecryptOutcome::Decrypted;
-        };
-        let reason = status.message().to_owned();
-        match status.code() {
-            Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound => {
-                DecryptOutcome::Undecryptable(reason)
-            }
-            _ => DecryptOutcome::Inconclusive(reason),
-        }
+        self.v2().decrypt(request(message, VAULT_TIMEOUT)).await.map(drop)
     }
 
     /// Encrypts a test value with the current key, and asks Vault to decrypt it.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt as _, stream};
 use indicatif::HumanCount;
 
-use super::daemon_client::{DecryptOutcome, Plugin};
+use super::daemon_client::{DecryptOutcome, KeyTest, Plugin};
 use super::inventory::{Category, Inventory, MAX_EXAMPLES, RequiredKek};
 use super::progress::Progress;
 use crate::commands::etcd::value::Body;
@@ -127,17 +127,20 @@ pub(crate) async fn verify(
 pub(crate) async fn test_keys<'a>(
     inventory: &'a Inventory,
     plugin: &Plugin,
-) -> Vec<(&'a Category, Decryptability)> {
+) -> Vec<(&'a Category, KeyTest)> {
     let tests = inventory.sorted().into_iter().map(async |(category, count)| {
-        let mut decryptability = Decryptability::NotTested;
+        let mut result = KeyTest::Inconclusive;
         for body in count.deks.keys().take(MAX_EXAMPLES) {
-            match plugin.decrypt(body.clone()).await {
-                DecryptOutcome::Decrypted => return (category, Decryptability::Decryptable),
-                DecryptOutcome::Undecryptable(_) => decryptability = Decryptability::Undecryptable,
-                DecryptOutcome::Inconclusive(_) => break,
+            match plugin.test_key(body.clone()).await {
+                // Either result applies to every DEK of the version.
+                test @ (KeyTest::Decrypted | KeyTest::VersionUnavailable) => {
+                    return (category, test);
+                }
+                KeyTest::Rejected => result = KeyTest::Rejected,
+                KeyTest::Inconclusive => break,
             }
         }
-        (category, decryptability)
+        (category, result)
     });
     stream::iter(tests).buffer_unordered(CONCURRENCY).collect().await
 }

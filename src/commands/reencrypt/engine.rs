@@ -28,7 +28,7 @@ use crate::commands::control_plane::{Clients, scan};
 use crate::commands::encryption_config::hash;
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
-use crate::health::scan_report::CompletedScan;
+use crate::health::scan_report::{CompletedScan, UnseenKey};
 use crate::text::human_duration;
 
 /// The warning for clusters that use kine, the SQL-backed etcd replacement in k3s. Each row in
@@ -178,7 +178,13 @@ impl Engine<'_> {
     /// kube-apiservers. [`Self::run`] includes this *rescue*. Call this method when that one cannot
     /// proceed: it needs only etcd, the daemon, and one kube-apiserver with this node's
     /// EncryptionConfiguration.
-    pub(crate) async fn rescue(self, clients: &mut Clients, job: &Job<'_>) -> Result<(), Error> {
+    ///
+    /// Returns the objects that were held back, because this node has never seen their key.
+    pub(crate) async fn rescue(
+        self,
+        clients: &mut Clients,
+        job: &Job<'_>,
+    ) -> Result<Option<UnseenKey>, Error> {
         let discovery = match Discovery::read(&clients.kubernetes).await {
             Ok(discovery) => discovery,
             Err(_) => clients.kubernetes.try_each(Discovery::read_core_group).await?,
@@ -380,16 +386,17 @@ impl<'a> EngineRun<'a> {
     /// wait for that, so they are rescued first.
     async fn wait_for_servers(&mut self) -> Result<Observation, Error> {
         let mut has_rescued = false;
+        let mut unseen_key = None;
         let activity = self.engine.progress.begin("Waiting for the kube-apiservers");
         let mut observation = self.observe().await?;
         while observation.problems.iter().any(Problem::blocks_reencryption) {
             self.report_waiting(&observation.problems, &activity);
             if !has_rescued {
-                Box::pin(self.rescue()).await?;
+                unseen_key = Box::pin(self.rescue()).await?;
                 has_rescued = true;
                 observation = self.observe().await?;
             } else if self.is_wait_over() {
-                return Err(error_for_unresolved(&observation.problems));
+                return Err(error_for_unresolved(&observation.problems, unseen_key));
             } else {
                 observation = self.poll(observation).await?;
             }
@@ -435,7 +442,7 @@ impl<'a> EngineRun<'a> {
     }
 
     /// See [`Engine::rescue`].
-    async fn rescue(&mut self) -> Result<(), Error> {
+    async fn rescue(&mut self) -> Result<Option<UnseenKey>, Error> {
         // A neighbor's objects would all appear to be lost. If the check fails, continue.
         if matches!(self.is_own_prefix().await, Ok(false)) {
             return Err(Error::OtherPrefix(self.clients.etcd.prefix().clone()));
@@ -455,8 +462,10 @@ impl<'a> EngineRun<'a> {
                 self.scan(&observation.expected, Scope::ListedResources, false).await?;
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
             let pass = self.build_reencrypter(&observation)?.rescue(&stale).await?;
-            if pass.failures.is_empty() && pass.shortage.is_none() {
-                return Ok(());
+            let unseen_key = failure::find_unseen_key(&pass.failures, &observation.expected.key_id);
+            if pass.failures.values().all(Failure::has_unseen_key) && pass.shortage.is_none() {
+                unseen_key.iter().for_each(|unseen_key| progress.report(unseen_key));
+                return Ok(unseen_key);
             }
             if passes < MAX_PASSES && observation.problems.iter().any(Problem::is_catching_up) {
                 let has_failures = true;
@@ -468,14 +477,19 @@ impl<'a> EngineRun<'a> {
                 }
             }
 
-            for (key, failure) in &pass.failures {
+            for (key, failure) in
+                pass.failures.iter().filter(|(_, failure)| !failure.has_unseen_key())
+            {
                 progress.report(format_args!("{key}: {failure}"));
             }
             for line in failure::summarize(&pass.failures) {
                 progress.report(line);
             }
             progress.report(LOST_KEY_ADVICE);
-            return pass.shortage.map_or(Ok(()), |shortage| Err(Error::NoRoomForRescue(shortage)));
+            unseen_key.iter().for_each(|unseen_key| progress.report(unseen_key));
+            return pass
+                .shortage
+                .map_or(Ok(unseen_key), |shortage| Err(Error::NoRoomForRescue(shortage)));
         }
     }
 
@@ -554,6 +568,7 @@ impl<'a> EngineRun<'a> {
             permissions: self.job.permissions,
             servers,
             pass: Default::default(),
+            restrictions: None,
         })
     }
 
@@ -643,11 +658,14 @@ impl<'a> EngineRun<'a> {
     }
 }
 
-/// Builds the error for `problems` that did not clear in time.
-fn error_for_unresolved(problems: &[Problem]) -> Error {
+/// Builds the error for `problems` that did not clear in time. `unseen_key` is the result of the
+/// rescue.
+fn error_for_unresolved(problems: &[Problem], unseen_key: Option<UnseenKey>) -> Error {
     let explanations: Vec<_> = problems.iter().map(Problem::explain).collect();
     if problems.iter().any(|problem| problem.cause == Cause::DifferentFile) {
         Error::FilesDiffer(explanations.join(" "))
+    } else if let Some(unseen_key) = unseen_key {
+        Error::UnseenKey { problems: join_problems(problems), unseen_key }
     } else {
         Error::ServersDisagree(explanations.join(" "))
     }
@@ -686,9 +704,14 @@ impl Summary {
     pub(crate) fn is_worth_a_retry(&self) -> bool {
         // The engine has already spent `--wait` on either of these.
         let has_waited = self.shortage.is_some() || !self.problems.is_empty();
-        let has_only_denials =
-            !self.failures.is_empty() && self.failures.values().all(Failure::is_denial);
-        !has_waited && (self.needs_lost_key || !has_only_denials)
+        let is_refusal = |failure: &Failure| failure.is_denial() || failure.has_unseen_key();
+        let has_only_refusals = !self.failures.is_empty() && self.failures.values().all(is_refusal);
+        !has_waited && (self.needs_lost_key || !has_only_refusals)
+    }
+
+    /// Returns the objects that were held back, because this node has never seen their key.
+    pub(crate) fn unseen_key(&self) -> Option<UnseenKey> {
+        failure::find_unseen_key(&self.failures, &self.expected.key_id)
     }
 
     /// Returns the number of stale objects in the final scan.

@@ -1,11 +1,13 @@
 //! Why an object was not re-encrypted, and what the operator can do about it.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::commands::control_plane::inventory::MAX_EXAMPLES;
 use crate::commands::control_plane::kubernetes::{ApiError, Reason};
 use crate::commands::etcd::{Entry, EtcdError, Revision};
+use crate::health::scan_report::UnseenKey;
 use crate::text::{count, shorten};
 
 /// How many objects admission may deny in one command before denials count like other failures. A
@@ -39,6 +41,11 @@ enum RequestError {
 /// The failures that need different remedies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Cause {
+    /// Holds the object's key ID or, for KMS v1, its key's name and version.
+    #[error("Vault cannot decrypt the object, and this node has never seen its key ({0})")]
+    UnseenKey(String),
+    #[error("the daemon did not report whether this node has ever seen the object's key")]
+    NoKeyRecords,
     /// If admission rejects the update of a cached object, kube-apiserver tries again with the
     /// value in etcd. It then reports the same error as for an object that is not in its cache.
     #[error("either no cache has a copy, or admission rejects the update")]
@@ -50,6 +57,8 @@ pub(super) enum Cause {
          v{stored}"
     )]
     OlderVersion { stored: u32, current: u32 },
+    #[error("Vault did not confirm that it has the object's key")]
+    KeyNotTested,
     #[error("no responding kube-apiserver has loaded this node's EncryptionConfiguration")]
     NoServer,
     #[error("kube-apiserver on {0} did not store the object with the current provider and key")]
@@ -79,18 +88,40 @@ pub(crate) fn list_examples(failures: &BTreeMap<String, Failure>) -> Vec<String>
 }
 
 /// Returns a line for each cause of the `failures`, with their number, one error and the remedy.
+/// Omits the objects that [`find_unseen_key`] reports.
 pub(crate) fn summarize(failures: &BTreeMap<String, Failure>) -> Vec<String> {
     let mut lines = Vec::new();
     for (cause, group) in group_by_cause(failures) {
         let Some((_, first)) = group.first() else { continue };
+        let Some(remedy) = cause.remedy() else { continue };
         let objects = count(group.len() as u64, "object", "objects");
         let quotation = match &first.error {
             Some(error) => format!(" ({})", shorten(error.to_string(), MAX_QUOTED_CHARS)),
             None => String::new(),
         };
-        lines.push(format!("For {objects}, {cause}{quotation}. {}", cause.remedy()));
+        lines.push(format!("For {objects}, {cause}{quotation}. {remedy}"));
     }
     lines
+}
+
+/// Summarizes the `failures` of the objects whose key this node has never seen, if there are any.
+pub(super) fn find_unseen_key(
+    failures: &BTreeMap<String, Failure>,
+    current_key_id: &str,
+) -> Option<UnseenKey> {
+    let mut objects = 0;
+    let mut keys = BTreeSet::new();
+    for failure in failures.values() {
+        if let Cause::UnseenKey(key) = &failure.cause {
+            objects += 1;
+            keys.insert(key);
+        }
+    }
+    (objects > 0).then(|| UnseenKey {
+        objects,
+        needed_keys: keys.into_iter().take(MAX_EXAMPLES).cloned().collect(),
+        current_key_id: current_key_id.to_owned(),
+    })
 }
 
 fn group_by_cause(failures: &BTreeMap<String, Failure>) -> BTreeMap<&Cause, Vec<(&str, &Failure)>> {
@@ -161,6 +192,16 @@ impl Failure {
         self.cause == Cause::Api(Reason::AdmissionDenied)
     }
 
+    /// Whether the object was held back, because this node has never seen its key.
+    pub(super) fn has_unseen_key(&self) -> bool {
+        matches!(self.cause, Cause::UnseenKey(_))
+    }
+
+    /// Whether the object was held back, because this node is not known to have seen its key.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.has_unseen_key() || self.cause == Cause::NoKeyRecords
+    }
+
     /// Whether kube-apiserver has responded with a 4xx status.
     pub(super) fn is_client_error(&self) -> bool {
         let Some(RequestError::Api(error)) = &self.error else { return false };
@@ -206,8 +247,15 @@ impl fmt::Display for Failure {
 // === impl Cause ===
 
 impl Cause {
-    fn remedy(&self) -> String {
-        match self {
+    /// Returns `None` if the remedy is part of the message of [`UnseenKey`].
+    fn remedy(&self) -> Option<String> {
+        let remedy = match self {
+            Self::UnseenKey(_) => return None,
+            Self::NoKeyRecords => "Make `vault-kms-proxy status` work, which needs a loopback \
+                address in `admin.listen`. Alternatively, and only if this node's key is the one \
+                to keep, pass --keep-current-key to `vault-kms-proxy reencrypt`."
+                .to_owned(),
+            Self::KeyNotTested => "To see why, run `vault-kms-proxy status`.".to_owned(),
             Self::NotRecovered => "Before you give up these objects, exempt them from all \
                 admission policies and webhooks."
                 .to_owned(),
@@ -229,7 +277,8 @@ impl Cause {
             Self::NoApi => "If it is a custom resource, set `served: true` for that version, and \
                 check that its definition is established."
                 .to_owned(),
-        }
+        };
+        Some(remedy)
     }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! A pass begins with the *rescue* of the objects whose key Vault has lost. Their only readable
 //! copy is in the cache of a running kube-apiserver, so most precautions do not apply to them.
+//! The exception is [`super::key_check`], which applies to every object.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,11 +20,12 @@ use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
 use super::failure::{Cause, Denials, Failure};
+use super::key_check::{Decision, KeyCheck};
 use super::permissions::Permissions;
 use super::space::{self, ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
-use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, Plugin};
-use crate::commands::control_plane::dek_verification::{self, Decryptability};
+use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, KeyTest, Plugin};
+use crate::commands::control_plane::dek_verification;
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::control_plane::inventory::{Category, Inventory};
@@ -33,8 +35,10 @@ use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::scan::Pages;
 use crate::commands::control_plane::{drift, resource};
 use crate::commands::encryption_config::SECRETS;
+use crate::commands::etcd::value::{Kms, Value};
 use crate::commands::etcd::{DatabaseSize, Databases, Entry, Etcd};
 use crate::config::settings::Settings;
+use crate::daemon::statusz::KekStatus;
 use crate::health::etcd_shortage::{self, Shortage};
 
 /// After this many failed objects in a row, a pass skips the rest of their namespace, so that the
@@ -70,6 +74,15 @@ pub(super) struct Reencrypter<'a> {
     pub(super) servers: Vec<(String, Client)>,
     /// The state that the concurrent requests share.
     pub(super) pass: RefCell<Pass>,
+    /// Set when the pass tests the old keys, unless the [`KeyCheck`] lets every object proceed.
+    pub(super) restrictions: Option<Restrictions>,
+}
+
+/// The decisions of the [`KeyCheck`], and what it needs to check a single object.
+pub(super) struct Restrictions {
+    decisions: BTreeMap<Category, Decision>,
+    records: Option<Vec<KekStatus>>,
+    plugin: Plugin,
 }
 
 /// The state and result of a pass.
@@ -133,7 +146,7 @@ struct Target<'a> {
 
 impl Reencrypter<'_> {
     /// Re-encrypts all `stale` objects.
-    pub(super) async fn run(self, stale: &Inventory) -> Result<Pass, Error> {
+    pub(super) async fn run(mut self, stale: &Inventory) -> Result<Pass, Error> {
         let OldKeys { lost, .. } = self.test_old_keys(stale).await?;
         self.reencrypt_categories(stale, &lost, Mode::Rescue).await?;
         if self.pass.borrow().shortage.is_some() {
@@ -166,23 +179,73 @@ impl Reencrypter<'_> {
         Ok(self.pass.into_inner())
     }
 
-    async fn test_old_keys(&self, stale: &Inventory) -> Result<OldKeys, Error> {
+    /// Tests the key of each category, and sets [`Self::restrictions`].
+    async fn test_old_keys(&mut self, stale: &Inventory) -> Result<OldKeys, Error> {
         let socket = &self.node.socket;
         let own =
             stale.filtered(|category| drift::needs_daemon(category, &self.expected.config, socket));
         let plugin = Plugin::connect(socket).await?;
         let mut keys = OldKeys::default();
-        for (category, decryptability) in dek_verification::test_keys(&own, &plugin).await {
-            match decryptability {
-                Decryptability::Decryptable => continue,
-                Decryptability::Undecryptable => keys.lost.insert(category.clone()),
-                Decryptability::NotTested => keys.untested.insert(category.clone()),
+        let tests = dek_verification::test_keys(&own, &plugin).await;
+        for &(category, test) in &tests {
+            match test {
+                KeyTest::Decrypted => continue,
+                KeyTest::VersionUnavailable | KeyTest::Rejected => {
+                    keys.lost.insert(category.clone())
+                }
+                KeyTest::Inconclusive => keys.untested.insert(category.clone()),
             };
         }
+        self.restrictions = self.find_restrictions(&tests, plugin).await;
         if !keys.untested.is_empty() {
             self.progress.report("Warning: cannot tell whether Vault still has all old keys");
         }
         Ok(keys)
+    }
+
+    /// Applies the [`KeyCheck`] to each category. Asks for the daemon's records only if they
+    /// matter, because that request makes the daemon read its keys from Vault.
+    async fn find_restrictions(
+        &self,
+        tests: &[(&Category, KeyTest)],
+        plugin: Plugin,
+    ) -> Option<Restrictions> {
+        let needs_no_records = |&(category, test): &(&Category, KeyTest)| {
+            self.key_check(None).decide(category, test) == Decision::Proceed
+        };
+        if self.permissions.keep_current_key || tests.iter().all(needs_no_records) {
+            return None;
+        }
+
+        let records = daemon_client::status(self.settings).await.map(|status| status.keks);
+        let check = self.key_check(records.as_deref());
+        let decisions = tests
+            .iter()
+            .map(|&(category, test)| (category.clone(), check.decide(category, test)))
+            .collect();
+        Some(Restrictions { decisions, records, plugin })
+    }
+
+    fn key_check<'c>(&'c self, records: Option<&'c [KekStatus]>) -> KeyCheck<'c> {
+        KeyCheck { expected: self.expected, keks: &self.settings.keyring.keks, records }
+    }
+
+    fn decision(&self, category: &Category) -> Option<&Decision> {
+        self.restrictions.as_ref()?.decisions.get(category)
+    }
+
+    /// Carries out [`Decision::TestEachObject`], if that is the decision for `target`.
+    async fn test_own_key(&self, target: &Target<'_>) -> Result<(), Cause> {
+        let Some(Restrictions { records, plugin, .. }) = &self.restrictions else { return Ok(()) };
+        let category = self.classify(target.entry, target.resource);
+        if self.decision(&category) != Some(&Decision::TestEachObject) {
+            return Ok(());
+        }
+        let test = match Value::parse(&target.entry.value, &self.expected.known_prefixes) {
+            Value::Kms(Kms { body: Some(body), .. }) => plugin.test_key(body).await,
+            _ => KeyTest::Inconclusive,
+        };
+        self.key_check(records.as_deref()).check_object(&category, test)
     }
 
     /// Returns the categories whose key remains unusable while the current key works. Such a key
@@ -194,9 +257,7 @@ impl Reencrypter<'_> {
         }
         // The first test may have coincided with a leader election.
         let results = dek_verification::test_keys(objects, &plugin).await;
-        let unreachable = results
-            .into_iter()
-            .filter(|(_, decryptability)| *decryptability != Decryptability::Decryptable);
+        let unreachable = results.into_iter().filter(|(_, test)| *test != KeyTest::Decrypted);
         Ok(unreachable.map(|(category, _)| category.clone()).collect())
     }
 
@@ -332,6 +393,9 @@ impl Reencrypter<'_> {
         category: &Category,
         mode: Mode,
     ) -> Result<Target<'t>, Failure> {
+        if let Some(Decision::HoldBack(cause)) = self.decision(category) {
+            return Err(cause.clone().into());
+        }
         let mut permissions = self.permissions;
         permissions.older_version |= mode == Mode::Rescue;
         permissions.check(category, self.expected, &self.settings.keyring.keks)?;
@@ -380,8 +444,9 @@ impl Reencrypter<'_> {
             activity.advance(1);
             let is_tolerated = result.as_ref().is_err_and(Failure::is_denial)
                 && self.denials(mode).is_some_and(Denials::tolerates_another);
+            let is_held_back = result.as_ref().is_err_and(Failure::is_held_back);
             // A rescue tries every object, because a cache may have only some of them.
-            if mode == Mode::Routine && !is_tolerated {
+            if mode == Mode::Routine && !is_tolerated && !is_held_back {
                 let failures = self.pass.borrow_mut().count_consecutive(target, &result);
                 if failures == MAX_CONSECUTIVE_FAILURES {
                     self.progress.report(format_args!(
@@ -409,7 +474,8 @@ impl Reencrypter<'_> {
         if failures.is_empty() {
             self.progress.report(format_args!("Failed to re-encrypt {key}: {failure}"));
         }
-        if mode == Mode::Rescue {
+        // An unseen key may not be lost at all, so the advice for a lost key does not apply.
+        if (mode == Mode::Rescue || failure.is_held_back()) && !failure.has_unseen_key() {
             failure.mark_key_as_lost();
         }
         if failure.is_denial()
@@ -424,6 +490,7 @@ impl Reencrypter<'_> {
     /// kube-apiserver fails, tries the next: after Vault loses a key version, only some
     /// kube-apiservers might still have the object in their cache.
     async fn reencrypt(&self, target: &Target<'_>, mode: Mode) -> Result<(), Failure> {
+        self.test_own_key(target).await?;
         let mut revision = target.entry.mod_revision;
         let mut failure = Failure::from(Cause::NoServer);
         for (node, client) in &self.servers {

@@ -9,13 +9,16 @@ use crate::commands::control_plane::inventory::{Category, RequiredKek};
 use crate::commands::control_plane::resource;
 use crate::config::settings::KekSettings;
 
-/// The backward moves that the operator has asked for.
+/// The backward or risky moves that the operator has asked for.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Permissions<'a> {
     /// The resources that a running `disable` stores unencrypted.
     pub(crate) decrypt: &'a [String],
     /// Whether objects may move to an older version of their Transit key.
     pub(crate) older_version: bool,
+    /// Whether objects may move from a key that this node has never seen to its key of the same
+    /// name. See [`super::key_check`].
+    pub(crate) keep_current_key: bool,
 }
 
 impl Permissions<'_> {
@@ -46,14 +49,18 @@ impl Permissions<'_> {
 }
 
 /// Returns the KEK's name and version from a key ID such as `prod-1:v2:90ee48d733f3e4cd`.
-fn split_key_id(key_id: &str) -> Option<(&str, u32)> {
+pub(super) fn split_key_id(key_id: &str) -> Option<(&str, u32)> {
     let (name_and_version, _hash) = key_id.rsplit_once(':')?;
     let (name, version) = name_and_version.rsplit_once(":v")?;
     Some((name, version.parse().ok()?))
 }
 
 /// Whether the versions of two KEKs are comparable. Several names can refer to one Transit key.
-fn is_same_transit_key(stored: &RequiredKek, current: &str, keks: &[Arc<KekSettings>]) -> bool {
+pub(super) fn is_same_transit_key(
+    stored: &RequiredKek,
+    current: &str,
+    keks: &[Arc<KekSettings>],
+) -> bool {
     let transit_key = |name: &str| {
         let kek = keks.iter().find(|kek| kek.name.as_str() == name)?;
         Some((&kek.cluster, &kek.namespace, &kek.mount, &kek.transit_key))
@@ -79,7 +86,8 @@ mod tests {
     #[test]
     fn only_the_disabled_resources_are_decrypted() {
         for (resource, result) in [("secrets", Ok(())), ("pods", Err(Cause::Decryption))] {
-            let permissions = Permissions { decrypt: &[resource.to_owned()], older_version: true };
+            let decrypt = &[resource.to_owned()];
+            let permissions = Permissions { decrypt, older_version: true, keep_current_key: true };
             assert_eq!(check(permissions, "secrets: PLAIN, V1", "kube:v1:AA"), result);
         }
     }

@@ -200,7 +200,7 @@ impl<'a> Executor<'a> {
         };
         let job = Job {
             resources: &resources,
-            permissions: Permissions { decrypt, older_version: false },
+            permissions: Permissions { decrypt, ..Permissions::default() },
             equivalent_file_hashes: &self.observer.plan.equivalent_hashes(),
             settled_key_id: previous.as_ref().map(|last| last.expected.key_id.as_str()),
             scope: Scope::Everything,
@@ -276,6 +276,7 @@ impl<'a> Executor<'a> {
             if let Some(result) = result {
                 report.last_scan = Some(result.completed_scan(now));
                 report.shortage.clone_from(&result.shortage);
+                report.unseen_key = result.unseen_key();
             }
         }
 

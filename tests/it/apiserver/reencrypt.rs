@@ -25,6 +25,7 @@ mod prefix;
 mod resources;
 mod servers;
 mod space;
+mod unseen_key;
 mod webhooks;
 
 /// The number of objects: ten Secrets, and as many of three other resources.
