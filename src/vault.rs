@@ -12,7 +12,7 @@
 //! |---|---|
 //! | Requests, responses and their meaning | [`request`], `response`, [`error`] |
 //! | Which endpoints exist | [`endpoints`], `endpoint_name` |
-//! | Which Vault cluster receives the calls | `selection`, `clone_detection` |
+//! | Which Vault cluster receives the calls | `selection`, `marks`, `topology`, `clone_detection` |
 //! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects` |
 //! | TLS certificates | `certificates`, `certificate_report` |
 //! | When a circuit breaker opens and closes | `circuit_state` |
@@ -39,6 +39,7 @@ mod forwarding;
 pub mod health;
 pub mod health_check;
 mod instrumentation;
+mod marks;
 mod redirects;
 pub mod request;
 pub(crate) mod response;
@@ -47,6 +48,7 @@ mod secret_id;
 mod selection;
 pub mod stack;
 pub mod token;
+mod topology;
 pub(crate) mod transport;
 
 #[cfg(test)]
@@ -56,14 +58,14 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::clock::Deadline;
-use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings};
+use crate::config::settings::{AuthSettings, ClusterName, ClusterSettings, KekSettings};
 use crate::health::component::{Component, Subject};
 use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
@@ -75,8 +77,10 @@ pub use endpoint_name::EndpointName;
 pub use error::{
     AttemptError, CallError, CallErrorKind, Explanation, Fault, KeyPath, VaultRefusal,
 };
+pub use marks::KeyEvidence;
 pub use request::{Call, RequiredNode, Verb};
 pub use response::Response;
+pub use topology::{ReportedCluster, Routing, Topology};
 pub use transport::Transport;
 
 /// The interval between health checks of a healthy endpoint.
@@ -197,8 +201,40 @@ impl Cluster {
     /// Ends the delay after a rejected login, and logs in again if a credential file has changed.
     /// The new token takes over only if it may send each of `requests` that the current token may
     /// send. Otherwise, [`Self::findings`] reports why. The requests must have no payload.
+    ///
+    /// Afterward, the Vault clusters that were passed over are tested again, because the operator
+    /// may have repaired them.
     pub async fn reload_credentials(&self, requests: &[Call], deadline: Deadline) {
+        let started_at = Instant::now();
         self.tokens.reload(requests, deadline).await;
+        self.endpoints.update_marks(|marks| marks.end_older_than(started_at));
+    }
+
+    /// Records what a read of the Transit key of `kek` has shown about the Vault cluster with this
+    /// ID. That may move the calls to another cluster.
+    pub fn record_key(&self, cluster_id: &str, kek: &KekSettings, evidence: KeyEvidence) {
+        self.endpoints.update_marks(|marks| marks.record_key(cluster_id, kek, evidence));
+    }
+
+    /// Returns what currently decides which Vault cluster serves a request.
+    pub fn routing(&self) -> Routing {
+        Routing {
+            cluster_id: self.endpoints.cluster_id(),
+            mark_changes: self.endpoints.marks().changes(),
+            token_number: self.tokens.state.borrow().next_token_number(),
+        }
+    }
+
+    /// Whether the requests since `earlier` may have been served by another Vault cluster than the
+    /// one that is selected now.
+    pub fn has_moved_since(&self, earlier: &Routing) -> bool {
+        let mut current = self.routing();
+        // A cluster that has only just reported its ID, or has just gone down, is still the same.
+        let is_undecided = earlier.cluster_id.is_none() || current.cluster_id.is_none();
+        if is_undecided && !self.endpoints.topology().has_several_clusters() {
+            current.cluster_id.clone_from(&earlier.cluster_id);
+        }
+        current != *earlier
     }
 
     /// Stops logging in because of a denied request, unless its path is among the `needed` ones.

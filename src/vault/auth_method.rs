@@ -10,6 +10,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use super::endpoint_name::EndpointName;
 use super::error::{CallError, CallErrorKind, Fault, VaultRefusal};
 use super::request::{encode_path, encode_segment};
 use super::secret_id;
@@ -139,18 +140,27 @@ pub(super) enum AuthError {
     Unavailable(#[source] CallError),
     /// Vault does not accept the token.
     #[error("{0}")]
-    InvalidToken(String),
+    InvalidToken(Rejection),
     /// The secret ID or the password is wrong.
-    #[error("{message}")]
-    WrongSecret {
-        message: String,
-        /// Whether the active node confirmed the rejection. A new secret ID may not have replicated
-        /// to the standbys yet.
-        is_confirmed: bool,
-    },
-    /// Any other failure, such as an empty credential file or a wrong mount path.
+    #[error("{0}")]
+    WrongSecret(Rejection),
+    /// Vault has rejected the login for another reason, such as a wrong mount path.
+    #[error("{0}")]
+    Refused(Rejection),
+    /// Any other failure, such as an empty credential file.
     #[error("{0}")]
     Other(String),
+}
+
+/// A Vault node's rejection of a login or a token.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct Rejection {
+    message: String,
+    pub(super) endpoint: EndpointName,
+    /// Whether the active node confirmed the rejection. A new secret ID may not have replicated to
+    /// the standbys yet.
+    pub(super) is_confirmed: bool,
 }
 
 /// Reads the current credentials from the configuration and its files.
@@ -278,14 +288,31 @@ impl Hint {
 // === impl AuthError ===
 
 impl AuthError {
-    /// Builds the error for a token that Vault does not accept.
-    pub(super) fn invalid_token(auth: &AuthSettings) -> Self {
+    /// Builds the error for a token lookup that has failed with `error`. Returns `None` unless an
+    /// endpoint has rejected the token.
+    pub(super) fn invalid_token(auth: &AuthSettings, error: &CallError) -> Option<Self> {
+        let attempt =
+            error.attempts.iter().rfind(|attempt| attempt.fault == Fault::TokenRejected)?;
         let remedy = remedy_for_invalid_token(auth);
-        Self::InvalidToken(format!(
-            "Vault does not accept the token: check whether it is wrong, expired, revoked or used \
-             up, its entity is disabled, or it is not allowed from this machine \
-             (token_bound_cidrs); {remedy}"
-        ))
+        Some(Self::InvalidToken(Rejection {
+            message: format!(
+                "Vault does not accept the token: check whether it is wrong, expired, revoked or \
+                 used up, its entity is disabled, or it is not allowed from this machine \
+                 (token_bound_cidrs); {remedy}"
+            ),
+            endpoint: attempt.endpoint.clone(),
+            is_confirmed: error.kind == CallErrorKind::TokenRejected,
+        }))
+    }
+
+    /// Returns Vault's rejection, unless the failure has another cause.
+    pub(super) const fn rejection(&self) -> Option<&Rejection> {
+        match self {
+            Self::InvalidToken(rejection)
+            | Self::WrongSecret(rejection)
+            | Self::Refused(rejection) => Some(rejection),
+            Self::Unavailable(_) | Self::Other(_) => None,
+        }
     }
 
     /// Classifies the failure of the login request with `body`, and adds advice to its message.
@@ -330,16 +357,17 @@ impl AuthError {
             advice.replace("MOUNT", &mount)
         );
 
+        let endpoint = endpoint.clone();
         if is_wrong_secret {
             let message = format!("{message}. {LOCKOUT_NOTE}");
-            return Self::WrongSecret { message, is_confirmed };
+            return Self::WrongSecret(Rejection { message, endpoint, is_confirmed });
         }
         if *refusal == VaultRefusal::PolicyDenied
             && let Some(cause) = other_cause_of_denial(auth)
         {
             message = format!("{message}. {cause}");
         }
-        Self::Other(message)
+        Self::Refused(Rejection { message, endpoint, is_confirmed })
     }
 }
 

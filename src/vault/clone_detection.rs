@@ -42,9 +42,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// call may be waiting for the result, so a frozen node must not use up that call's time.
 const SUSPICION_TIMEOUT: Duration = APISERVER_TIMEOUT.checked_div(4).expect("4 is not zero");
 
-/// How often to check whether the first health checks have completed.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// A node that reports itself as the active node, which `sys/leader` calls the leader.
 #[derive(PartialEq, Eq)]
 struct Leader {
@@ -92,24 +89,16 @@ fn are_all_up(endpoints: &Endpoints) -> bool {
 /// Checks whether two nodes claim to be active. If one of them stops responding, the suspicion
 /// remains [for a while](is_recent_conflict), so that a brief failure cannot hide a clone.
 pub(crate) async fn is_suspected(endpoints: &Endpoints) -> bool {
-    let _ = timeout(SUSPICION_TIMEOUT, wait_for_roles(endpoints)).await;
+    let _ = timeout(SUSPICION_TIMEOUT, endpoints.wait_for_first_checks()).await;
     competing_leaders(endpoints, SUSPICION_TIMEOUT).await;
     endpoints.last_leader_conflict.lock().is_some_and(is_recent_conflict)
-}
-
-/// Waits for the first health check of every endpoint, which shows whether its node is active.
-async fn wait_for_roles(endpoints: &Endpoints) {
-    endpoints.wait_for_dns().await;
-    while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Waits until [`watch`] has had the chance to detect a clone. If two nodes are active, this takes
 /// about a minute. It never takes more than two minutes.
 pub(crate) async fn wait_for_detection(endpoints: &Endpoints) {
     let detection = async {
-        wait_for_roles(endpoints).await;
+        endpoints.wait_for_first_checks().await;
         while !endpoints.has_cloned_cluster()
             && competing_leaders(endpoints, REQUEST_TIMEOUT).await.len() > 1
         {
@@ -293,7 +282,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_active_node_of_an_unrelated_cluster_is_not_suspected() {
         let endpoints = start_endpoints(&[|_| Some("1"), |_| Some("2")]);
-        wait_for_roles(&endpoints).await;
+        endpoints.wait_for_first_checks().await;
         record_node(&endpoints.current()[1], Role::Active, "unrelated");
         assert!(!is_suspected(&endpoints).await);
     }

@@ -16,7 +16,7 @@ use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::certificate_report::CertificateReport;
 use super::endpoint_name::EndpointName;
@@ -24,9 +24,11 @@ use super::error::{AttemptError, Fault};
 use super::forwarding::Forwarding;
 use super::health::{Health, State};
 use super::health_check;
+use super::marks::Marks;
 use super::request::Call;
 use super::role::Role;
 use super::selection::{self, CloneStatus, ClonedCluster, Route, Selectable, Selection};
+use super::topology::Topology;
 use super::transport::Transport;
 use crate::config::settings::{ClusterName, ClusterSettings};
 use crate::task::OwnedTask;
@@ -34,8 +36,12 @@ use crate::task::OwnedTask;
 /// The maximum number of endpoints per cluster. Additional endpoints are ignored.
 const MAX_ENDPOINTS: usize = 64;
 
-/// How often [`Endpoints::wait_for_dns`] checks for progress.
-const DNS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often the waits for the first DNS lookups and health checks look for progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long after its start a client waits to learn which clusters its addresses lead to. This is
+/// a little more than the timeout of a health check, and less than the time that a call has.
+const DISCOVERY_PERIOD: Duration = Duration::from_millis(2_250);
 
 /// Creates the transport for an endpoint from its name, its URL and its IP address. The IP address
 /// is `None` if the daemon does not resolve the host itself.
@@ -69,6 +75,8 @@ pub struct Endpoints {
     pub(super) availability_changed: Arc<Notify>,
     addresses: Mutex<Vec<Address>>,
     current: ArcSwap<Vec<Arc<Endpoint>>>,
+    started_at: Instant,
+    marks: ArcSwap<Marks>,
     /// Set while the endpoints include a clone of the Vault cluster. See
     /// [`Self::has_cloned_cluster`].
     pub(crate) cloned_cluster: ArcSwapOption<ClonedCluster>,
@@ -142,6 +150,8 @@ impl Endpoints {
             availability_changed: Arc::default(),
             addresses: Mutex::new(addresses),
             current: ArcSwap::default(),
+            started_at: Instant::now(),
+            marks: ArcSwap::default(),
             cloned_cluster: ArcSwapOption::empty(),
             last_leader_conflict: Mutex::default(),
             certificates: ArcSwap::default(),
@@ -165,7 +175,7 @@ impl Endpoints {
 
     /// Selects the Vault cluster that receives the calls, given the endpoints' current health.
     pub(super) fn selection(&self) -> Selection<Endpoint> {
-        selection::select(&self.current())
+        selection::select(&self.current(), &self.marks.load())
     }
 
     /// Returns the ID of the Vault cluster that receives the calls, if one is selected.
@@ -175,7 +185,38 @@ impl Endpoints {
 
     /// Decides which endpoints may receive `call`, given their current health.
     pub(super) fn route(&self, call: &Call) -> Route<Endpoint> {
-        selection::route(call, &self.current(), self.cloned_cluster.load().as_deref())
+        let cloned = self.cloned_cluster.load();
+        selection::route(call, &self.current(), &self.marks.load(), cloned.as_deref())
+    }
+
+    /// Groups the endpoints by the Vault cluster that they belong to.
+    pub fn topology(&self) -> Topology {
+        selection::topology(&self.current(), &self.marks.load())
+    }
+
+    /// Returns the cluster ID that the endpoint with this name has last reported.
+    pub(super) fn cluster_id_of(&self, name: &EndpointName) -> Option<String> {
+        self.current().iter().find(|endpoint| endpoint.name == *name)?.health.state().cluster_id
+    }
+
+    pub(super) fn marks(&self) -> Arc<Marks> {
+        self.marks.load_full()
+    }
+
+    /// Changes the marks, which may move the calls to another cluster. `update` runs again if
+    /// another task has changed them in the meantime.
+    pub(super) fn update_marks(&self, update: impl Fn(&mut Marks)) {
+        let before = self.cluster_id();
+        let clusters = self.topology().clusters;
+        self.marks.rcu(|current| {
+            let mut marks = Marks::clone(current);
+            marks.forget_unlisted(|id| clusters.iter().any(|cluster| cluster.id == id));
+            update(&mut marks);
+            marks
+        });
+        if self.cluster_id() != before {
+            self.availability_changed.notify_waiters();
+        }
     }
 
     /// Whether a node reports that it is not initialized, and none reports that it is, as after
@@ -215,8 +256,22 @@ impl Endpoints {
     /// Waits until the first DNS lookup of every host name has completed, successfully or not.
     pub async fn wait_for_dns(&self) {
         while self.addresses.lock().iter().any(Address::is_resolving) {
-            sleep(DNS_POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits until the first health check of every endpoint has completed, successfully or not.
+    pub(super) async fn wait_for_first_checks(&self) {
+        self.wait_for_dns().await;
+        while !self.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until [`Self::topology`] has every cluster that responds, so that the order of `addr`
+    /// decides between them, and not their speed. Waits only during the first two seconds or so.
+    pub async fn wait_for_topology(&self) {
+        let _ = timeout_at(self.started_at + DISCOVERY_PERIOD, self.wait_for_first_checks()).await;
     }
 
     /// Returns the most recent error of each endpoint. An endpoint without an error gets `default`.

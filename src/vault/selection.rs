@@ -4,7 +4,8 @@
 //! which they may not:
 //!
 //! - **They report different cluster IDs**, for example because `addr` also lists a Vault
-//!   Enterprise replica. [`select`] chooses one of the clusters.
+//!   Enterprise replica, or a node that was initialized instead of joined. [`select`] chooses one
+//!   of the clusters.
 //! - **They include a clone**, a second cluster that was restored from a snapshot of the first. It
 //!   reports the same cluster ID, so only [`clone_detection`](super::clone_detection) can tell the
 //!   two apart. [`CloneStatus`] has the rules that apply while a clone is suspected or detected.
@@ -24,8 +25,10 @@ use tokio::time::Instant;
 
 use super::endpoint_name::EndpointName;
 use super::health::State;
+use super::marks::{Marks, Rank};
 use super::request::{Call, RequiredNode, Verb};
 use super::role::Role;
+use super::topology::{ReportedCluster, Topology};
 
 /// How long a clone stays suspected after two nodes last claimed to be active at the same time.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(60);
@@ -86,50 +89,85 @@ pub(super) enum CloneStatus {
     Detected,
 }
 
-/// Selects the cluster of the first working endpoint, in the order of `addr`. If that cluster
-/// fails, calls move to the next one, such as a Vault Enterprise replica that has the same Transit
-/// keys.
-pub(super) fn select<E: Selectable>(endpoints: &[Arc<E>]) -> Selection<E> {
+/// Selects the cluster of the first working endpoint, in the order of `addr`, but passes over the
+/// clusters with `marks` while a better one works. If the selected cluster fails, calls move to the
+/// next one, such as a Vault Enterprise replica that has the same Transit keys.
+pub(super) fn select<E: Selectable>(endpoints: &[Arc<E>], marks: &Marks) -> Selection<E> {
+    let mut best: Option<(Rank, String, &Arc<E>)> = None;
     for endpoint in endpoints {
         let health = endpoint.state();
-        if !health.is_down()
-            && let Some(id) = health.cluster_id
-        {
-            return Selection::Cluster { id, first_working: Arc::clone(endpoint) };
+        let is_down = health.is_down();
+        let Some(id) = health.cluster_id.filter(|_| !is_down) else { continue };
+        let rank = marks.rank(&id);
+        if best.as_ref().is_none_or(|(best_rank, ..)| rank < *best_rank) {
+            best = Some((rank, id, endpoint));
+        }
+        // Every call runs this, so do not read the other endpoints if none can be better.
+        if rank == Rank::default() {
+            break;
         }
     }
-    Selection::Undecided
+    match best {
+        Some((_, id, endpoint)) => Selection::Cluster { id, first_working: Arc::clone(endpoint) },
+        None => Selection::Undecided,
+    }
 }
 
 /// Decides which of `endpoints` may receive `call`. `cloned` is set if a clone has been detected.
 pub(super) fn route<E: Selectable>(
     call: &Call,
     endpoints: &[Arc<E>],
+    marks: &Marks,
     cloned: Option<&ClonedCluster>,
 ) -> Route<E> {
-    let selection = select(endpoints);
+    let selection = select(endpoints, marks);
     let restriction = match cloned {
         Some(cloned) if !may_reach_clone(call) => {
-            Restriction::Only(encrypting_endpoint(endpoints, cloned))
+            Restriction::Only(encrypting_endpoint(endpoints, &selection, cloned))
         }
         _ => Restriction::Unrestricted,
     };
     Route { selection, restriction }
 }
 
+/// Groups `endpoints` by their cluster IDs.
+pub(super) fn topology<E: Selectable>(endpoints: &[Arc<E>], marks: &Marks) -> Topology {
+    let selected_id = select(endpoints, marks).into_cluster_id();
+    let mut clusters = Vec::<ReportedCluster>::new();
+    for endpoint in endpoints {
+        let health = endpoint.state();
+        let Some(id) = &health.cluster_id else { continue };
+        let index = clusters.iter().position(|cluster| cluster.id == *id).unwrap_or_else(|| {
+            clusters.push(ReportedCluster {
+                id: id.clone(),
+                endpoints: Vec::new(),
+                is_selected: selected_id.as_ref() == Some(id),
+                is_working: false,
+                has_rejected_login: marks.rejected_login(id).is_some(),
+            });
+            clusters.len() - 1
+        });
+        clusters[index].endpoints.push(endpoint.name().clone());
+        clusters[index].is_working |= !health.is_down();
+    }
+    Topology { clusters }
+}
+
 /// Returns the only endpoint that may encrypt while there is a clone.
 ///
-/// This is the first endpoint, in the order of the `addr` setting, that qualifies. To qualify, an
-/// endpoint must not be down, and must either be an active node now, or have been the first active
-/// node when the clone was detected. The latter rule prevents a brief failure from diverting calls
-/// to the clone.
+/// This is the first endpoint of the selected cluster, in the order of `addr`, that qualifies. To
+/// qualify, an endpoint must not be down, and must either be an active node now, or have been the
+/// first active node when the clone was detected. The latter rule prevents a brief failure from
+/// diverting calls to the clone.
 fn encrypting_endpoint<E: Selectable>(
     endpoints: &[Arc<E>],
+    selection: &Selection<E>,
     cloned: &ClonedCluster,
 ) -> Option<Arc<E>> {
     let may_encrypt = |endpoint: &&Arc<E>| {
         let health = endpoint.state();
-        (health.role == Role::Active || *endpoint.name() == cloned.first) && !health.is_down()
+        let is_active = health.role == Role::Active || *endpoint.name() == cloned.first;
+        is_active && !health.is_down() && !selection.excludes(&health)
     };
     endpoints.iter().find(may_encrypt).cloned()
 }

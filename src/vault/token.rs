@@ -5,12 +5,14 @@
 //!
 //! - `lifecycle` is the background task.
 //! - `login` makes one login attempt, and `login_retry` repeats it until it succeeds.
+//! - `kept_logins` keeps the token of a Vault cluster while the calls go to another one.
 //! - `next_login` checks that the next login would work, and logs in early if requests are denied.
 //! - `reload` logs in again if a reload finds that the credentials have changed.
 //! - `probe` periodically checks that every endpoint accepts the token.
 //! - `client` sends the login, lookup, renewal and revocation requests.
 
 mod client;
+mod kept_logins;
 mod lifecycle;
 mod login;
 mod login_retry;
@@ -101,6 +103,8 @@ pub struct TokenState {
     login_failure: Option<LoginFailure>,
     /// The number of consecutive [short-lived](SHORT_LIFETIME) tokens before this one.
     short_lived_tokens: u32,
+    /// How many logins have supplied a token so far.
+    token_count: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -186,6 +190,8 @@ pub(super) struct TokenManager {
     reloads: watch::Sender<()>,
     /// Passes the login that a reload has made and tested to the background task.
     reload_login: watch::Sender<Option<Login>>,
+    /// At most one login for each Vault cluster that the calls have left.
+    kept_logins: parking_lot::Mutex<Vec<Login>>,
     /// The trace to which a wait for a token links.
     latest_login: LatestWork,
 }
@@ -201,6 +207,13 @@ impl TokenState {
     /// Whether a token is available for calls.
     pub fn has_token(&self) -> bool {
         self.token().is_some()
+    }
+
+    /// Identifies the token that a request would have if it were sent now. That is the next token
+    /// if the request has to wait for one.
+    pub(super) fn next_token_number(&self) -> u64 {
+        let is_accepted = self.token().is_some_and(|token| token.is_accepted);
+        self.token_count + u64::from(!is_accepted)
     }
 
     /// Returns the token's lease, if Vault reported one.
@@ -416,6 +429,7 @@ impl TokenManager {
             last_revalidation: Mutex::default(),
             reloads: watch::Sender::default(),
             reload_login: watch::Sender::default(),
+            kept_logins: parking_lot::Mutex::default(),
             latest_login: LatestWork::default(),
         }
     }
@@ -550,7 +564,16 @@ impl TokenManager {
 
     /// Discards `token` if it is still the current one. Its expiry time and TTL are kept, because
     /// the token expiry alert depends on them.
-    fn discard(&self, token: &Token) {
+    ///
+    /// If the calls have moved to another Vault cluster, the token is kept for their return.
+    pub(super) fn discard(&self, token: &Token) {
+        let state = self.state.borrow().clone();
+        if self.is_from_other_cluster(token)
+            && let (Some(login), Some(renewed_token)) = (state.login, state.token)
+        {
+            self.keep_login(Login { token: renewed_token, ..login });
+        }
+
         let was_discarded = self.state.send_if_modified(|state| {
             let is_current = state.is_current(token);
             if is_current {

@@ -261,6 +261,6 @@ fn a_hidden_rejection_counts_as_a_wrong_secret_if_the_auth_method_has_a_lockout(
         let rejection = CallError { cluster, kind, attempts: Vec::new() };
         let auth = testing::login_with(method, method, []);
         let error = AuthError::from_login_error(&auth, b"{}", rejection);
-        assert_eq!(matches!(error, AuthError::WrongSecret { .. }), has_lockout, "{method}");
+        assert_eq!(matches!(error, AuthError::WrongSecret(_)), has_lockout, "{method}");
     }
 }

@@ -1,7 +1,9 @@
 //! Retries a call whose token Vault has rejected.
 //!
-//! A call can fail with a token error in three situations:
+//! A call can fail with a token error in four situations:
 //!
+//! - The calls have moved to another Vault cluster than the one that issued the token. The call is
+//!   retried as soon as there is a token for the cluster that receives the calls.
 //! - The token is new, and has not been replicated to a standby yet. The call is retried with
 //!   exponential backoff.
 //! - The token has expired or was revoked. The daemon logs in once, and all waiting calls are
@@ -50,6 +52,10 @@ where
                 Err(error) => return Err(error),
             };
 
+            if error.has_token_rejection() && self.tokens.is_from_other_cluster(&token) {
+                self.tokens.discard(&token);
+                continue;
+            }
             if token.is_new() && new_token_retries < MAX_NEW_TOKEN_RETRIES {
                 new_token_retries += 1;
                 let delay = backoff(NEW_TOKEN_BACKOFF, new_token_retries, Duration::MAX);

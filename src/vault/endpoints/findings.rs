@@ -8,13 +8,19 @@ use crate::health::component::Component;
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
+use crate::vault::marks::Reason;
 use crate::vault::role::Role;
 
 /// The advice if the endpoints have different Vault cluster IDs. It names no endpoint to remove,
-/// because the one that receives the calls may be a node that was initialized instead of joined.
+/// because the original cluster also rejects a wrong credential, and lacks a key that this control
+/// plane node has taken from the wrong cluster.
 const OTHER_CLUSTER_ADVICE: &str = "Either cluster may be the wrong one. Unless the keys are \
     replicated between them, follow \"Another Vault cluster responds\" in \
     docs/incidents/lost-key.md";
+
+/// The advice for a cluster that is passed over. Time alone does not end that.
+const PASSED_OVER_ADVICE: &str = "Follow \"Another Vault cluster responds\" in \
+    docs/incidents/lost-key.md. To test that cluster again, reload the daemon";
 
 /// The advice if no endpoint works, and at least one does not respond at all.
 const UNREACHABLE_ADVICE: &str = "Check that Vault is running, and that this node can reach it";
@@ -64,8 +70,8 @@ impl Endpoints {
         let names: Vec<_> = others.map(|endpoint| endpoint.name.as_str()).collect();
         (!names.is_empty()).then(|| {
             format!(
-                "The first working address, {}, belongs to a different Vault cluster than {}, and \
-                 only its cluster receives calls. {OTHER_CLUSTER_ADVICE}",
+                "The address {} belongs to a different Vault cluster than {}, and only its \
+                 cluster receives calls. {OTHER_CLUSTER_ADVICE}",
                 first.name,
                 names.join(", ")
             )
@@ -114,24 +120,48 @@ impl Endpoints {
     fn endpoint_finding(&self, endpoint: &Endpoint) -> Option<Finding> {
         let health = endpoint.health.state();
         let selection = self.selection();
+        let subject = Component::Endpoint(endpoint.name.to_string());
         let (level, text) = if let Some((duration, error)) = health.outage() {
             self.describe_outage(endpoint, duration, error)
         } else if let Some(first) = selection.first_working()
             && selection.excludes(&health)
         {
-            let text = format!(
-                "belongs to a different Vault cluster than the first working address, {}, whose \
-                 cluster receives all calls. {OTHER_CLUSTER_ADVICE}",
-                first.name
-            );
-            (Level::Warning, text)
+            return Some(self.other_cluster_finding(subject, health.cluster_id.as_deref()?, first));
         } else {
             let redirect = health.redirects.persistent_redirect()?;
             let text = format!("serves only some requests, so calls need retries. It {redirect}");
             (Level::Notice, text)
         };
-        let subject = Component::Endpoint(endpoint.name.to_string());
         Some(Finding::new(subject, level, text).with_kind(ProblemKind::EndpointDown))
+    }
+
+    /// Reports an endpoint of the cluster `cluster_id`, while the cluster of `selected` receives the
+    /// calls. A cluster that has failed no test may be a replica, which is less urgent.
+    fn other_cluster_finding(
+        &self,
+        subject: Component,
+        cluster_id: &str,
+        selected: &Endpoint,
+    ) -> Finding {
+        let other_cluster = format!("belongs to a different Vault cluster than {}", selected.name);
+        let marks = self.marks();
+        let failure = match marks.reasons(cluster_id).next() {
+            Some(Reason::Login(_)) => "has rejected the login".to_owned(),
+            Some(Reason::Key { kek, .. }) => format!("lacks the key {}", kek.name),
+            None => {
+                let text = format!(
+                    "{other_cluster}, whose cluster receives all calls. {OTHER_CLUSTER_ADVICE}"
+                );
+                return Finding::new(subject, Level::Warning, text)
+                    .with_kind(ProblemKind::EndpointDown);
+            }
+        };
+        let text = format!(
+            "{other_cluster}, and gets no calls because it {failure}. {PASSED_OVER_ADVICE}"
+        );
+        let addresses = Component::Addresses(self.cluster.to_string());
+        Finding::new(subject, Level::Warning, text)
+            .with_diagnosis(ProblemKind::SeveralClusters.of(addresses))
     }
 
     /// Returns the level and text of the finding for an endpoint that has been failing for

@@ -180,7 +180,7 @@ async fn an_endpoint_of_another_vault_cluster_is_reported() {
     record_node(&endpoints.current()[1], Role::Active, "second");
     assert_eq!(finding_levels(&endpoints), [Level::Warning]);
     let text = endpoints.describe_other_clusters().unwrap();
-    let expected = "127.0.0.1:0, belongs to a different Vault cluster than https://127.0.0.1:1,";
+    let expected = "127.0.0.1:0 belongs to a different Vault cluster than https://127.0.0.1:1,";
     assert!(text.contains(expected), "{text}");
 
     // A node that was stopped in order to join it keeps the ID that it last reported.

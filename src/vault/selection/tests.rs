@@ -2,6 +2,7 @@
 
 use super::CloneStatus::{Absent, Detected, Suspected};
 use super::*;
+use crate::vault::marks::RejectedLogin;
 use crate::vault::role::Role::{Active, Standby, Unknown};
 use crate::vault::testing::default_deadline;
 
@@ -64,7 +65,7 @@ fn cloned(first: usize, second: usize) -> ClonedCluster {
 /// Returns the positions of the endpoints that may receive `call`.
 fn admitted(call: &Call, states: Vec<State>, cloned: Option<&ClonedCluster>) -> Vec<usize> {
     let endpoints = endpoints(states);
-    let route = route(call, &endpoints, cloned);
+    let route = route(call, &endpoints, &Marks::default(), cloned);
     let is_admitted = |position: &usize| {
         let endpoint = &endpoints[*position];
         route.admits(endpoint, &endpoint.health)
@@ -81,11 +82,33 @@ fn the_cluster_of_the_first_working_endpoint_is_selected() {
         ("none works and has an ID", vec![down(Active, "a"), without_id()], None),
         ("there is no endpoint", vec![], None),
     ] {
-        let selection = select(&endpoints(states));
+        let selection = select(&endpoints(states), &Marks::default());
         let first_working = selection.first_working().map(|endpoint| endpoint.name.clone());
         assert_eq!(first_working, expected.map(|(position, _)| name(position)), "{rule}");
         assert_eq!(selection.into_cluster_id().as_deref(), expected.map(|(_, id)| id), "{rule}");
     }
+}
+
+#[test]
+fn a_marked_cluster_is_selected_only_while_no_other_one_works() {
+    let mut marks = Marks::default();
+    let login =
+        RejectedLogin { message: String::new(), credentials: None, retry_at: Instant::now() };
+    marks.record_rejected_login("a", login);
+    for (second, expected) in [(up(Standby, "b"), "b"), (down(Active, "b"), "a")] {
+        let selection = select(&endpoints(vec![up(Active, "a"), second]), &marks);
+        assert_eq!(selection.into_cluster_id().as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn the_topology_includes_the_endpoints_that_are_down() {
+    let states = vec![down(Active, "a"), without_id(), up(Active, "b"), down(Standby, "b")];
+    let clusters = topology(&endpoints(states), &Marks::default()).clusters;
+    let summary = |cluster: &ReportedCluster| {
+        (cluster.endpoints.len(), cluster.is_working, cluster.is_selected)
+    };
+    assert_eq!(Vec::from_iter(clusters.iter().map(summary)), [(1, false, false), (2, true, true)]);
 }
 
 #[test]
@@ -128,8 +151,8 @@ fn a_clone_encrypts_only_while_the_original_is_down() {
 
 #[test]
 fn only_the_selected_cluster_should_accept_the_token() {
-    let selected = select(&endpoints(vec![up(Active, "a")]));
-    let undecided = select(&endpoints(vec![down(Active, "a")]));
+    let selected = select(&endpoints(vec![up(Active, "a")]), &Marks::default());
+    let undecided = select(&endpoints(vec![down(Active, "a")]), &Marks::default());
     for (rule, selection, health, clone, expected) in [
         ("the same cluster", &selected, up(Standby, "a"), Absent, true),
         ("no ID", &selected, without_id(), Absent, true),

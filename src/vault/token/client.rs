@@ -14,7 +14,8 @@ use crate::config::settings::ClusterSettings;
 use crate::telemetry::traces;
 use crate::vault::auth_method::AuthError;
 use crate::vault::{
-    Call, CallError, CallErrorKind, ClusterService, RequiredNode, Response, VaultRefusal, Verb,
+    Call, CallError, CallErrorKind, ClusterService, EndpointName, RequiredNode, Response,
+    VaultRefusal, Verb,
 };
 
 /// How long a login, lookup or renewal may take.
@@ -37,6 +38,15 @@ pub(in crate::vault) struct Client {
     pub(super) failover: ClusterService,
 }
 
+/// Vault's response to a successful login.
+pub(super) struct IssuedToken {
+    pub(super) value: TokenValue,
+    pub(super) lease: Lease,
+    /// The name of the role that Vault chose.
+    pub(super) role: Option<String>,
+    pub(super) endpoint: EndpointName,
+}
+
 /// Returns the role name from a token's metadata. The name of the field differs between auth
 /// methods.
 pub fn role_name(metadata: &Value) -> Option<String> {
@@ -47,12 +57,7 @@ pub fn role_name(metadata: &Value) -> Option<String> {
 // === impl Client ===
 
 impl Client {
-    /// Logs in. Returns the token, its lease, and the name of the role that Vault chose.
-    pub(super) async fn log_in(
-        &self,
-        path: &str,
-        body: Bytes,
-    ) -> Result<(TokenValue, Lease, Option<String>), AuthError> {
+    pub(super) async fn log_in(&self, path: &str, body: Bytes) -> Result<IssuedToken, AuthError> {
         let response = self
             .send(self.build_call(Verb::Login, path, Some(body.clone()), None))
             .await
@@ -75,7 +80,8 @@ impl Client {
         {
             lease.uses = looked_up.uses;
         }
-        Ok((token, lease, role_name(&auth["metadata"])))
+        let role = role_name(&auth["metadata"]);
+        Ok(IssuedToken { value: token, lease, role, endpoint: response.endpoint })
     }
 
     /// Looks up a token. Returns `None` if the token is valid, but is not allowed to look itself
@@ -84,15 +90,16 @@ impl Client {
         &self,
         token: &TokenValue,
     ) -> Result<Option<Lease>, AuthError> {
-        match self.send(self.lookup_request(token)).await {
-            Ok(response) => Ok(Lease::parse(&response.body["data"])),
-            Err(error) => match error.kind {
-                _ if error.has_token_rejection() => {
-                    Err(AuthError::invalid_token(&self.settings.auth))
-                }
-                CallErrorKind::Refused { refusal: VaultRefusal::PolicyDenied, .. } => Ok(None),
-                _ => Err(AuthError::Unavailable(error)),
-            },
+        let error = match self.send(self.lookup_request(token)).await {
+            Ok(response) => return Ok(Lease::parse(&response.body["data"])),
+            Err(error) => error,
+        };
+        if let Some(invalid) = AuthError::invalid_token(&self.settings.auth, &error) {
+            return Err(invalid);
+        }
+        match error.kind {
+            CallErrorKind::Refused { refusal: VaultRefusal::PolicyDenied, .. } => Ok(None),
+            _ => Err(AuthError::Unavailable(error)),
         }
     }
 

@@ -58,6 +58,11 @@ impl TokenManager {
             }
 
             let was_rejected = !self.state.borrow().is_current(&login.token);
+            if was_rejected && self.has_left_cluster_of(&login) {
+                // The token is not at fault, and calls are waiting for the other cluster's token.
+                login = self.log_in_until_accepted().await;
+                continue;
+            }
             let was_short_lived = was_rejected && login.token.is_recently_issued(SHORT_LIFETIME);
             short_lived_tokens = if was_short_lived { short_lived_tokens + 1 } else { 0 };
             self.state.send_modify(|state| {
@@ -81,6 +86,7 @@ impl TokenManager {
             token: Some(token.clone()),
             login: Some(login.clone()),
             short_lived_tokens,
+            token_count: self.state.borrow().token_count + 1,
             ..TokenState::default()
         };
         self.record_lease(&mut state, token.lease);
@@ -171,7 +177,7 @@ impl TokenManager {
             token.lease = lease;
         }
 
-        let Some(Lease { ttl, renewable, original_ttl, .. }) = lease else {
+        let Some(Lease { ttl, renewable, original_ttl, received_at, .. }) = lease else {
             let message = "the daemon does not renew the token, because the token is not allowed \
                            to look itself up; allow read on auth/token/lookup-self";
             state.next_login = NextLogin::Fails(message.to_owned());
@@ -193,7 +199,10 @@ impl TokenManager {
                 reported_ttl = ttl;
             }
         }
-        state.expires_at = ttl.map(|ttl| node_time().plus(ttl));
+        // The lease of a kept login is not new. Only whole seconds count, as in `expires_at`.
+        let lease_age = Duration::from_secs(received_at.elapsed().as_secs());
+        let remaining = ttl.map(|ttl| ttl.saturating_sub(lease_age));
+        state.expires_at = remaining.map(|remaining| node_time().plus(remaining));
         state.reported_ttl = Some(reported_ttl);
     }
 

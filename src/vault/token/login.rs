@@ -7,6 +7,7 @@ use opentelemetry::KeyValue;
 use secrecy::{ExposeSecret as _, SecretString};
 use tokio::time::{Instant, timeout};
 
+use super::client::IssuedToken;
 use super::{Token, TokenManager};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
@@ -29,6 +30,9 @@ pub(super) struct Login {
     pub(super) certificate: Option<u64>,
     /// The name of the role that Vault chose.
     pub(super) role: Option<String>,
+    /// The ID of the Vault cluster that has issued the token. `None` if it is unknown, or if the
+    /// token is from the configuration or a file.
+    pub(super) cluster_id: Option<String>,
 }
 
 // === impl Login ===
@@ -52,18 +56,19 @@ impl TokenManager {
         let started_at = Instant::now();
         let certificate = self.login_certificate();
         let attempt = async {
-            match credentials {
-                Ok(Credentials::Token(token)) => {
-                    self.verify_configured_token(token).await.map(|token| (token, None))
+            let (token, role, cluster_id) = match credentials? {
+                Credentials::Token(token) => {
+                    (self.verify_configured_token(token).await?, None, None)
                 }
-                Ok(Credentials::Login { path, body }) => {
-                    self.client.log_in(&path, body).await.map(|(value, lease, role)| {
-                        let issued_at = Some(Instant::now());
-                        (Token { value, lease: Some(lease), issued_at, is_accepted: true }, role)
-                    })
+                Credentials::Login { path, body } => {
+                    let IssuedToken { value, lease, role, endpoint } =
+                        self.client.log_in(&path, body).await?;
+                    let issued_at = Some(Instant::now());
+                    let token = Token { value, lease: Some(lease), issued_at, is_accepted: true };
+                    (token, role, self.endpoints.cluster_id_of(&endpoint))
                 }
-                Err(error) => Err(error),
-            }
+            };
+            Ok(Login { token, started_at, digest, certificate, role, cluster_id })
         };
         let result = traces::traced(self.latest_login.start("log in"), attempt).await;
 
@@ -78,8 +83,7 @@ impl TokenManager {
             KeyValue::new("result", outcome),
         ];
         metrics::add(Metric::Logins, 1, &labels);
-
-        result.map(|(token, role)| Login { token, started_at, digest, certificate, role })
+        result
     }
 
     /// Checks that Vault accepts a token from the configuration or a file.

@@ -487,7 +487,7 @@ impl EarlyLogins {
             // Assume that the login did not help. If it did, the new token takes over and this
             // record is dropped.
             None => self.had_ineffective_login = true,
-            Some(AuthError::WrongSecret { .. }) => self.has_wrong_credentials = true,
+            Some(AuthError::WrongSecret(_)) => self.has_wrong_credentials = true,
             // An outage is not a rejection, but an ambiguous 403 is.
             Some(AuthError::Unavailable(error)) if error.first_ambiguous_403().is_none() => {}
             Some(_) => self.rejections += 1,

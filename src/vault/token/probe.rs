@@ -5,6 +5,7 @@
 //! authenticated requests at all. Without this probe, the daemon would not notice that one of them
 //! had failed or recovered until it had to fail over to that endpoint.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,7 +133,14 @@ impl TokenManager {
             sleep(REPLICATION_LAG).await;
         }
         let results = join_all(endpoints.iter().map(|endpoint| self.probe(endpoint, token))).await;
-        let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint.health.state().role).collect();
+        // A health check may have shown since that some of them belong to another Vault cluster.
+        // Each cluster rejects the other's tokens, so the results blame no endpoint.
+        let states: Vec<_> = endpoints.iter().map(|endpoint| endpoint.health.state()).collect();
+        let cluster_ids: BTreeSet<_> = states.iter().flat_map(|state| &state.cluster_id).collect();
+        if cluster_ids.len() > 1 {
+            return Vec::new();
+        }
+        let roles: Vec<_> = states.iter().map(|state| state.role).collect();
 
         let problems = diagnose(&roles, &results, self.endpoints.clone_status());
         for ((endpoint, result), problem) in endpoints.iter().zip(&results).zip(&problems) {

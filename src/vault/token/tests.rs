@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 mod certificates;
+mod clusters;
 mod early_logins;
 mod logins;
 mod probes;
@@ -84,6 +85,7 @@ fn state_with_use_limit() -> TokenState {
         digest: None,
         certificate: None,
         role: None,
+        cluster_id: None,
     };
     TokenState { login: Some(login), ..state_with(&token) }
 }
