@@ -12,6 +12,7 @@
 //! |---|---|
 //! | [`kek`] | Implements Encrypt, Decrypt, Status and the background tasks for one KEK |
 //! | `history` | Tracks the versions of a Transit key and detects when one is lost |
+//! | `identity` | Decides whether the key in Vault is the one that `knownKeys` names |
 //! | `observation` | Describes what one read of a Transit key has shown |
 //! | [`rotation`] | Selects the key version that encrypts |
 //! | [`outage`] | Tracks the local keys and decides when each may be used |
@@ -51,6 +52,8 @@ use kek::{Kek, VersionCheck};
 use recent_calls::RecentCalls;
 
 pub use error::{KeyLoss, KeyringError};
+pub use identity::Unidentified;
+pub(crate) use key_id::parse_version;
 pub use key_id::{Encrypter, KeyId};
 
 pub(crate) mod envelope;
@@ -58,6 +61,7 @@ mod error;
 #[cfg(test)]
 mod fake;
 mod history;
+pub(crate) mod identity;
 pub mod kek;
 mod key_id;
 pub(crate) mod local_key;
@@ -325,7 +329,8 @@ impl Keyring {
             }
             Ciphertext::Local(local) => {
                 traces::record_key_version(&span, local.wrapped.version());
-                kek.decrypt_locally(local, purpose, deadline).await
+                let decrypt = || kek.decrypt_locally(local, purpose, deadline);
+                kek.in_cluster_with_key(deadline, decrypt).await
             }
         };
         if purpose == DecryptPurpose::Serve {
@@ -534,13 +539,16 @@ async fn decrypt_with_vault(
     purpose: DecryptPurpose,
     deadline: Deadline,
 ) -> Result<Plaintext, KeyringError> {
-    match purpose {
-        DecryptPurpose::Serve => kek.decrypt(ciphertext, RequiredNode::Any, deadline).await,
-        DecryptPurpose::Verify => {
-            kek.decrypt_on_active_node(ciphertext, VersionCheck::None, Duration::MAX, deadline)
-                .await
+    let decrypt = || async {
+        match purpose {
+            DecryptPurpose::Serve => kek.decrypt(ciphertext, RequiredNode::Any, deadline).await,
+            DecryptPurpose::Verify => {
+                kek.decrypt_on_active_node(ciphertext, VersionCheck::None, Duration::MAX, deadline)
+                    .await
+            }
         }
-    }
+    };
+    kek.in_cluster_with_key(deadline, decrypt).await
 }
 
 // === impl UndecryptableCalls ===

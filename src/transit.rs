@@ -21,7 +21,7 @@ use crate::secret::Plaintext;
 use crate::vault::request::{encode_path, encode_segment};
 use crate::vault::{Call, CallError, CallErrorKind, Fault, Verb};
 
-pub use crate::vault::{KeyPath, RequiredNode, VaultRefusal};
+pub use crate::vault::{KeyEvidence, KeyPath, RequiredNode, Routing, Topology, VaultRefusal};
 pub use http_key::HttpTransitKey;
 
 /// The future returned by the methods of [`TransitKey`].
@@ -63,6 +63,26 @@ pub trait TransitKey: Send + Sync + 'static {
     fn cluster_id(&self) -> Option<String> {
         None
     }
+
+    /// Returns the Vault clusters that the addresses lead to.
+    fn topology(&self) -> Topology;
+
+    /// Waits briefly, after the client's start, until [`Self::topology`] is complete.
+    fn wait_for_topology(&self) -> BoxFuture<'_, ()>;
+
+    /// Records what a read of this key has shown about the Vault cluster with this ID. That may
+    /// move the requests to another cluster.
+    fn record_evidence(&self, cluster_id: &str, evidence: KeyEvidence);
+
+    /// Whether the token is from a login, so that only one Vault cluster accepts it.
+    fn has_token_from_login(&self) -> bool;
+
+    /// Returns what currently decides which Vault cluster serves a request.
+    fn routing(&self) -> Routing;
+
+    /// Whether the requests since `earlier` may have been served by another Vault cluster than
+    /// [`Self::cluster_id`].
+    fn has_moved_since(&self, earlier: &Routing) -> bool;
 
     /// Whether a Vault node reports that it is not initialized, and none reports that it is.
     fn is_vault_uninitialized(&self) -> bool;

@@ -68,7 +68,7 @@ groups:
             or vault_kms_proxy_problem{kind=~"no_active_node|only_standbys|rate_limited"}
             or vault_kms_proxy_problem{kind=~"starting|unusable_file|login_fails|policy_denied|read_denied"}
             or vault_kms_proxy_problem{kind=~"key_not_found|key_unusable|key_lost|loss_suspected"}
-            or vault_kms_proxy_problem{kind=~"mount_moved|other_vault|vault_replaced"}
+            or vault_kms_proxy_problem{kind=~"mount_moved|other_vault|vault_replaced|key_mismatch|key_unidentified"}
           )
         for: 2m
         labels:
@@ -180,6 +180,7 @@ groups:
         expr: |
           vault_kms_proxy_problem{kind=~"vault_replaced|loss_suspected|local_key_kept"}
           or vault_kms_proxy_problem{kind=~"version_archived|key_not_configured|vault_copy"}
+          or vault_kms_proxy_problem{kind=~"key_mismatch|key_unidentified|several_clusters"}
         for: 2m
         labels:
           severity: critical

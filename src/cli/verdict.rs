@@ -338,7 +338,8 @@ fn effect_without_primary(primary: &KekStatus, blocker: Option<ProblemKind>) -> 
             );
         }
         (Some(ProblemKind::Starting), _) => return NOT_TESTED.to_owned(),
-        (None | Some(ProblemKind::KeyNotFound | ProblemKind::KeyUnusable), _) => "",
+        (None | Some(ProblemKind::KeyNotFound | ProblemKind::KeyUnusable), _)
+        | (Some(ProblemKind::KeyMismatch | ProblemKind::KeyUnidentified), _) => "",
         (_, None) => ", because the node has no outage protection",
         (_, Some(_)) => ", because outage protection has no local key, for example after a reboot",
     };

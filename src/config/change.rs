@@ -43,7 +43,8 @@ pub enum RejectionReason {
     RequiresRestart,
     /// The only problem is that a removed KEK was needed recently.
     KeyInUse,
-    /// With this configuration, Vault lacks a key or a version that the daemon has used.
+    /// With this configuration, Vault lacks a key or a version that the daemon has used, or that
+    /// `knownKeys` names.
     WrongKey(RedactedConfig),
     Other,
 }

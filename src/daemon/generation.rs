@@ -15,7 +15,7 @@ use futures_util::future;
 use super::state::StoredState;
 use crate::clock::{Deadline, node_timestamp_after};
 use crate::config::redacted::RedactedConfig;
-use crate::config::settings::{ClusterName, ClusterSettings, KekName, Settings};
+use crate::config::settings::{ClusterName, ClusterSettings, KekName, KekSettings, Settings};
 use crate::keyring::kek::{Kek, LastCopyError};
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{Keyring, KeyringError};
@@ -131,6 +131,7 @@ impl Generation {
                     transit,
                     stored,
                 );
+                kek.set_primary(kek_settings.name == settings.keyring.keks[0].name);
                 if let Some(previous) = previous {
                     kek.inherit_from(previous);
                 }
@@ -219,9 +220,10 @@ impl Generation {
     /// `keyNames`) counts as changed.
     ///
     /// The reload is blocked if the primary KEK or its Vault cluster does not work. It is also
-    /// blocked if the Transit key of a new or changed KEK was replaced, or is missing a version
-    /// that this control plane node has used. Any other failure is only logged as a warning, so
-    /// that one unavailable cluster cannot block every reload.
+    /// blocked if the Transit key of a new or changed KEK was replaced, contradicts its entry in
+    /// `knownKeys`, or is missing a version that this control plane node has used. Any other
+    /// failure is only logged as a warning, so that one unavailable cluster cannot block every
+    /// reload.
     ///
     /// A decrypt-only KEK that `running` has already lost is not tested, because the reload is not
     /// the cause of that loss.
@@ -278,13 +280,20 @@ impl Generation {
         errors
     }
 
-    /// Returns the decrypt-only KEKs whose Transit key `running` has already lost.
+    /// Returns the decrypt-only KEKs whose Transit key `running` has already lost, or has found to
+    /// contradict the same entry in `knownKeys`.
     async fn already_lost_keks(&self, running: &Self) -> Vec<&KekName> {
         let checks = self.keyring.keks[1..].iter().map(|kek| async move {
             let previous = running.keyring.kek(kek.name())?;
             let (old, _) = &running.clusters[&previous.settings.cluster];
             let (new, _) = &self.clusters[&kek.settings.cluster];
-            let is_same_path = kek.settings == previous.settings
+            if kek.settings == previous.settings && previous.contradicts_entry() {
+                return Some(kek.name());
+            }
+            // An entry in `knownKeys` does not change how the key is reached.
+            let known_version = previous.settings.known_version;
+            let is_same_path = KekSettings { known_version, ..(*kek.settings).clone() }
+                == *previous.settings
                 && new.settings.addresses == old.settings.addresses;
             let is_lost = if is_same_path && Arc::ptr_eq(old, new) {
                 // The reload does not change how the key is reached, so Vault need not respond.

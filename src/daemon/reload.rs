@@ -228,6 +228,7 @@ impl Reloader {
     fn activate(&self, next: Generation, settings: &Settings) {
         let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
         for kek in &next.keyring.keks {
+            kek.set_primary(Arc::ptr_eq(kek, next.keyring.primary()));
             kek.set_outage_protection(outage.as_ref());
             kek.retire(&settings.reload.retired);
         }
@@ -287,6 +288,7 @@ fn readiness_problem(new: &LoadedConfig, error: &ReadinessError) -> Problem {
             "a new key needs its own name (set `name`, and set `transitKey` to the key's name in \
              Vault); add it after the old key"
         }
+        KeyringError::Unidentified { .. } => "correct the cause, and reload again",
         KeyringError::VersionMissing { .. } => {
             "keep the current key, or import a newer backup of the key under another name, as \
              docs/incidents/lost-key.md describes"

@@ -50,6 +50,10 @@ pub enum ProblemKind {
     LocalKeyKept,
     /// There has been a sign of a loss, which Vault has neither confirmed nor ruled out.
     LossSuspected,
+    /// The key is not the one that its entry in `knownKeys` names.
+    KeyMismatch,
+    /// This node has never used the key, and cannot tell which Vault cluster has the right one.
+    KeyUnidentified,
     /// A key that this node has used is no longer in `keyNames`.
     KeyNotConfigured,
     /// The endpoints belong to a Vault cluster and to its copy.
@@ -101,8 +105,8 @@ pub enum ProblemKind {
     CertificateAtRisk,
     /// One of several endpoints cannot be used.
     EndpointDown,
-    /// `check` has found that the endpoints belong to several Vault clusters. The daemon reports
-    /// [`Self::EndpointDown`] for each endpoint that it does not use.
+    /// The endpoints belong to several Vault clusters. The daemon reports this only for a cluster
+    /// that has rejected the login or lacks a key, and [`Self::EndpointDown`] for any other.
     SeveralClusters,
     ReloadRejected,
     /// A reload is rejected only because it removes a key that was needed recently.
@@ -208,6 +212,8 @@ impl ProblemKind {
                 | Self::MountMoved
                 | Self::OtherVault
                 | Self::VaultReplaced
+                | Self::KeyMismatch
+                | Self::KeyUnidentified
                 | Self::UnusableFile
                 | Self::VaultSealed
                 | Self::VaultUnreachable

@@ -1,6 +1,10 @@
 //! The keyring's errors, including the recovery instructions for a lost Transit key.
 
-use crate::config::settings::KekName;
+use std::sync::Arc;
+
+use super::identity::Unidentified;
+use crate::config::settings::{KekName, KekSettings};
+use crate::health::diagnosis::ProblemKind;
 use crate::text::capitalize;
 use crate::transit::{TransitError, VaultRefusal};
 
@@ -58,6 +62,9 @@ pub enum KeyringError {
     /// `<mount>/<name>`.
     #[error("KEK `{kek}`: {}", loss.describe(key))]
     Replaced { kek: KekName, key: String, loss: KeyLoss },
+    /// The key in Vault may not be the Kubernetes cluster's own key.
+    #[error("KEK `{}`: {}", kek.name, reason.describe(kek))]
+    Unidentified { kek: Arc<KekSettings>, reason: Unidentified },
 }
 
 /// The apparent cause of a lost Transit key.
@@ -118,9 +125,14 @@ impl KeyringError {
         matches!(self, Self::Transit { source, .. } if source.is_outage())
     }
 
-    /// Whether Vault lacks the key, or a version, that this control plane node has seen.
+    /// Whether Vault lacks the key, or a version, that this control plane node has seen or that
+    /// `knownKeys` names.
     pub(crate) fn is_key_lost(&self) -> bool {
-        matches!(self, Self::Replaced { .. } | Self::VersionMissing { .. })
+        match self {
+            Self::Replaced { .. } | Self::VersionMissing { .. } => true,
+            Self::Unidentified { reason, .. } => reason.kind() == ProblemKind::KeyMismatch,
+            _ => false,
+        }
     }
 
     /// Whether the request is invalid or needs a key that is not configured.
@@ -181,7 +193,8 @@ impl KeyLoss {
                 "a different Vault cluster is responding, and its Transit key {key} is not the one \
                  that this node has used. {DO_NOT_RESTART} Do not modify the key in the responding \
                  cluster. Point `addr` and DNS at the original cluster, or start it if it is down. \
-                 If the original cluster no longer exists, see docs/incidents/lost-key.md"
+                 If the original cluster no longer exists, or is the one that responds, see \
+                 docs/incidents/lost-key.md"
             ),
         }
     }

@@ -57,6 +57,9 @@ pub(super) struct FakeVault {
     /// Simulates a confirmed clone of the Vault cluster.
     pub(super) has_cloned_cluster: bool,
     pub(super) cluster_id: Option<&'static str>,
+    pub(super) topology: Topology,
+    /// Makes the next check report that the requests have moved to another cluster.
+    pub(super) has_moved: bool,
     /// Makes every Vault node unavailable.
     pub(super) is_down: bool,
     /// Whether the health checks find only uninitialized nodes.
@@ -286,6 +289,8 @@ impl FakeTransit {
             is_clone_suspected: false,
             has_cloned_cluster: false,
             cluster_id: None,
+            topology: Topology::default(),
+            has_moved: false,
             is_down: false,
             is_uninitialized: false,
             unavailable_operation: None,
@@ -473,6 +478,28 @@ impl TransitKey for FakeTransit {
 
     fn cluster_id(&self) -> Option<String> {
         self.vault.lock().unwrap().cluster_id.map(str::to_owned)
+    }
+
+    fn topology(&self) -> Topology {
+        self.vault.lock().unwrap().topology.clone()
+    }
+
+    fn wait_for_topology(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn record_evidence(&self, _: &str, _: KeyEvidence) {}
+
+    fn has_token_from_login(&self) -> bool {
+        true
+    }
+
+    fn routing(&self) -> Routing {
+        Routing::default()
+    }
+
+    fn has_moved_since(&self, _: &Routing) -> bool {
+        std::mem::take(&mut self.vault.lock().unwrap().has_moved)
     }
 
     fn is_vault_uninitialized(&self) -> bool {

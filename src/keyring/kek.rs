@@ -10,10 +10,12 @@
 //! | `local` | Encrypts and decrypts with local keys, and derives and tests those keys |
 //! | `refresh` | Schedules the background task that reads the key |
 //! | `fetch` | Reads the key once, and gathers an observation |
-//! | `probe` | Tests a key that is in an HSM or in another Vault cluster |
+//! | `cluster_change` | Repeats a call that has reached the wrong Vault cluster |
+//! | `probe` | Tests a key that is in an HSM, in another Vault cluster, or behind a load balancer |
 //! | `self_test` | Periodically encrypts and decrypts a test value |
 //! | `last_copy` | Rejects a reload that would discard a local key that Vault cannot supply again |
 //! | `state` | Applies observations and results, and derives the condition of the key |
+//! | `identification` | Derives from the state whether the key, and its Vault cluster, are the right ones |
 //! | `active_node` | Tracks whether Vault's active node responds |
 //! | `versions` | Selects the key version and the key_id |
 //! | `stored` | Defines the KEK's entry in `state.json` |
@@ -30,9 +32,10 @@ use tokio::time::Instant;
 use super::envelope::Ciphertext;
 use super::outage::{LocalKeys, OutageProtection};
 use super::rotation::KeyVersion;
-use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError, key_id};
+use super::{EncryptCaller, Encrypter, KeyId, KeyLoss, KeyringError, Unidentified, key_id};
 use crate::clock::{APISERVER_TIMEOUT, Deadline, UnixSeconds, node_time};
 use crate::config::settings::{KekName, KekSettings, RotationSettings};
+use crate::health::diagnosis::ProblemKind;
 use crate::task::OwnedTask;
 use crate::telemetry::traces::LatestWork;
 use crate::transit::{TransitError, TransitKey};
@@ -45,7 +48,9 @@ pub use stored::StoredKek;
 pub(super) use stored::record_associated_data;
 
 mod active_node;
+mod cluster_change;
 mod fetch;
+mod identification;
 mod last_copy;
 mod local;
 mod messages;
@@ -154,8 +159,11 @@ impl Kek {
     pub fn inherit_from(&self, previous: &Self) {
         let state = &mut *self.state.lock();
         let previous_state = previous.state.lock();
+        state.is_from_reload = true;
         state.last_decrypt = previous_state.last_decrypt;
         state.last_activated = previous_state.last_activated;
+        // The new list applies only once the reload has succeeded.
+        state.retired.clone_from(&previous_state.retired);
         state.local_keys.inherit_from(&previous_state.local_keys);
     }
 
@@ -163,6 +171,12 @@ impl Kek {
     pub fn set_outage_protection(&self, protection: Option<&OutageProtection>) {
         let state = &mut *self.state.lock();
         state.local_keys.set_outage_protection(protection, &mut state.history.record.active);
+    }
+
+    /// Records whether this is the primary KEK, whose key weighs most in the choice between several
+    /// Vault clusters.
+    pub fn set_primary(&self, is_primary: bool) {
+        self.state.lock().is_primary = is_primary;
     }
 
     /// Returns the configured name, which appears in ciphertexts and key_ids.
@@ -236,6 +250,12 @@ impl Kek {
     /// Returns the time since this KEK last encrypted a value and decrypted it correctly.
     pub fn time_since_last_success(&self) -> Option<Duration> {
         self.state.lock().last_success.map(|time| time.elapsed())
+    }
+
+    /// Whether the key is not the one that its entry in `knownKeys` names.
+    pub fn contradicts_entry(&self) -> bool {
+        let kind = self.state.lock().unidentified().map(Unidentified::kind);
+        kind == Some(ProblemKind::KeyMismatch)
     }
 
     /// See [`State::detects_wrong_key`].
@@ -348,6 +368,10 @@ impl Kek {
     fn no_version_error(&self, reason: &NoVersion) -> KeyringError {
         if let NoVersion::Replaced(cause) = reason {
             return self.replaced_error(*cause);
+        }
+        if let NoVersion::Unidentified(reason) = reason {
+            let kek = Arc::clone(&self.settings);
+            return KeyringError::Unidentified { kek, reason: reason.clone() };
         }
         let known_problem = self.transit.known_problem();
         self.not_ready_error(messages::no_version(&self.settings, reason, known_problem.as_deref()))

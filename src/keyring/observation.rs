@@ -5,8 +5,9 @@
 
 use tokio::time::Instant;
 
+use super::identity::Unidentified;
 use crate::clock::UnixSeconds;
-use crate::transit::{KeyMetadata, RequiredNode, TransitError, TransitKey, VaultRefusal};
+use crate::transit::{KeyMetadata, RequiredNode, Topology, TransitError, TransitKey, VaultRefusal};
 
 /// The result of one read of a Transit key, and what else was known about Vault at that time.
 #[derive(Clone, Debug)]
@@ -33,8 +34,10 @@ pub(super) struct Observation {
 pub(super) enum Response {
     Key(KeyMetadata),
     /// Vault has a key with the right name, but that key does not decrypt the canary (see
-    /// `History::canary`).
+    /// `History::canary`), or is in another cluster and has none of the recorded versions.
     OtherKey,
+    /// Vault has a key with the right name, which this node has never seen and must not adopt.
+    Unidentified(Unidentified),
     /// The read failed, or the test of the canary did.
     Failed(TransitError),
 }
@@ -45,6 +48,7 @@ pub(super) struct RespondingVault {
     pub(super) cluster_id: Option<String>,
     /// Whether a Vault node reports that it is not initialized, and none reports that it is.
     pub(super) is_uninitialized: bool,
+    pub(super) topology: Topology,
 }
 
 /// What a Vault token that is not allowed to read the key may do on the key's encrypt path.
@@ -87,6 +91,7 @@ impl RespondingVault {
         Self {
             cluster_id: transit.cluster_id(),
             is_uninitialized: transit.is_vault_uninitialized(),
+            topology: transit.topology(),
         }
     }
 }

@@ -18,6 +18,7 @@ mod encrypt;
 mod intervals;
 mod key_identity;
 mod key_loss;
+mod known_keys;
 mod last_copy;
 mod lost_versions;
 mod outage;

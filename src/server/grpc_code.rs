@@ -34,7 +34,9 @@ fn keyring_code(error: &KeyringError) -> Code {
         | KeyringError::NoMatchingKek(_)
         | KeyringError::InvalidPlaintext(_)
         | KeyringError::LocalKey => Code::InvalidArgument,
-        KeyringError::UnknownKek { .. } | KeyringError::Replaced { .. } => Code::FailedPrecondition,
+        KeyringError::UnknownKek { .. }
+        | KeyringError::Replaced { .. }
+        | KeyringError::Unidentified { .. } => Code::FailedPrecondition,
         KeyringError::NotReady { .. }
         | KeyringError::VersionMissing { .. }
         | KeyringError::DecryptInconclusive(_) => Code::Unavailable,

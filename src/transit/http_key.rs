@@ -9,9 +9,12 @@ use serde_json::json;
 
 use super::batch::{Batcher, Key};
 use super::wire::{self, Encrypt, ReadKey};
-use super::{KeyMetadata, RequiredNode, TransitFuture, TransitKey, VaultCiphertext};
+use super::{
+    KeyEvidence, KeyMetadata, RequiredNode, Routing, Topology, TransitFuture, TransitKey,
+    VaultCiphertext,
+};
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
-use crate::config::settings::KekSettings;
+use crate::config::settings::{AuthSettings, KekSettings};
 use crate::secret::Plaintext;
 use crate::vault::{Cluster, Verb, clone_detection};
 
@@ -105,6 +108,30 @@ impl TransitKey for HttpTransitKey {
 
     fn cluster_id(&self) -> Option<String> {
         self.key.cluster.endpoints.cluster_id()
+    }
+
+    fn topology(&self) -> Topology {
+        self.key.cluster.endpoints.topology()
+    }
+
+    fn wait_for_topology(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.key.cluster.endpoints.wait_for_topology())
+    }
+
+    fn record_evidence(&self, cluster_id: &str, evidence: KeyEvidence) {
+        self.key.cluster.record_key(cluster_id, &self.key.settings, evidence);
+    }
+
+    fn has_token_from_login(&self) -> bool {
+        matches!(self.key.cluster.settings.auth, AuthSettings::Login(_))
+    }
+
+    fn routing(&self) -> Routing {
+        self.key.cluster.routing()
+    }
+
+    fn has_moved_since(&self, earlier: &Routing) -> bool {
+        self.key.cluster.has_moved_since(earlier)
     }
 
     fn is_vault_uninitialized(&self) -> bool {

@@ -6,7 +6,8 @@ use crate::health::diagnosis::{Diagnosis, DriftKind, ProblemKind};
 const FOLLOW_LOST_KEY: &str = "Follow docs/incidents/lost-key.md now.";
 
 const FIND_ORIGINAL_VAULT: &str = "Point `addr` and DNS at the original Vault, and reload the \
-    daemon. If that Vault is gone, follow docs/incidents/lost-key.md now.";
+    daemon. If that Vault is gone, or is the one that responds, follow docs/incidents/lost-key.md \
+    now.";
 
 /// The effect of a key or a version that Vault no longer has.
 const ONLY_IN_MEMORY: &str = "The affected Secrets may be readable only from the memory of \
@@ -60,6 +61,18 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
         ProblemKind::LossSuspected => (
             format!("Vault may have lost the {component}, or one of its versions."),
             "Fix any other error in the details, and check again in ten seconds.",
+        ),
+        ProblemKind::KeyMismatch => (
+            format!("The {component} is not the one that `knownKeys` names."),
+            "Do not change the entry to match Vault. Follow \"The key is not the one that knownKeys \
+             names\" in docs/incidents/lost-key.md.",
+        ),
+        ProblemKind::KeyUnidentified => (
+            format!(
+                "This node has never used the {component}, and cannot tell which Vault cluster has \
+                 the right one."
+            ),
+            "Follow \"Another Vault cluster responds\" in docs/incidents/lost-key.md.",
         ),
         ProblemKind::KeyNotConfigured => (
             format!("This node has used the {component}, which is no longer in keyNames."),
@@ -170,8 +183,7 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
         ),
         ProblemKind::SeveralClusters => (
             format!(
-                "The {component} belong to several Vault clusters. The first cluster receives all \
-                 calls, and may be the wrong one."
+                "The {component} belong to several Vault clusters. Only one of them receives calls."
             ),
             "Unless the keys are replicated between those clusters, follow \"Another Vault cluster \
              responds\" in docs/incidents/lost-key.md before you change anything.",

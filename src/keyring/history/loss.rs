@@ -152,7 +152,7 @@ impl History {
             Response::Key(metadata) => Some(metadata.clone()),
             Response::OtherKey => None,
             Response::Failed(_) if is_key_missing(refusal, has_cluster_changed) => None,
-            Response::Failed(_) => {
+            Response::Failed(_) | Response::Unidentified(_) => {
                 self.step(Evidence::NoTrustedList);
                 return Reading::Inconclusive;
             }
@@ -250,6 +250,11 @@ impl History {
             || self.detection.active_node_missing_since.is_some_and(is_recent)
     }
 
+    /// Whether `listed` has none of the recorded versions, and they were not merely archived.
+    pub(in crate::keyring) fn is_replaced_by(&self, listed: &KeyMetadata) -> bool {
+        self.compare(Some(listed)) == Comparison::Replaced
+    }
+
     /// Compares the listed versions with the recorded ones.
     fn compare(&self, listed: Option<&KeyMetadata>) -> Comparison {
         if self.record.versions.is_empty() {
@@ -298,10 +303,13 @@ impl History {
     }
 
     /// Whether the Vault in which this control plane node has used the key seems to have been
-    /// replaced by another one, or by one that is not initialized.
+    /// replaced by another one, or by one that is not initialized. It has not been replaced while
+    /// it still responds, even if it gets no calls because it rejects the login.
     fn is_vault_replaced(&self, vault: &RespondingVault) -> bool {
         let has_used_key = !self.record.versions.is_empty();
-        self.has_cluster_changed(vault.cluster_id.as_deref())
+        let is_working = |cluster_id: &String| vault.topology.is_working(cluster_id);
+        let is_gone = !self.record.cluster_id.as_ref().is_some_and(is_working);
+        (is_gone && self.has_cluster_changed(vault.cluster_id.as_deref()))
             || (has_used_key && vault.is_uninitialized)
     }
 }

@@ -3,6 +3,10 @@
 //! An observation can take several requests. The minimum version, the cluster that has proved to
 //! have the key, and a missed active node are recorded as soon as they are known, so that they do
 //! not wait for the remaining requests.
+//!
+//! If the addresses lead to several Vault clusters, each response is evidence about its cluster. A
+//! cluster that lacks the key is passed over, and the observation is that of the cluster where the
+//! requests end up.
 
 use opentelemetry::KeyValue;
 use tokio::time::Instant;
@@ -14,13 +18,26 @@ use crate::clock::Deadline;
 use crate::keyring::observation::{AccessWithoutRead, Observation, RespondingVault, Response};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
-use crate::transit::{KeyMetadata, RequiredNode, TransitError, VaultRefusal};
+use crate::transit::{KeyEvidence, KeyMetadata, RequiredNode, TransitError, VaultRefusal};
+
+/// How often one observation follows the requests to another Vault cluster. Each wrong cluster
+/// takes at most two moves, and only endpoints that keep failing and recovering could take more.
+const MAX_MOVES: u32 = 8;
+
+/// The response of one Vault cluster to a read of the key.
+struct Read {
+    /// The Vault node that was queried.
+    node: RequiredNode,
+    response: Response,
+    /// The key that the cluster has listed, if it is [`Response::OtherKey`].
+    other_key: Option<KeyMetadata>,
+}
 
 impl Kek {
     /// Reads the key once, and asks Vault whatever else is needed to interpret the response.
     pub(super) async fn gather_observation(&self) -> Observation {
         let requested_at = Instant::now();
-        let (node, response) = self.fetch_metadata(Deadline::after(METADATA_TIMEOUT)).await;
+        let Read { node, response, .. } = self.find_key().await;
         if let Some(error) = response.error() {
             traces::record_error(&Span::current(), error);
         }
@@ -46,9 +63,74 @@ impl Kek {
         }
     }
 
+    /// Moves the requests to the Vault cluster that has the key, as the refresh task does.
+    pub(crate) async fn select_cluster(&self) {
+        self.find_key().await;
+    }
+
+    /// Reads the key, and follows the requests for as long as they move to another Vault cluster.
+    async fn find_key(&self) -> Read {
+        if self.state.lock().needs_topology() {
+            self.transit.wait_for_topology().await;
+        }
+        let previous_minimum = self.state.lock().reported_minimum;
+        let mut moves = 0;
+        loop {
+            let routing = self.transit.routing();
+            let read = self.read_key(Deadline::after(METADATA_TIMEOUT)).await;
+            if self.may_be_wrong_cluster(&read.response) {
+                self.transit.wait_for_topology().await;
+            }
+
+            let cluster_id = self.transit.cluster_id();
+            let is_ambiguous = self.transit.has_moved_since(&routing)
+                && self.transit.topology().has_several_clusters();
+            if !is_ambiguous {
+                self.record_cluster(cluster_id.as_deref(), &read);
+            }
+            let has_moved = is_ambiguous || self.transit.cluster_id() != cluster_id;
+            if !has_moved || moves == MAX_MOVES {
+                return read;
+            }
+            moves += 1;
+            // The minimum of another cluster's key says nothing about this one.
+            self.state.lock().reported_minimum = previous_minimum;
+        }
+    }
+
+    /// Whether `response` may be due to a cluster that has merely been faster than the right one.
+    fn may_be_wrong_cluster(&self, response: &Response) -> bool {
+        let lacks_key = match response {
+            Response::Key(_) => false,
+            Response::OtherKey | Response::Unidentified(_) => true,
+            Response::Failed(error) => error.refusal().is_some(),
+        };
+        lacks_key && !self.state.lock().has_no_record() && !self.is_cluster_verified()
+    }
+
+    /// Records what `read` shows about the cluster with this ID, which has responded to it.
+    fn record_cluster(&self, cluster_id: Option<&str>, read: &Read) {
+        let Some(cluster_id) = cluster_id else { return };
+        let mut state = self.state.lock();
+        let evidence = state.evidence(cluster_id, &read.response, read.other_key.as_ref());
+        if evidence == Some(KeyEvidence::HasKey) {
+            state.history.record.cluster_id = Some(cluster_id.to_owned());
+        }
+        // What remains of a cluster without a quorum must not keep the calls from its successor.
+        let lacks_active_node =
+            state.active_node.error().is_some() && read.response.error().is_none();
+        drop(state);
+
+        for evidence in
+            evidence.into_iter().chain(lacks_active_node.then_some(KeyEvidence::Unusable))
+        {
+            self.transit.record_evidence(cluster_id, evidence);
+        }
+    }
+
     /// Fetches the metadata from the active node, or from any Vault node if the active node is
-    /// unavailable. Returns the Vault node that was queried, and its response.
-    async fn fetch_metadata(&self, deadline: Deadline) -> (RequiredNode, Response) {
+    /// unavailable.
+    async fn read_key(&self, deadline: Deadline) -> Read {
         let has_metadata = self.state.lock().history.metadata.is_some();
         let active_node_timeout = if has_metadata { METADATA_TIMEOUT / 2 } else { MIN_HEDGE_DELAY };
 
@@ -61,23 +143,41 @@ impl Kek {
             result = self.transit.read(node, deadline).await;
         }
 
-        let response = match result {
-            Ok(metadata) => {
-                self.state.lock().reported_minimum =
-                    metadata.min_encryption_version.max(metadata.min_decryption_version);
-                match self.is_same_key(&metadata, deadline).await {
-                    Ok(true) => Response::Key(metadata),
-                    Ok(false) => Response::OtherKey,
-                    Err(error) => Response::Failed(error),
-                }
-            }
-            Err(error) => Response::Failed(error),
+        let (response, other_key) = match result {
+            Ok(metadata) => self.examine(metadata, deadline).await,
+            Err(error) => (Response::Failed(error), None),
         };
         self.state.lock().active_node.record_read(active_node_error);
-        (node, response)
+        Read { node, response, other_key }
     }
 
-    /// Whether the key in Vault passes the tests that its metadata cannot replace.
+    /// Checks whether the `listed` key is the right one. Also returns it if it is another key.
+    async fn examine(
+        &self,
+        listed: KeyMetadata,
+        deadline: Deadline,
+    ) -> (Response, Option<KeyMetadata>) {
+        let topology = self.transit.topology();
+        let (mut unidentified, has_no_record) = {
+            let mut state = self.state.lock();
+            state.reported_minimum =
+                listed.min_encryption_version.max(listed.min_decryption_version);
+            (state.refuses_to_adopt(&listed, topology), state.has_no_record())
+        };
+        if has_no_record && unidentified.is_none() {
+            unidentified = self.probe().sample_backends(deadline).await;
+        }
+        if let Some(reason) = unidentified {
+            return (Response::Unidentified(reason), None);
+        }
+        match self.is_same_key(&listed, deadline).await {
+            Ok(true) => (Response::Key(listed), None),
+            Ok(false) => (Response::OtherKey, Some(listed)),
+            Err(error) => (Response::Failed(error), None),
+        }
+    }
+
+    /// Whether the key in Vault passes the tests that come before the comparison of its versions.
     ///
     /// The metadata does not identify the key if the Vault cluster has changed, or if the key is in
     /// an HSM, where a different key can be given the same name. In those cases, the key must
@@ -87,28 +187,33 @@ impl Kek {
         metadata: &KeyMetadata,
         deadline: Deadline,
     ) -> Result<bool, TransitError> {
-        let probe = Probe { transit: &*self.transit, settings: &self.settings };
+        let probe = self.probe();
         if metadata.is_external() && !self.state.lock().has_authenticated_cipher {
             probe.check_authenticated_cipher(deadline).await?;
             self.state.lock().has_authenticated_cipher = true;
         }
 
         let current_cluster = self.transit.cluster_id();
-        let (previous_cluster, canary) = {
+        let (previous_cluster, canary, is_replaced) = {
             let history = &self.state.lock().history;
-            (history.record.cluster_id.clone(), history.canary.clone())
+            let cluster_id = history.record.cluster_id.clone();
+            (cluster_id, history.canary.clone(), history.is_replaced_by(metadata))
         };
         let is_same_cluster = previous_cluster == current_cluster;
-        let needs_proof =
-            metadata.is_external() || (previous_cluster.is_some() && !is_same_cluster);
-        if let Some(canary) = canary.filter(|_| needs_proof)
-            && !probe.matches_canary(&canary, is_same_cluster, deadline).await?
-        {
+        // Only the primary KEK has a canary, and no KEK may record the cluster of another key.
+        if is_replaced && !is_same_cluster {
             return Ok(false);
         }
+        let needs_proof =
+            metadata.is_external() || (previous_cluster.is_some() && !is_same_cluster);
+        match canary.filter(|_| needs_proof) {
+            Some(canary) => probe.matches_canary(&canary, is_same_cluster, deadline).await,
+            None => Ok(true),
+        }
+    }
 
-        self.state.lock().history.record.cluster_id = current_cluster.or(previous_cluster);
-        Ok(true)
+    fn probe(&self) -> Probe<'_> {
+        Probe { transit: &*self.transit, settings: &self.settings }
     }
 
     /// Returns what the Vault token may do on the key's encrypt path, or `None` if the token's

@@ -9,7 +9,7 @@ use super::versions::{MissingMetadata, NoVersion};
 use crate::config::settings::KekSettings;
 use crate::keyring::error::DO_NOT_RESTART;
 use crate::keyring::rotation::KeyVersion;
-use crate::keyring::{Encrypter, KeyId, KeyLoss, KeyringError, key_id};
+use crate::keyring::{Encrypter, KeyId, KeyLoss, KeyringError, Unidentified, key_id};
 use crate::text::{capitalize, human_duration};
 use crate::transit::{KeyPath, TransitError, VaultRefusal};
 
@@ -43,8 +43,12 @@ pub(super) enum EncryptProblem<'a> {
     RoundTripFailed(&'a KeyringError),
     /// Vault has none of the recorded versions.
     Replaced(KeyLoss),
+    Unidentified(&'a Unidentified),
     /// There is no metadata, and the last fetch failed. `is_refused` is whether Vault rejected it.
-    NoMetadata { missing: MissingMetadata, is_refused: bool },
+    NoMetadata {
+        missing: MissingMetadata,
+        is_refused: bool,
+    },
     /// Vault rejected the last fetch, so it would not confirm the version of a new ciphertext.
     Unconfirmed(&'a TransitError),
     /// The local key cannot encrypt. Contains the reason.
@@ -65,6 +69,7 @@ pub(super) fn unhealthy(
     let reason = match problem {
         EncryptProblem::RoundTripFailed(error) => error.to_string(),
         EncryptProblem::Replaced(cause) => replaced(kek, *cause),
+        EncryptProblem::Unidentified(reason) => reason.describe(kek),
         EncryptProblem::NoMetadata { missing, .. } => missing_metadata(kek, missing, None),
         EncryptProblem::Unconfirmed(error) => unconfirmed_key(error),
         EncryptProblem::NoLocalKey(reason) => no_local_key(reason),
@@ -89,6 +94,7 @@ pub(super) fn no_version(
 ) -> String {
     match reason {
         NoVersion::Replaced(cause) => replaced(kek, *cause),
+        NoVersion::Unidentified(reason) => reason.describe(kek),
         NoVersion::Unusable(reason) => reason.clone(),
         NoVersion::NoMetadata(missing) => missing_metadata(kek, missing, known_problem),
         NoVersion::Forbidden { number, missing } => format!(
@@ -153,6 +159,13 @@ pub(super) fn failed_self_test(error: &KeyringError) -> String {
 /// Describes what happened to the replaced key of `kek`, and how to recover.
 pub(super) fn replaced(kek: &KekSettings, cause: KeyLoss) -> String {
     cause.describe(&format!("{}/{}", kek.mount, kek.transit_key))
+}
+
+/// Like [`replaced`], if the missing key is not the one that `knownKeys` names either. The key in
+/// Vault may then be the right one.
+pub(super) fn replaced_other_key(kek: &KekSettings) -> String {
+    let reason = Unidentified::UsedOtherKey.describe(kek);
+    format!("{reason}. Vault no longer has the key that this node has used. {DO_NOT_RESTART}")
 }
 
 pub(super) fn vault_replaced() -> String {

@@ -1,16 +1,22 @@
-//! Tests a Transit key with test values, where its metadata says too little.
+//! Tests a Transit key where one read of its metadata says too little.
 //!
-//! A key in an HSM has no creation times and may use any cipher, and a key in another Vault cluster
-//! may have the same creation times as the original.
+//! A key in an HSM has no creation times and may use any cipher, a key in another Vault cluster may
+//! have the same creation times as the original, and a load balancer may lead to two Vaults.
 
 use super::{METADATA_TIMEOUT, TEST_VALUE};
 use crate::clock::Deadline;
 use crate::config::settings::KekSettings;
 use crate::keyring::history::is_other_key;
+use crate::keyring::identity::{self, Unidentified};
 use crate::secret::Plaintext;
 use crate::transit::{
     RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
 };
+use futures_util::future::join_all;
+
+/// How many reads sample the Vaults behind one address. If a load balancer chooses between two at
+/// random, all reads miss the wrong one once in 65,536 times.
+const SAMPLE_COUNT: usize = 16;
 
 /// The tests of one Transit key. They neither read nor change the state of its KEK.
 pub(super) struct Probe<'a> {
@@ -70,6 +76,18 @@ impl Probe<'_> {
             Ok(latest) if latest.version() > canary.version() => Ok(true),
             _ => Err(error),
         }
+    }
+
+    /// Looks for a key that contradicts the entry in `knownKeys`, although one read has matched it.
+    ///
+    /// A response does not show which Vault behind a load balancer has sent it. That is harmless
+    /// with a login, whose token works in only one cluster, but two Vaults may accept the same
+    /// configured token.
+    pub(super) async fn sample_backends(&self, deadline: Deadline) -> Option<Unidentified> {
+        let known = self.settings.known_version.filter(|_| !self.transit.has_token_from_login())?;
+        let reads = (0..SAMPLE_COUNT).map(|_| self.transit.read(RequiredNode::Any, deadline));
+        let keys = join_all(reads).await;
+        keys.iter().flatten().find_map(|listed| identity::contradiction(known, listed))
     }
 
     /// Checks that the key rejects a tampered ciphertext.

@@ -33,7 +33,16 @@ impl Kek {
         deadline: Deadline,
     ) -> Result<(VaultCiphertext, KeyId), KeyringError> {
         self.wait_for_metadata(deadline).await;
+        let encrypt = || self.encrypt_with_current_metadata(plaintext, caller, deadline);
+        self.in_cluster_with_key(deadline, encrypt).await
+    }
 
+    async fn encrypt_with_current_metadata(
+        &self,
+        plaintext: &Plaintext,
+        caller: &EncryptCaller,
+        deadline: Deadline,
+    ) -> Result<(VaultCiphertext, KeyId), KeyringError> {
         let mut delay = Duration::ZERO;
         loop {
             let result = match self.activate_version_for(caller) {
@@ -86,6 +95,9 @@ impl Kek {
         let hedge_delay = VERIFY_HEDGE_FACTOR * started.elapsed();
         match self.decrypt_on_active_node(&ciphertext, check, hedge_delay, deadline).await {
             Ok(decrypted) if decrypted == *plaintext => {
+                if version.is_none() {
+                    self.check_no_cluster_is_passed_over()?;
+                }
                 self.state.lock().record_success(version);
                 Ok((ciphertext, key_id))
             }
@@ -174,11 +186,18 @@ impl Kek {
         node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        self.check_same_cluster()?;
-
-        let read = self.transit.read(node, deadline);
-        let decrypt = self.decrypt(ciphertext, node, deadline);
-        let (read_result, decrypt_result) = future::join(read, decrypt).await;
+        // The read vouches for the decryption only if the same Vault cluster has served both.
+        let (read_result, decrypt_result) = loop {
+            let routing = self.transit.routing();
+            self.check_same_cluster()?;
+            let read = self.transit.read(node, deadline);
+            let decrypt = self.decrypt(ciphertext, node, deadline);
+            let (read_result, decrypt_result) = future::join(read, decrypt).await;
+            let is_outage = decrypt_result.as_ref().is_err_and(KeyringError::is_outage);
+            if is_outage || !self.transit.has_moved_since(&routing) {
+                break (read_result, decrypt_result);
+            }
+        };
         let is_refused = decrypt_result
             .as_ref()
             .is_err_and(|error| error.refusal().is_some() || error.unconfirmed_refusal().is_some());
@@ -220,6 +239,19 @@ impl Kek {
             self.wake_refresh.notify_one();
             let reason = "a different Vault cluster has started responding, and its key has not \
                           been verified yet";
+            return Err(self.not_ready_error(reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails if the requests have left a cluster because it rejected the login. Without the key's
+    /// metadata, nothing shows that the next cluster has the same key.
+    fn check_no_cluster_is_passed_over(&self) -> Result<(), KeyringError> {
+        let topology = self.transit.topology();
+        let earlier = topology.split_at_selected().map_or(&[][..], |(_, earlier)| earlier);
+        if earlier.iter().any(|cluster| cluster.has_rejected_login) {
+            let reason = "the first Vault cluster in `addr` has rejected the login, and the policy \
+                          does not allow reading the key to identify it in the next one";
             return Err(self.not_ready_error(reason.to_owned()));
         }
         Ok(())

@@ -50,7 +50,9 @@ impl Kek {
                 self.activate_version_for(&EncryptCaller::V1).map(drop)
             };
             let is_metadata_fetch_rejected = self.state.lock().metadata_refusal().is_some();
-            if result.is_ok() || is_metadata_fetch_rejected || !has_time_to_retry(deadline) {
+            let is_final = is_metadata_fetch_rejected
+                || matches!(result, Ok(()) | Err(KeyringError::Unidentified { .. }));
+            if is_final || !has_time_to_retry(deadline) {
                 return result;
             }
 

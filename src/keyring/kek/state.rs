@@ -17,7 +17,7 @@ use crate::keyring::history::{History, Reading};
 use crate::keyring::observation::{AccessWithoutRead, Observation};
 use crate::keyring::outage::LocalKeys;
 use crate::keyring::rotation::KeyVersion;
-use crate::keyring::{Encrypter, KeyLoss, KeyringError, key_id};
+use crate::keyring::{Encrypter, KeyLoss, KeyringError, Unidentified, key_id};
 use crate::transit::{RequiredNode, TransitError, VaultCiphertext, VaultRefusal};
 
 /// The mutable state of a KEK.
@@ -26,6 +26,10 @@ pub(super) struct State {
     pub(super) settings: Arc<KekSettings>,
     /// The setting `rotation.activationDelay`.
     pub(super) activation_delay: Duration,
+    /// Whether this KEK is the first in `keyNames`.
+    pub(super) is_primary: bool,
+    /// Whether a reload has built this KEK to replace another one.
+    pub(super) is_from_reload: bool,
     /// The key_ids that the operator has listed in the `retired` setting as no longer needed. The
     /// loss of these versions is not reported.
     pub(super) retired: Vec<String>,
@@ -33,6 +37,8 @@ pub(super) struct State {
     pub(super) local_keys: LocalKeys,
     /// The error from the last metadata fetch, or `None` if it succeeded.
     pub(super) metadata_error: Option<TransitError>,
+    /// Why the key from the last conclusive fetch must not encrypt. See [`Self::unidentified`].
+    pub(super) unidentified_response: Option<Unidentified>,
     /// Set when a policy denies fetching the metadata, if the token's capabilities are known.
     /// Cleared when a fetch succeeds.
     pub(super) access_without_read: Option<AccessWithoutRead>,
@@ -67,6 +73,8 @@ pub(super) enum Condition<'a> {
     /// Vault has none of the recorded versions. `may_be_back` is set if Vault has listed some of
     /// them again, and a second fetch must confirm which ones stay lost.
     Replaced { cause: KeyLoss, may_be_back: bool },
+    /// The key may not be the Kubernetes cluster's own key.
+    Unidentified(&'a Unidentified),
     /// Vault lacks recorded versions, and a second fetch must confirm that. `read_error` is the
     /// error from the last fetch, which may have reported the key missing or may have come later.
     LossSuspected { read_error: Option<&'a TransitError> },
@@ -86,7 +94,8 @@ pub(super) struct FollowUp {
     /// Whether the result was not authoritative, so that the fetch must be repeated soon. It is
     /// authoritative if Vault's active node returned the metadata or reported the key missing.
     pub(super) needs_retry: bool,
-    /// Whether a loss has begun or ended, so that the last self-test is outdated.
+    /// Whether a loss, or a doubt about the key's identity, has begun or ended, so that the last
+    /// self-test is outdated.
     pub(super) needs_self_test: bool,
 }
 
@@ -99,10 +108,13 @@ impl State {
         Self {
             settings,
             activation_delay,
+            is_primary: false,
+            is_from_reload: false,
             retired: Vec::new(),
             history: History::default(),
             local_keys,
             metadata_error: None,
+            unidentified_response: None,
             access_without_read: None,
             active_node: ActiveNode::default(),
             reported_minimum: 0,
@@ -138,11 +150,15 @@ impl State {
         // If the capabilities are unknown, keep the previous value until a fetch succeeds.
         let access = observation.access_without_read.or(self.access_without_read);
         self.access_without_read = access.filter(|_| self.metadata_error.is_some());
+        let was_unidentified = self.unidentified_response.is_some();
+        self.observe_identity(observation);
+        let has_identity_changed = self.unidentified_response.is_some() != was_unidentified;
 
         let is_authoritative = observation.node == RequiredNode::Active
             && reading != Reading::Inconclusive
             && !observation.is_clone_suspected;
-        FollowUp { needs_retry: !is_authoritative, needs_self_test: has_loss_changed }
+        let needs_self_test = has_loss_changed || has_identity_changed;
+        FollowUp { needs_retry: !is_authoritative, needs_self_test }
     }
 
     /// Exempts the local keys that Vault can no longer supply from `outage.maxAge`.
@@ -219,6 +235,9 @@ impl State {
             let cause = self.history.loss_cause();
             return Condition::Replaced { cause, may_be_back: is_loss_suspected };
         }
+        if let Some(reason) = self.unidentified() {
+            return Condition::Unidentified(reason);
+        }
         match self.metadata_error.as_ref() {
             read_error if is_loss_suspected => Condition::LossSuspected { read_error },
             Some(error) if error.is_outage() => Condition::VaultUnavailable(error),
@@ -247,7 +266,7 @@ impl State {
 
     /// Whether Vault lacks the key or its mount, and this control plane node has never seen the key.
     pub(super) fn is_awaiting_creation(&self) -> bool {
-        self.is_path_empty() && self.history.record.versions.is_empty()
+        self.is_path_empty() && self.has_no_record()
     }
 
     /// Whether the metadata is still missing but worth waiting for. That is the case if Vault has

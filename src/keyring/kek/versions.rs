@@ -15,7 +15,7 @@ use crate::keyring::observation::AccessWithoutRead;
 use crate::keyring::rotation::{
     KeyVersion, detects_wrong_key, is_legacy_rsa_key, unusable_reason, usable_versions,
 };
-use crate::keyring::{EncryptCaller, Encrypter, KeyId, KeyLoss, key_id};
+use crate::keyring::{EncryptCaller, Encrypter, KeyId, KeyLoss, Unidentified, key_id};
 use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 
 /// Why no version of a key can encrypt.
@@ -23,6 +23,7 @@ use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
 pub(in crate::keyring) enum NoVersion {
     /// Vault has none of the recorded versions.
     Replaced(KeyLoss),
+    Unidentified(Unidentified),
     /// The metadata allows no version to encrypt. Contains the reason.
     Unusable(String),
     NoMetadata(MissingMetadata),
@@ -56,8 +57,10 @@ impl State {
     /// Returns the version that the daemon would ask Vault to encrypt with now, even if that version
     /// has only just become due and has not been activated yet.
     pub(super) fn active_version(&self, now: UnixSeconds) -> Result<KeyVersion, NoVersion> {
-        if let Condition::Replaced { cause, .. } = self.condition() {
-            return Err(NoVersion::Replaced(cause));
+        match self.condition() {
+            Condition::Replaced { cause, .. } => return Err(NoVersion::Replaced(cause)),
+            Condition::Unidentified(reason) => return Err(NoVersion::Unidentified(reason.clone())),
+            _ => {}
         }
 
         // Do not select a new version while the metadata cannot be fetched, because the other
@@ -113,7 +116,7 @@ impl State {
     }
 
     /// Returns why there is no metadata. The result is meaningless if there is, or if the key is
-    /// replaced.
+    /// replaced or unidentified.
     pub(super) fn missing_metadata(&self) -> MissingMetadata {
         match self.condition() {
             Condition::LossSuspected { .. } => MissingMetadata::LossSuspected,
@@ -127,9 +130,10 @@ impl State {
             Condition::VaultUnavailable(error) | Condition::ReadRejected(error) => {
                 MissingMetadata::ReadFailed(Box::new(error.clone()))
             }
-            Condition::Unread | Condition::Readable | Condition::Replaced { .. } => {
-                MissingMetadata::Unread
-            }
+            Condition::Unread
+            | Condition::Readable
+            | Condition::Replaced { .. }
+            | Condition::Unidentified(_) => MissingMetadata::Unread,
         }
     }
 
@@ -141,8 +145,13 @@ impl State {
 
     /// Returns the version with this number, if the metadata allows it to encrypt.
     pub(super) fn version_that_may_encrypt(&self, number: u32) -> Option<KeyVersion> {
-        let key = self.history.metadata.as_ref().filter(|key| key.may_encrypt(number))?;
+        let key = self.identified_metadata().filter(|key| key.may_encrypt(number))?;
         Some(KeyVersion { number, created: *key.versions.get(&number)? })
+    }
+
+    /// Returns the metadata, unless it may be that of the wrong key.
+    fn identified_metadata(&self) -> Option<&KeyMetadata> {
+        self.history.metadata.as_ref().filter(|_| self.unidentified().is_none())
     }
 
     /// Prevents newer versions from being activated until the metadata is replaced.
@@ -168,7 +177,7 @@ impl State {
     /// HSM-backed keys have no local keys, because `transit/hmac` would bypass the HSM.
     pub(super) fn versions_needing_local_key(&self, now: UnixSeconds) -> Vec<KeyVersion> {
         let is_usable = |key: &&KeyMetadata| unusable_reason(key).is_none() && !key.is_external();
-        let Some(key) = self.history.metadata.as_ref().filter(is_usable) else {
+        let Some(key) = self.identified_metadata().filter(is_usable) else {
             return Vec::new();
         };
 

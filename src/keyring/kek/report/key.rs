@@ -18,11 +18,19 @@ pub(super) fn finding(facts: &Facts<'_>) -> Finding {
     let state = facts.state;
     let suspicion = || diagnosed(state, Level::Pending, messages::SUSPECTED_LOSS);
     match state.condition() {
+        Condition::Replaced { .. } if state.has_used_other_key() => {
+            diagnosed(state, Level::Error, messages::replaced_other_key(&state.settings))
+        }
         // A replaced key has its own instructions, whichever versions were missing before.
         Condition::Replaced { cause, may_be_back: false } => {
             diagnosed(state, Level::Error, messages::replaced(&state.settings, cause))
         }
         Condition::Replaced { may_be_back: true, .. } => suspicion(),
+        Condition::Unidentified(reason) => {
+            let loss = missing_versions_finding(facts).map(|finding| finding.diagnosis);
+            diagnosed(state, Level::Error, reason.describe(&state.settings))
+                .with_further_problems(loss)
+        }
         Condition::LossSuspected { .. } => {
             missing_versions_finding(facts).unwrap_or_else(suspicion)
         }
@@ -49,6 +57,7 @@ pub(super) fn diagnosis(state: &State) -> Diagnosis {
         (Condition::Replaced { cause: KeyLoss::Key, .. }, _) => ProblemKind::KeyLost,
         (Condition::Replaced { cause: KeyLoss::Mount, .. }, _) => ProblemKind::MountMoved,
         (Condition::Replaced { cause: KeyLoss::Cluster, .. }, _) => ProblemKind::OtherVault,
+        (Condition::Unidentified(reason), _) => reason.kind(),
         (Condition::LossSuspected { .. }, _) => ProblemKind::LossSuspected,
         (Condition::ReadRejected(_), None) if is_only_read_denied(state) => ProblemKind::ReadDenied,
         (Condition::VaultUnavailable(error) | Condition::ReadRejected(error), _) => {

@@ -138,7 +138,7 @@ fn unprotected_finding(
     let level = if facts.progress.local_keys_initialized { Level::Warning } else { Level::Pending };
     let diagnosis = if state.metadata_error.as_ref().is_some_and(TransitError::is_outage) {
         vault_outage(state)
-    } else if state.history.metadata.is_none() {
+    } else if state.history.metadata.is_none() || state.unidentified().is_some() {
         key::diagnosis(state)
     } else {
         not_protected(state)

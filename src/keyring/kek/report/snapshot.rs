@@ -166,6 +166,7 @@ fn can_replace_state_key(state: &State, now: UnixSeconds) -> bool {
 
     let is_key_intact = state.history.metadata.is_some()
         && state.metadata_error.is_none()
+        && state.unidentified().is_none()
         && state.history.is_intact()
         && state.history.needed_archived_versions().is_empty();
     let is_confirmed = |version| {

@@ -35,13 +35,16 @@ fn encrypt_problem(
     progress: RefreshProgress,
     version: KeyVersion,
 ) -> EncryptProblem<'_> {
-    use Condition::{LossSuspected, ReadRejected, Readable, Replaced, Unread, VaultUnavailable};
+    use Condition::{
+        LossSuspected, ReadRejected, Readable, Replaced, Unidentified, Unread, VaultUnavailable,
+    };
 
     if let Some(error) = &state.round_trip_error {
         return EncryptProblem::RoundTripFailed(error);
     }
     match state.condition() {
         Replaced { cause, .. } => EncryptProblem::Replaced(cause),
+        Unidentified(reason) => EncryptProblem::Unidentified(reason),
         LossSuspected { read_error: Some(error) }
         | VaultUnavailable(error)
         | ReadRejected(error)
@@ -73,6 +76,7 @@ fn is_transient(problem: &EncryptProblem<'_>) -> bool {
         EncryptProblem::NoMetadata { is_refused, .. } => !is_refused,
         EncryptProblem::Untested => true,
         EncryptProblem::Replaced(_)
+        | EncryptProblem::Unidentified(_)
         | EncryptProblem::Unconfirmed(_)
         | EncryptProblem::NoLocalKey(_) => false,
     }

@@ -52,7 +52,7 @@ fn observation(response: Response) -> Observation {
 }
 
 fn cluster(id: &str) -> RespondingVault {
-    RespondingVault { cluster_id: Some(id.into()), is_uninitialized: false }
+    RespondingVault { cluster_id: Some(id.into()), ..RespondingVault::default() }
 }
 
 /// Lists the versions with these numbers. Their activation delay has passed.
@@ -175,7 +175,7 @@ fn a_possible_clone_activates_no_new_version() {
 
 #[test]
 fn a_failed_read_leaves_a_sign_of_a_loss_only_if_vault_was_replaced() {
-    let uninitialized = RespondingVault { cluster_id: None, is_uninitialized: true };
+    let uninitialized = RespondingVault { is_uninitialized: true, ..RespondingVault::default() };
     for (vault, check, sign) in [
         (cluster("original"), LossCheck::Failed, None),
         (cluster("other"), LossCheck::AwaitingConfirmation, Some(LossSign::VaultReplaced)),

@@ -34,7 +34,6 @@ const KINDS_WITHOUT_A_RULE: &[(&str, &str)] = &[
     ("reloading", "a reload succeeds or is rejected within `reloadTimeout`"),
     ("other", "it has no known effect or repair"),
     ("secret_id_used_up", "only `check` reports it"),
-    ("several_clusters", "only `check` reports it, and VaultKmsProxyEndpointDown covers it"),
     ("daemon_unreachable", "only commands report it, and VaultKmsProxyDown covers it"),
 ];
 

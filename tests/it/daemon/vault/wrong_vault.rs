@@ -10,6 +10,7 @@ use lab::{
 use serde_json::json;
 
 use crate::support::{Run as _, cli};
+use crate::vault_setup::known_key;
 use crate::{DAEMON, replace};
 
 const DEK: [u8; 32] = [7; 32];
@@ -48,6 +49,9 @@ async fn two_vaults() -> lab::Result<([DevNode; 2], Config)> {
 #[tokio::test]
 async fn an_address_of_another_vault_is_reported_and_avoided() -> lab::Result {
     let ([right, wrong], config) = two_vaults().await?;
+    // The entry fits both keys, so only the order and the canary can tell them apart.
+    let entry = known_key(right.admin(), "kube", "transit/keys/kube").await?;
+    let config = config.with("knownKeys", json!([entry]));
     let config = config.addresses(&[right.address(), wrong.address()]);
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
