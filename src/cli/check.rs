@@ -183,6 +183,7 @@ impl Check {
         if self.online {
             check::check_vault(report, &loaded.settings, self.timeout).await;
             running::check_status(report, url, &sources, &loaded.settings, |_| false, reload).await;
+            check::report_missing_entries(report, &loaded.settings);
         }
         Ok(())
     }

@@ -202,6 +202,7 @@ async fn check_daemon_access(sources: &Sources) -> Result<Report, ExitCode> {
         check::running::Reload::Unknown,
     )
     .await;
+    check::report_missing_entries(&mut report, &loaded.settings);
     print(format_args!("\n{}\n\n", verdict::of_check(&report)));
     Ok(report)
 }

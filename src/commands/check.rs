@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+pub(crate) use self::known_keys::report_missing_entries;
 pub(crate) use self::report::Report;
 use crate::config::settings::Settings;
 use crate::vault;
 
 mod endpoints;
+mod known_keys;
 mod online;
 mod policy;
 mod report;

@@ -58,8 +58,8 @@ fn endpoint_down(name: &EndpointName) -> Diagnosis {
     ProblemKind::EndpointDown.of(Component::Endpoint(name.to_string()))
 }
 
-/// Reports the health of each endpoint, and returns the endpoints that are expected to accept the
-/// daemon's token. If there are none, that counts as one failure.
+/// Reports the health of each endpoint, and returns the endpoints that may be able to serve
+/// requests. If there are none, that counts as one failure.
 pub(super) async fn check_health(
     report: &mut Report,
     endpoints: &Endpoints,
@@ -122,16 +122,29 @@ pub(super) async fn check_health(
             let version = response.body["version"].as_str().unwrap_or("unknown version");
             report.ok(format_args!("{name}: {role}, {version}, {} ms", latency.as_millis()));
         }
-        if cluster_id.as_ref().is_none_or(|id| id == clusters[0].cluster_id) {
-            healthy.push(Arc::clone(endpoint));
-        } else {
-            report.unused_endpoints.push(Component::Endpoint(name.to_string()));
-        }
+        healthy.push(Arc::clone(endpoint));
     }
     if clusters.len() > 1 {
         report_several_clusters(report, endpoints, &clusters);
     }
     healthy
+}
+
+/// Returns those of the `healthy` endpoints that are expected to accept the daemon's token, because
+/// they are not known to belong to another Vault cluster than the one that receives the calls.
+pub(super) fn in_selected_cluster(
+    report: &mut Report,
+    endpoints: &Endpoints,
+    healthy: Vec<Arc<Endpoint>>,
+) -> Vec<Arc<Endpoint>> {
+    let selected = endpoints.cluster_id();
+    let (used, unused): (Vec<_>, Vec<_>) = healthy.into_iter().partition(|endpoint| {
+        let cluster_id = endpoint.health.state().cluster_id;
+        cluster_id.zip(selected.as_ref()).is_none_or(|(id, selected)| id == *selected)
+    });
+    let component = |endpoint: &Arc<Endpoint>| Component::Endpoint(endpoint.name.to_string());
+    report.unused_endpoints.extend(unused.iter().map(component));
+    used
 }
 
 /// Returns the Vault clusters of the working endpoints, in the order of `addr`.
@@ -150,7 +163,7 @@ fn group_by_cluster(checks: &[HealthCheck]) -> Vec<ClusterMembers<'_>> {
     clusters
 }
 
-/// Lists the endpoints by cluster. No endpoint passes or fails, because the first cluster may be a
+/// Lists the endpoints by cluster. No endpoint passes or fails, because any of the clusters may be a
 /// node that was initialized instead of joined.
 fn report_several_clusters(
     report: &mut Report,
@@ -162,8 +175,7 @@ fn report_several_clusters(
     report.fail(
         ProblemKind::SeveralClusters.of(addresses),
         format_args!(
-            "the addresses belong to {} Vault clusters. The keys are tested only in the \
-             first cluster",
+            "the addresses belong to {} Vault clusters. The keys are tested in only one of them",
             clusters.len()
         ),
     );

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::endpoints::{check_authenticated_requests, check_health};
+use super::endpoints::{check_authenticated_requests, check_health, in_selected_cluster};
+use super::known_keys;
 use super::policy::{self, Operation, Rule};
 use super::report::Report;
 use crate::clock::Deadline;
@@ -77,7 +78,13 @@ pub(super) async fn check_cluster(
         checker.report.fail(ProblemKind::VaultCopy.of(copy), clone);
     }
 
-    if let Err(error) = checker.cluster.ready(checker.deadline()).await {
+    if endpoints.topology().has_several_clusters() {
+        known_keys::select_cluster(&checker.cluster, settings).await;
+    }
+    let login = checker.cluster.ready(checker.deadline()).await;
+    let healthy = in_selected_cluster(checker.report, &endpoints, healthy);
+
+    if let Err(error) = login {
         if checker.report.has_failed(&vault) {
             return checker.report.note("the login and the keys could not be tested");
         }
@@ -305,7 +312,10 @@ impl ClusterChecker<'_> {
             // make Vault create the key.
             Err(error) => return fail(self.report, Operation::Read, error),
         };
-        if !self.check_metadata(kek, is_primary, &metadata) || !may_encrypt {
+        if !known_keys::check_identity(self.report, kek, &metadata, key.topology())
+            || !self.check_metadata(kek, is_primary, &metadata)
+            || !may_encrypt
+        {
             return;
         }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::config::diagnostics::Problem;
+use crate::config::settings::{KekName, KnownVersion};
 use crate::daemon::statusz::{self, DaemonStatus};
 use crate::health::component::Component;
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
@@ -36,9 +37,12 @@ pub(crate) struct Report {
     /// Whether one of the warnings is that a later login will fail.
     #[serde(skip)]
     pub(super) is_credential_at_risk: bool,
-    /// The working endpoints that get no calls, because they are not in the first Vault cluster.
+    /// The working endpoints that get no calls, because they are in another Vault cluster.
     #[serde(skip)]
     pub(super) unused_endpoints: Vec<Component>,
+    /// The oldest listed version of each key that could have an entry in `knownKeys`, and has none.
+    #[serde(skip)]
+    pub(super) missing_entries: Vec<(KekName, KnownVersion)>,
     entries: Vec<Entry>,
     /// The state of the daemon that uses this configuration. `None` if it was not read.
     pub(crate) running_daemon: Option<DaemonStatus>,
@@ -78,6 +82,7 @@ impl Report {
             awaiting_reload: Vec::new(),
             is_credential_at_risk: false,
             unused_endpoints: Vec::new(),
+            missing_entries: Vec::new(),
             entries: Vec::new(),
             running_daemon: None,
         }

@@ -177,6 +177,7 @@ fn should_end_with_reload(
             | Kind::RenewalFails
             | Kind::CertificateRejected
             | Kind::EndpointDown
+            | Kind::SeveralClusters
             | Kind::NotProtected,
             _,
         ) => true,

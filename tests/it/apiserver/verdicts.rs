@@ -9,6 +9,7 @@ use crate::DAEMON;
 use crate::commands::backup::save;
 use crate::support::cli;
 use crate::support::transcript::Transcript;
+use crate::vault_setup::known_key;
 
 /// Three Secrets, and as many objects of three other resources.
 const OBJECTS: usize = 12;
@@ -62,6 +63,8 @@ async fn each_stage_of_a_cluster_has_a_verdict() -> lab::Result {
         let mut bed = Testbed::start(DAEMON, 1, "secrets: PLAIN").await?;
         let admin = json!({ "listen": format!("127.0.0.1:{}", free_port()?) });
         let config = bed.bao.config(&["kube"]).await?.with("admin", admin);
+        let entry = known_key(bed.bao.admin(), "kube", "transit/keys/kube").await?;
+        let config = config.with("knownKeys", json!([entry]));
         let delayed = config.clone().with("rotation", json!({ "activationDelay": "72h" }));
         bed.replace_daemon(Daemon::start(DAEMON, delayed).await?).await?;
         bed.daemon.wait_ready(WAIT_TIMEOUT).await?;

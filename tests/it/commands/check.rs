@@ -7,6 +7,7 @@ use lab::{Config, Daemon, DevNode, WAIT_TIMEOUT, policy_for};
 use serde_json::json;
 
 use crate::support::{Output, Run as _, cli};
+use crate::vault_setup::known_key;
 use crate::{DAEMON, write_private};
 
 /// Writes a configuration into `directory` and runs `check --online` on it.
@@ -73,6 +74,10 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube", "old"]).await?;
     bao.admin().create_key_with("derived", json!({ "derived": true })).await?;
+    let entries = [
+        known_key(bao.admin(), "kube", "transit/keys/kube").await?,
+        known_key(bao.admin(), "old", "transit/keys/old").await?,
+    ];
     let config = bao.config(&["kube", "old"]).await?;
     let directory = bao.directory();
     let with_policy = async |policy: &str, ttl: &str| -> lab::Result<Config> {
@@ -86,7 +91,7 @@ async fn check_online_reports_every_check_and_its_remedy() -> lab::Result {
     };
     let policy = policy_for(&["kube"]);
 
-    let ran = check_online(directory, &config).await?;
+    let ran = check_online(directory, config.clone().with("knownKeys", json!(entries))).await?;
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     assert_contains(&ran.stdout, &["\nKEK old (transit/old)\n", "\nAll checks passed. "]);
 

@@ -10,6 +10,7 @@ use crate::{DAEMON, replace, write_private};
 
 mod access;
 mod addresses;
+mod known_keys;
 mod lost_key;
 mod mistyped_secrets;
 mod old_keys;

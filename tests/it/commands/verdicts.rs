@@ -289,6 +289,17 @@ async fn the_key_is_deleted_on_openbao() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd and OpenBao"]
+async fn the_entry_names_another_key_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    let entries = json!(node.config.get("knownKeys"));
+    node.restart_with("knownKeys", json!(["prod-1:v1@1767225600"])).await?;
+    node.expect_advice("key-mismatch").await?;
+    node.edit("knownKeys", entries)?;
+    node.check_online_and_reload().await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
 async fn the_mount_is_moved_on_openbao() -> lab::Result {
     let node = Node::start().await?;
     node.vault.admin().move_mount("elsewhere").await?;
@@ -389,7 +400,8 @@ async fn expect_kept_key(node: &mut Node<Cluster>, name: &str) -> lab::Result {
 #[ignore = "needs etcd and OpenBao"]
 async fn the_file_points_at_another_vault_on_openbao() -> lab::Result {
     let (mut node, _) = Node::start_unprotected().await?;
-    let original = node.config.clone().without("outage");
+    // Without an entry, only the daemon's record shows that the other Vault has another key.
+    let original = node.config.clone().without("outage").without("knownKeys");
     let other = DevNode::start().await?;
     other.create_keys(&[KEY]).await?;
     let other_config = other.config(&[KEY]).await?;

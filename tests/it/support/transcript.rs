@@ -25,6 +25,7 @@ static VOLATILE_VALUES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"(/tmp|/dev/shm)/[\w.-]+/", "[directory]/"),
         (r"127\.0\.0\.1:\d+", "[address]"),
         (r"\b[0-9a-f]{16}\b", "[hash]"),
+        (r"(@|creation time )\d{10}\b", "$1[seconds]"),
         (r"\d{4}-\d\d-\d\dT[\d:]+Z", "[time]"),
         (r"(?m)^vault-kms-proxy \S+ on \S+:", "vault-kms-proxy [version] on [host]:"),
         (r"(active|standby), \S+, \d+ ms", "$1, [version], [latency]"),

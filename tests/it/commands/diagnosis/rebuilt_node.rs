@@ -1,5 +1,5 @@
 //! `addr` lists the nodes of a Vault cluster, and one of them was wiped and then initialized instead
-//! of joined. The commands cannot know which cluster is the original, so they must blame neither.
+//! of joined. The commands must report that, and must blame no node of the original cluster.
 
 use std::fs;
 
@@ -15,6 +15,7 @@ use super::{
 };
 use crate::DAEMON;
 use crate::support::problem_kinds;
+use crate::vault_setup::known_key;
 
 const SEVERAL_CLUSTERS: &str = "The addresses of Vault belong to several Vault clusters.";
 const FOLLOW_THE_PAGE: &str = r#""Another Vault cluster responds" in docs/incidents/lost-key.md"#;
@@ -71,33 +72,51 @@ async fn an_empty_first_node_is_reported_with_the_other_addresses() -> lab::Resu
     let encrypted = first.kms().v2().encrypt(&DEK, "uid").await?;
 
     rebuild_first_node(&cluster).await?;
-    let listed = format!("{OTHER_CLUSTER} {}", original.join(", "));
+    let finding = format!("endpoint {}: {OTHER_CLUSTER}", rebuilt[0]);
     for daemon in [&first, &second] {
-        daemon.wait_readyz("a different or uninitialized Vault", WAIT_TIMEOUT).await?;
-        status_with(daemon, &listed)
-            .await?
-            .expect(2, &["A different or uninitialized", &rebuilt[0], &listed, FOLLOW_THE_PAGE]);
-        // No alert may blame the healthy nodes.
-        assert!(!problem_kinds(&daemon.metrics().await?).contains("endpoint_down"));
+        let printed = status_with(daemon, "because it has rejected the login").await?;
+        printed.expect(2, &[SEVERAL_CLUSTERS, FOLLOW_THE_PAGE, &finding]);
+        wait_for_round_trip(daemon).await?;
+        assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
+        let kinds = problem_kinds(&daemon.metrics().await?);
+        assert_eq!(Vec::from_iter(kinds), ["several_clusters"]);
     }
-    expect_listed_by_cluster(&check_beside(&first).await?, [rebuilt, original]);
 
-    // Without a daemon, the only other sign is that the login fails.
-    let alone = check(&with_admin_port(config)?).await?;
-    expect_listed_by_cluster(&alone, [rebuilt, original]);
-    alone.expect(2, &["login refused", "The login to Vault fails.", SEVERAL_CLUSTERS]);
+    // `check` tests the cluster that the daemon uses, with or without a running daemon.
+    for printed in [check_beside(&first).await?, check(&with_admin_port(config)?).await?] {
+        expect_listed_by_cluster(&printed, [rebuilt, original]);
+        printed.expect(2, &["ok encrypted and decrypted a test value", "is not shown"]);
+        printed.expect_none_of(&["login refused", "after a restart", "knownKeys: ["]);
+    }
 
-    // One repair is to remove the address.
-    first.reload(first_config.addresses(original), RELOAD_SUCCEEDED).await?;
-    wait_for_round_trip(&first).await?;
+    // `check` accepts the repair of removing the address.
+    let repaired = first_config.addresses(original);
+    first.write_config(&repaired)?;
+    check_beside(&first).await?.expect(0, &["Reload the daemon"]);
+    first.reload(repaired, RELOAD_SUCCEEDED).await?;
+    status_with(&first, "All keys work").await?.expect(0, &[]);
     assert_eq!(first.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
+    Ok(())
+}
 
-    // The other one is to stop the node.
-    cluster.node(0).kill();
-    second.wait_readyz("cannot connect", WAIT_TIMEOUT).await?;
-    second.reload(fs::read_to_string(second.config_file())?, RELOAD_SUCCEEDED).await?;
-    wait_for_round_trip(&second).await?;
-    assert_eq!(second.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
+/// The rebuilt node accepts the credential, so only the key shows which cluster is the original.
+#[tokio::test]
+#[ignore = "slow"]
+async fn check_tests_the_cluster_that_has_the_key() -> lab::Result {
+    let (cluster, config) = cluster().await?;
+    create_token(cluster.admin()).await?;
+    let config = config.without("roleID").without("secretIDFile").token(TOKEN);
+    let daemon = ready_daemon(config.clone()).await?;
+    let entry = known_key(cluster.admin(), KEY, &format!("transit/keys/{KEY}")).await?;
+    create_token(&rebuild_first_node(&cluster).await?).await?;
+    status_with(&daemon, "because it lacks the key").await?;
+
+    let addresses = cluster.addresses();
+    let with_entry = with_admin_port(config.with("knownKeys", json!([entry])))?;
+    for printed in [check_beside(&daemon).await?, check(&with_entry).await?] {
+        expect_listed_by_cluster(&printed, [&addresses[..1], &addresses[1..]]);
+        printed.expect(2, &["ok encrypted and decrypted a test value"]);
+    }
     Ok(())
 }
 
@@ -122,7 +141,7 @@ async fn a_node_without_state_does_not_blame_the_original_cluster() -> lab::Resu
     let config = config.addresses(&addresses).without("roleID").without("secretIDFile");
     let config = with_admin_port(config.token(TOKEN))?;
 
-    // The first address to respond decides which key the daemon records.
+    // The daemon has no entry in `knownKeys`, and sees only the wrong key.
     for proxy in &proxies {
         proxy.refuse().await?;
     }
@@ -147,9 +166,9 @@ async fn a_node_without_state_does_not_blame_the_original_cluster() -> lab::Resu
     status_with(&daemon, "was deleted or replaced").await?;
     check_beside(&daemon).await?.expect(2, &["Do not restart the daemon yet"]);
 
-    // docs/incidents/lost-key.md relies on this rejection to find a node that has used the wrong key.
     let rejection = daemon.reload(config.addresses(original), RELOAD_FAILED).await?;
     assert!(rejection.contains("a different Vault cluster is responding"), "{rejection}");
+    assert!(rejection.contains("or is the one that responds"), "{rejection}");
     Ok(())
 }
 
@@ -160,6 +179,8 @@ async fn a_second_cluster_hides_no_problem_of_the_first() -> lab::Result {
     let (cluster, config) = cluster().await?;
     let addresses = cluster.addresses();
     let (rebuilt, original) = addresses.split_at(1);
+    let entry = known_key(cluster.admin(), KEY, &format!("transit/keys/{KEY}")).await?;
+    let config = config.with("knownKeys", json!([entry]));
     let config = with_admin_port(config.addresses(&[original, rebuilt].concat()))?;
     check(&config).await?.expect(0, &["ok https"]).expect_none_of(&["Vault clusters"]);
 

@@ -16,6 +16,7 @@ use tokio::process::Command;
 use super::claims;
 use crate::support::transcript::{self, Transcript};
 use crate::support::{Run as _, cli};
+use crate::vault_setup::known_key;
 use crate::{DAEMON, replace};
 
 /// The name of the Transit key, and of the AppRole and its policy.
@@ -25,7 +26,8 @@ pub(super) const OLD_KEY: &str = "prod-1-old";
 pub(super) const DEK: [u8; 32] = [7; 32];
 
 /// Parts of the advice to change the daemon's files, or to apply them.
-const ADVICE_ABOUT_FILES: [&str; 9] = [
+const ADVICE_ABOUT_FILES: [&str; 10] = [
+    "knownKeys",
     "eload the daemon",
     "Restart the daemon",
     "`addr`",
@@ -175,6 +177,10 @@ impl<V> Node<V> {
             json!({ "enabled": true, "testInterval": "1s", "stateKeyFile": file("state-key") });
         let config = connection
             .keys(&[KEY])
+            .with(
+                "knownKeys",
+                json!([known_key(&admin, KEY, &format!("transit/keys/{KEY}")).await?]),
+            )
             .with("roleID", role.role_id)
             .with("secretIDFile", json!(file("secret-id")))
             .with("stateDir", json!(state_dir.path()))
