@@ -8,6 +8,7 @@ mod no_false_alarms;
 mod oracle_plugin;
 mod other_plugins;
 pub(crate) mod outage;
+mod right_key;
 mod rotation;
 mod sequences;
 mod synchronized_rotation;
