@@ -9,7 +9,7 @@ use crate::admin::Admin;
 use crate::config::{Config, add_outage_protection, grant, next_role};
 use crate::node::Node;
 use crate::tls::Authority;
-use crate::{Context, FaultProxy, Result, WAIT_TIMEOUT, eventually, install};
+use crate::{Context, DevNode, FaultProxy, Result, WAIT_TIMEOUT, eventually, install};
 
 mod builder;
 
@@ -232,6 +232,12 @@ impl Cluster {
     /// The authority that signed the certificates of the nodes.
     pub fn ca(&self) -> &Authority {
         &self.authority
+    }
+
+    /// Starts an unrelated, empty Vault that the clients of this cluster trust, like a node that
+    /// was wiped and then initialized instead of joined.
+    pub async fn start_rebuilt_node(&self) -> Result<DevNode> {
+        DevNode::start_on_free_ports("", None, &self.authority).await
     }
 
     /// The file with the CA certificate that signed the certificates of the nodes.

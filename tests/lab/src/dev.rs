@@ -43,18 +43,22 @@ impl DevNode {
 
     /// Starts a node with additional lines in the configuration of its TLS listener.
     pub async fn start_with(listener: &str) -> Result<Self> {
-        Self::start_on_free_ports(listener, None).await
+        Self::start_on_free_ports(listener, None, &Arc::new(Authority::new("lab")?)).await
     }
 
     /// Starts a node in a time zone such as `America/New_York`.
     pub async fn start_in_time_zone(time_zone: &'static str) -> Result<Self> {
-        Self::start_on_free_ports("", Some(time_zone)).await
+        Self::start_on_free_ports("", Some(time_zone), &Arc::new(Authority::new("lab")?)).await
     }
 
-    async fn start_on_free_ports(listener: &str, time_zone: Option<&'static str>) -> Result<Self> {
+    pub(crate) async fn start_on_free_ports(
+        listener: &str,
+        time_zone: Option<&'static str>,
+        authority: &Arc<Authority>,
+    ) -> Result<Self> {
         let mut tries = 3;
         loop {
-            match Self::try_start(listener, time_zone).await {
+            match Self::try_start(listener, time_zone, Arc::clone(authority)).await {
                 Err(error) if tries > 1 && error.to_string().contains("address already in use") => {
                     tries -= 1;
                 }
@@ -63,10 +67,13 @@ impl DevNode {
         }
     }
 
-    async fn try_start(listener: &str, time_zone: Option<&'static str>) -> Result<Self> {
+    async fn try_start(
+        listener: &str,
+        time_zone: Option<&'static str>,
+        authority: Arc<Authority>,
+    ) -> Result<Self> {
         let program = tokio::task::spawn_blocking(install::server).await??;
         let directory = storage_directory("lab-dev-")?;
-        let authority = Arc::new(Authority::new("lab")?);
         let ca = directory.path().join("ca.pem");
         std::fs::write(&ca, authority.pem())?;
         let files = authority.server()?.write(directory.path(), "server")?;

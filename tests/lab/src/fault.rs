@@ -64,6 +64,8 @@ struct Plan {
     // Incremented to reset the connections that are open at that moment. A connection sees only the
     // latest plan, so it could miss a gate that is opened again at once.
     resets: u64,
+    // Replaces the target that the proxy was started with.
+    new_target: Option<SocketAddr>,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +86,7 @@ impl FaultProxy {
     /// `target`. Every address in 127.0.0.0/8 works, so that one host name can have several
     /// addresses with the same port. Port 0 selects a free port.
     pub async fn start_at(address: SocketAddr, target: &str) -> Result<Self> {
-        let target = target.split("://").last().unwrap_or(target).trim_end_matches('/').to_owned();
+        let target = without_scheme(target).to_owned();
         let listener = bind(address).await?;
         let address = listener.local_addr()?;
         let (plan, plan_receiver) = watch::channel(Plan::default());
@@ -171,6 +173,17 @@ impl FaultProxy {
         self.to_client(Flow::CutAfter(bytes));
     }
 
+    /// Resets all connections, and forwards new ones to `target`, which has the same form as in
+    /// [`FaultProxy::start`]. Faults stay in effect.
+    pub fn redirect(&self, target: &str) -> Result {
+        let target = without_scheme(target).parse().context(target)?;
+        self.change(|plan| {
+            plan.new_target = Some(target);
+            plan.resets += 1;
+        });
+        Ok(())
+    }
+
     /// Removes all faults. Connections that have lost data are reset.
     pub async fn heal(&self) -> Result {
         self.change(|plan| {
@@ -186,6 +199,10 @@ impl FaultProxy {
             plan.change += 1;
         });
     }
+}
+
+fn without_scheme(target: &str) -> &str {
+    target.split("://").last().unwrap_or(target).trim_end_matches('/')
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpListener> {
@@ -206,6 +223,7 @@ async fn accept_loop(
     loop {
         let current = *plan.borrow_and_update();
         let gate = current.gate;
+        let target = current.new_target.map_or_else(|| target.clone(), |new| new.to_string());
         if gate == Gate::Refuse {
             listener = None;
         } else if listener.is_none() {

@@ -94,11 +94,15 @@ enum Command {
     /// that no object is lost.
     ///
     /// A sequence takes about 20 seconds, and several run at the same time. The exit code is 0 if
-    /// every object that was written is readable, or was lost through a known limitation.
+    /// every object that was written is readable, or was lost through a known limitation, and
+    /// every daemon worked whenever it could identify its key.
     Sequences {
         /// How long to run, in minutes. With 0, only the sequence for --seed runs.
         #[arg(long, value_name = "N", default_value_t = 30)]
         minutes: u64,
+        /// Run this number of sequences, however long they take.
+        #[arg(long, value_name = "N", conflicts_with = "minutes")]
+        count: Option<u64>,
         /// The seed of the first sequence. Each later sequence increments it.
         #[arg(long, value_name = "N", default_value_t = 1)]
         seed: u64,
@@ -235,11 +239,17 @@ async fn main() -> ExitCode {
                 Box::pin(chaos(&only, seconds, latency_policy, daemon)).await
             }
             Command::Elections { runs } => Box::pin(lab::elections::run(runs)).await,
-            Command::Sequences { minutes, seed, nodes, daemon } => {
+            Command::Sequences { minutes, count, seed, nodes, daemon } => {
                 let cluster = lab::Cluster::builder().nodes(nodes.parse()?);
                 let daemon = find_daemon(daemon).await?;
                 let time = Duration::from_secs(60 * minutes);
-                Box::pin(lab::sequences::run(&daemon, &cluster, seed, time)).await
+                match count {
+                    Some(count) => {
+                        Box::pin(lab::sequences::run_seeds(&daemon, &cluster, seed..seed + count))
+                            .await
+                    }
+                    None => Box::pin(lab::sequences::run(&daemon, &cluster, seed, time)).await,
+                }
             }
             Command::Robustness { minutes, seed, jobs, daemon } => {
                 let daemon = std::path::absolute(find_daemon(daemon).await?)?;

@@ -7,12 +7,14 @@
 //! calls Status every three steps instead of every minute, and the daemon reads its keys every
 //! second instead of every minute.
 //!
-//! Keys are deleted, replaced and restored from old backups by accident, but the simulated operator
-//! is otherwise careful. The operator takes a backup after each rotation, removes only unused key
-//! versions, and follows the daemon's messages and the documentation.
+//! By accident, keys are deleted, replaced and restored from old backups, and a Vault node is
+//! initialized instead of joined. The simulated operator is otherwise careful. The operator takes a
+//! backup after each rotation, removes only unused key versions, and follows the daemon's messages
+//! and the documentation.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +29,7 @@ mod sequence;
 mod step;
 
 pub use sequence::Site;
-pub use step::{Key, Lost, Policy, Step, Stop, random_steps};
+pub use step::{Key, Lost, Policy, Rebuilt, Step, Stop, random_steps};
 
 /// The number of sequences that run concurrently. They spend most of their time waiting.
 const CONCURRENT_SEQUENCES: usize = 6;
@@ -42,8 +44,13 @@ pub struct Outcome {
     /// The objects that cannot be read, each with the known limitation that explains the loss, if
     /// there is one.
     pub lost: Vec<(Option<&'static str>, String)>,
-    /// Why the sequence could not be finished.
+    /// The occasions on which a daemon refused calls or reported a lost key, although it had the
+    /// means to find its key.
+    pub false_alarms: Vec<String>,
+    /// The first error that kept a step from finishing. The remaining steps were not run.
     pub error: Option<String>,
+    /// The log of each daemon process, with a heading.
+    pub logs: Vec<String>,
 }
 
 /// Runs sequences for the duration `time`, each with a new Transit key in a cluster built from
@@ -51,12 +58,33 @@ pub struct Outcome {
 /// the first sequence runs.
 ///
 /// # Errors
-/// Fails if an object was lost, or a sequence could not be finished.
+/// Fails if a sequence [has failed](Outcome::has_failed).
 pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Duration) -> Result {
-    let end = Instant::now() + time;
-    let next = Arc::new(AtomicU64::new(seed));
+    match time.is_zero() {
+        true => run_seeds(daemon, cluster, seed..seed + 1).await,
+        false => run_until(daemon, cluster, seed..u64::MAX, Some(Instant::now() + time)).await,
+    }
+}
+
+/// Like [`run`], but runs one sequence for each of the `seeds`, so that the results of two daemons
+/// can be compared.
+///
+/// # Errors
+/// Fails if a sequence [has failed](Outcome::has_failed).
+pub async fn run_seeds(daemon: &Path, cluster: &ClusterBuilder, seeds: Range<u64>) -> Result {
+    run_until(daemon, cluster, seeds, None).await
+}
+
+async fn run_until(
+    daemon: &Path,
+    cluster: &ClusterBuilder,
+    seeds: Range<u64>,
+    end: Option<Instant>,
+) -> Result {
+    let next = Arc::new(AtomicU64::new(seeds.start));
+    let worker_count = seeds.clone().take(CONCURRENT_SEQUENCES).count();
     let mut workers = JoinSet::new();
-    for _ in 0..if time.is_zero() { 1 } else { CONCURRENT_SEQUENCES } {
+    for _ in 0..worker_count {
         let daemon = daemon.to_owned();
         let cluster = cluster.clone();
         let next = Arc::clone(&next);
@@ -64,11 +92,14 @@ pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Durat
             let site = Site::start(cluster).await?;
             let mut outcomes = Vec::new();
             let vaults = site.vaults();
-            while outcomes.is_empty() || Instant::now() < end {
+            while outcomes.is_empty() || end.is_none_or(|end| Instant::now() < end) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
+                if seed >= seeds.end {
+                    break;
+                }
                 let steps = random_steps(seed, vaults);
                 let outcome = site.run_steps(&daemon, &format!("kube-{seed}"), &steps).await;
-                match time.is_zero() {
+                match worker_count == 1 {
                     true => println!("--seed {seed} --nodes {vaults}: {outcome:#}"),
                     false => println!("--seed {seed} --nodes {vaults}: {outcome}"),
                 }
@@ -93,6 +124,7 @@ pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Durat
     for (gap, count) in lost {
         println!("{count:5} objects lost through a known gap: {}", gap.unwrap_or_default());
     }
+    println!("{:5} false alarms", sum(|outcome| outcome.false_alarms.len()));
     match sum(|outcome| usize::from(outcome.has_failed())) {
         0 => Ok(()),
         failed => fail!("{failed} sequences failed; to repeat one, add its seed and --minutes 0"),
@@ -102,16 +134,19 @@ pub async fn run(daemon: &Path, cluster: &ClusterBuilder, seed: u64, time: Durat
 // === impl Outcome ===
 
 impl Outcome {
-    /// Whether an object was lost, or the sequence could not be finished.
+    /// Whether an object was lost, a daemon raised a false alarm, or the sequence could not be
+    /// finished.
     pub fn has_failed(&self) -> bool {
-        self.error.is_some() || self.lost.iter().any(|(gap, _)| gap.is_none())
+        let has_lost_object = self.lost.iter().any(|(gap, _)| gap.is_none());
+        has_lost_object || !self.false_alarms.is_empty() || self.error.is_some()
     }
 }
 
 impl fmt::Display for Outcome {
-    /// The steps are shown if the sequence has failed, or with `{:#}`.
+    /// The steps are shown if the sequence has failed, or with `{:#}`. The logs are shown only if
+    /// it has failed.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { steps, objects, lost, error } = self;
+        let Self { steps, objects, lost, false_alarms, error, logs } = self;
         write!(f, "{} steps, {objects} objects, {} unreadable", steps.len(), lost.len())?;
         if self.has_failed() || f.alternate() {
             steps.iter().try_for_each(|step| write!(f, "\n  {step}"))?;
@@ -119,6 +154,13 @@ impl fmt::Display for Outcome {
                 write!(f, "\n  {}: {object}", gap.unwrap_or("lost"))?;
             }
         }
-        error.iter().try_for_each(|error| write!(f, "\n  {error}"))
+        false_alarms.iter().try_for_each(|alarm| write!(f, "\n  false alarm: {alarm}"))?;
+        error.iter().try_for_each(|error| write!(f, "\n  error: {error}"))?;
+        if self.has_failed() {
+            logs.iter()
+                .flat_map(|log| log.lines())
+                .try_for_each(|line| write!(f, "\n    {line}"))?;
+        }
+        Ok(())
     }
 }

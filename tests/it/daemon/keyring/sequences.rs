@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lab::Cluster;
-use lab::sequences::{Key, Lost, Outcome, Policy, Site, Step, random_steps};
+use lab::sequences::{Key, Lost, Outcome, Policy, Rebuilt, Site, Step, random_steps};
 
 use crate::DAEMON;
 
@@ -18,18 +18,18 @@ async fn run_possible_steps(steps: &[(Step, Duration)]) -> lab::Result<Outcome> 
 
 /// Like [`run_possible_steps`], but fails if a step is left out. The exception is the restart of a
 /// kube-apiserver, which the operator skips if a daemon advises against it.
-async fn run_sequence(steps: &[(Step, Duration)]) -> lab::Result {
+async fn run_sequence(steps: &[(Step, Duration)]) -> lab::Result<Outcome> {
     let outcome = run_possible_steps(steps).await?;
     let is_left_out = |step: &String| step.contains("left out") && !step.contains("advised");
     assert!(!outcome.steps.iter().any(is_left_out), "{outcome:#}");
-    Ok(())
+    Ok(outcome)
 }
 
 /// Turns outage protection off on every node, and then runs `steps`, each followed by `delay`.
 async fn run_unprotected(steps: &[Step], delay: Duration) -> lab::Result {
     let turn_off = (0..3).map(|node| (Step::Protect(node, false), Duration::ZERO));
     let steps: Vec<_> = turn_off.chain(steps.iter().map(|step| (*step, delay))).collect();
-    run_sequence(&steps).await
+    run_sequence(&steps).await.map(drop)
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_recreated_key_does_not_produce_a_local_key() -> lab::Result {
         (Step::RestartApiserver(0), 0),
         (Step::Write(0), 0),
     ];
-    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_millis(delay)))).await
+    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_millis(delay)))).await.map(drop)
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn local_keys_keep_objects_readable_after_a_trim() -> lab::Result {
         Step::PowerCut(1),
     ];
     let steps: Vec<_> = persist.chain(steps).map(|step| (step, Duration::from_secs(1))).collect();
-    run_sequence(&steps).await
+    run_sequence(&steps).await.map(drop)
 }
 
 /// The delay lets every daemon confirm that the mount is gone.
@@ -141,21 +141,21 @@ async fn a_moved_mount_does_not_erase_the_last_copy_of_a_version() -> lab::Resul
         (Step::MoveMount(false), 0),
         (Step::MaxAgePasses, 0),
     ];
-    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_secs(delay)))).await
+    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_secs(delay)))).await.map(drop)
 }
 
 #[tokio::test]
 #[ignore = "slow: uses a short deadline"]
 async fn retiring_a_pending_version_does_not_erase_the_last_copy_of_another() -> lab::Result {
     let steps = [Step::RestoreOldBackup(Lost::Both), Step::Retire, Step::MaxAgePasses];
-    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await.map(drop)
 }
 
 #[tokio::test]
 #[ignore = "slow: uses a short deadline"]
 async fn the_loss_of_a_pending_version_raises_no_alarm() -> lab::Result {
     let steps = [Step::RestoreOldBackup(Lost::Pending), Step::Retire];
-    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await.map(drop)
 }
 
 #[tokio::test]
@@ -168,5 +168,39 @@ async fn a_recreated_key_that_cannot_be_read_never_encrypts_a_seed() -> lab::Res
         Step::RestartApiserver(0),
         Step::Write(0),
     ];
-    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await
+    run_sequence(&steps.map(|step| (step, Duration::ZERO))).await.map(drop)
+}
+
+/// Runs `steps` without delays, and fails if any object is unreadable, even in a known gap.
+async fn run_without_gaps(steps: &[Step]) -> lab::Result {
+    let steps: Vec<_> = steps.iter().map(|step| (*step, Duration::ZERO)).collect();
+    let outcome = run_sequence(&steps).await?;
+    assert!(outcome.lost.is_empty(), "{outcome:#}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_new_node_with_known_keys_rejects_a_recreated_key() -> lab::Result {
+    run_without_gaps(&[Step::AddKnownKeys, Step::SetKey(0, Key::Recreated), Step::NewNode(0)]).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_new_node_with_known_keys_works_beside_a_rebuilt_vault() -> lab::Result {
+    let rebuild = Step::RebuildVault(Rebuilt::WithKeys);
+    run_without_gaps(&[Step::AddKnownKeys, rebuild, Step::NewNode(0), Step::CheckService]).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_new_node_without_known_keys_does_not_choose_between_two_vaults() -> lab::Result {
+    run_without_gaps(&[Step::RebuildVault(Rebuilt::WithKeys), Step::NewNode(0)]).await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_restarted_daemon_works_beside_an_empty_vault() -> lab::Result {
+    run_without_gaps(&[Step::RebuildVault(Rebuilt::Empty), Step::KillDaemon(0), Step::CheckService])
+        .await
 }

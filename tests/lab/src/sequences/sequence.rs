@@ -8,6 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use self::rebuilt_vault::FirstAddress;
+use self::service::ServiceRecord;
 use super::Outcome;
 use super::step::{Key, NODES, Policy, Step, Stop, World};
 use crate::control_plane::is_config_map;
@@ -17,7 +19,11 @@ use crate::{
     RELOAD_FAILED, Result, WAIT_TIMEOUT, eventually, fail, install, policy_for,
 };
 
+mod lost_objects;
 mod lost_versions;
+mod new_nodes;
+mod rebuilt_vault;
+mod service;
 
 /// `/readyz` contains this text while objects may need a lost version, or while kube-apiserver needs
 /// an archived version.
@@ -25,11 +31,6 @@ const ADVICE: &str = "now to save the cached objects";
 
 /// The path to which `Step::MoveMount` moves the Transit mount.
 const MOVED_MOUNT: &str = "moved";
-
-// Why a recreated key may encrypt an object. docs/concepts/security-model.md lists these limits.
-const V1_WITHOUT_READ: &str = "KMS v1 used a recreated key that the token could not read";
-const NO_ACTIVE_NODE: &str = "no active Vault node could tell that the key was recreated";
-const NEW_NODE: &str = "a node without state could not know that the key was recreated";
 
 /// The Vault servers and fault proxies on which sequences run, one at a time.
 #[derive(Debug)]
@@ -60,8 +61,13 @@ struct Sequence<'a> {
     backups: [String; 2],
     /// Backups of the keys that had the name of an original one for a while.
     recreated: Vec<String>,
-    /// The creation times of the versions of each original key that has been deleted.
-    original_times: BTreeMap<String, Vec<i64>>,
+    /// The numbers and creation times of all versions that each original key has had.
+    original_versions: [BTreeSet<(u32, i64)>; 2],
+    /// Only a sequence with `Step::RebuildVault` has this address.
+    first_address: Option<FirstAddress>,
+    service: ServiceRecord,
+    /// The logs of the daemon processes that have ended.
+    logs: Vec<String>,
     /// A daemon has advised the operator to re-encrypt all objects.
     must_reencrypt: bool,
     /// The key IDs in the `retired` setting.
@@ -118,7 +124,8 @@ impl Site {
             for node in 0..NODES {
                 self.cut_off(node, 0).await?;
             }
-            Sequence::start(self, binary, name).await?.run(steps, &mut outcome).await
+            let mut sequence = Box::pin(Sequence::start(self, binary, name, steps)).await?;
+            Box::pin(sequence.run(steps, &mut outcome)).await
         };
         let result = result.await;
         outcome.error = result.err().map(|error| error.to_string());
@@ -146,7 +153,12 @@ impl Site {
 // === impl Sequence ===
 
 impl<'a> Sequence<'a> {
-    async fn start(site: &'a Site, binary: &'a Path, name: &str) -> Result<Self> {
+    async fn start(
+        site: &'a Site,
+        binary: &'a Path,
+        name: &str,
+        steps: &[(Step, Duration)],
+    ) -> Result<Self> {
         let admin = site.cluster.admin();
         let names = [format!("{name}-a"), format!("{name}-b")];
         site.create_key(&names[0]).await?;
@@ -165,14 +177,21 @@ impl<'a> Sequence<'a> {
             backups: [admin.backup(&names[0]).await?, String::new()],
             names,
             recreated: Vec::new(),
-            original_times: BTreeMap::new(),
+            original_versions: Default::default(),
+            first_address: None,
+            service: ServiceRecord::default(),
+            logs: Vec::new(),
             must_reencrypt: false,
             retired: BTreeSet::new(),
             last_copies: BTreeSet::new(),
             writes: BTreeMap::new(),
             gaps: BTreeMap::new(),
         };
-        sequence.write_policy(Policy::Full).await?;
+        if steps.iter().any(|(step, _)| matches!(step, Step::RebuildVault(_))) {
+            sequence.first_address = Some(FirstAddress::start(&site.cluster).await?);
+        }
+        sequence.record_original(0).await?;
+        sequence.write_policy(admin, Policy::Full).await?;
         let mut configs = Vec::new();
         for node in 0..NODES {
             sequence.new_token(node).await?;
@@ -188,18 +207,33 @@ impl<'a> Sequence<'a> {
         Ok(sequence)
     }
 
+    /// Runs the steps until one fails. The lost objects are counted in either case.
     async fn run(&mut self, steps: &[(Step, Duration)], outcome: &mut Outcome) -> Result {
-        let writes = || (0..NODES).map(Step::Write);
-        for step in writes() {
-            self.run_step(step, outcome).await?;
+        let steps_result = self.run_all(steps, outcome).await;
+        let count_result = self.repair_and_count(outcome).await;
+        for node in 0..NODES {
+            self.keep_log(node);
+        }
+        outcome.false_alarms = std::mem::take(&mut self.service.false_alarms);
+        outcome.logs = std::mem::take(&mut self.logs);
+        steps_result.and(count_result)
+    }
+
+    async fn run_all(&mut self, steps: &[(Step, Duration)], outcome: &mut Outcome) -> Result {
+        for node in 0..NODES {
+            self.run_step(Step::Write(node), outcome).await?;
         }
         for (n, (step, delay)) in steps.iter().enumerate() {
             self.run_step(*step, outcome).await?;
             sleep(*delay).await;
             self.probe(n % NODES).await; // kube-apiserver calls Status every minute
         }
+        Ok(())
+    }
+
+    async fn repair_and_count(&mut self, outcome: &mut Outcome) -> Result {
         // Each kube-apiserver still uses the seed that it obtained during the steps.
-        for step in self.world.repairs().into_iter().chain(writes()) {
+        for step in self.world.repairs().into_iter().chain((0..NODES).map(Step::Write)) {
             self.run_step(step, outcome).await?;
         }
         self.wait_newest_versions().await?;
@@ -219,6 +253,7 @@ impl<'a> Sequence<'a> {
     /// Performs a step if it is possible, and records it in `outcome`.
     async fn run_step(&mut self, step: Step, outcome: &mut Outcome) -> Result {
         self.read_reports().await;
+        self.look_for_false_alarms().await;
         let at = self.started_at.elapsed().as_secs_f32();
         let before = self.world.clone();
         let result = if before.allows(step) {
@@ -278,7 +313,16 @@ impl<'a> Sequence<'a> {
                 self.admin.transit(MOVED_MOUNT).move_mount(self.admin.mount()).await?;
             }
             Step::LoseState(node) => self.restart_without_state(node).await?,
-            Step::SetPolicy(policy) => self.write_policy(policy).await?,
+            Step::NewNode(node) => self.replace_node(node).await?,
+            Step::FindKeys(node) => self.let_node_find_keys(node).await?,
+            Step::AddKnownKeys => self.wait_for_reloads(None).await?,
+            Step::RebuildVault(contents) => self.rebuild_vault(contents).await?,
+            Step::CheckService => self.check_service(before).await,
+            Step::RejoinVault => {
+                self.check_service(before).await;
+                self.rejoin_vault().await?;
+            }
+            Step::SetPolicy(policy) => self.write_policy(self.admin, policy).await?,
             Step::SetToken(node, true) => self.new_token(node).await?,
             Step::SetToken(node, _) => {
                 let token = std::fs::read_to_string(self.file("token", node))?;
@@ -288,7 +332,7 @@ impl<'a> Sequence<'a> {
             Step::StopVault(vault, Stop::Freeze) => cluster.node(vault).freeze()?,
             Step::StopVault(vault, Stop::Seal) => cluster.node(vault).seal().await?,
             Step::HealVault => cluster.heal().await?,
-            Step::CutOff(node, vaults) => self.site.cut_off(node, vaults).await?,
+            Step::CutOff(node, vaults) => self.cut_off(node, vaults).await?,
             Step::Archive(key, true) => {
                 let found = self.admin.key(&self.names[key]).await?;
                 self.minimum[key] = found.min_decryption_version;
@@ -341,7 +385,7 @@ impl Sequence<'_> {
     /// Restarts a node without Vault. If its kube-apiserver cannot start then, the daemon must not
     /// report that it is protected.
     async fn cut_power(&mut self, node: usize) -> Result {
-        self.site.cut_off(node, usize::MAX).await?;
+        self.cut_off(node, usize::MAX).await?;
         self.plane.daemon(node).kill();
         if !self.world.is_state_key_persistent[node] {
             self.new_state_key(node)?;
@@ -358,7 +402,7 @@ impl Sequence<'_> {
                 fail!("after a power cut, node {node} reports {claim:?}, but: {error}");
             }
         }
-        self.site.cut_off(node, 0).await
+        self.cut_off(node, 0).await
     }
 
     /// Writes a volatile state key that no daemon has had before.
@@ -383,12 +427,12 @@ impl Sequence<'_> {
         }
         self.plane.daemon(node).stop().await?;
         std::fs::write(&file, before)?;
-        self.site.cut_off(node, usize::MAX).await?;
+        self.cut_off(node, usize::MAX).await?;
         self.restart_daemon(node).await?;
         self.plane.stop_apiserver(node);
         self.probe(node).await;
         self.write_new(node).await;
-        self.site.cut_off(node, 0).await?;
+        self.cut_off(node, 0).await?;
         self.wait_newest_versions().await?;
         Ok(None)
     }
@@ -422,70 +466,6 @@ impl Sequence<'_> {
             self.writes.insert(key.to_owned(), written);
         }
     }
-
-    /// The known limitation that applies to an Encrypt now.
-    async fn gap(&self, node: usize, is_v1: bool) -> Option<&'static str> {
-        // A new node keeps the local key of a recreated key for a moment after the restore.
-        if self.world.is_new[node] && !self.knows_original_keys(node).await {
-            return Some(NEW_NODE);
-        }
-        if !self.world.keys.contains(&Key::Recreated) {
-            return None;
-        }
-        if self.world.policy == Policy::NoRead {
-            return is_v1.then_some(V1_WITHOUT_READ);
-        }
-        for (vault, server) in self.site.cluster.nodes().iter().enumerate() {
-            let is_cut_off = self.world.cut_off[node] >> vault & 1 == 1;
-            if !is_cut_off && self.world.is_vault_up[vault] && server.is_leader().await {
-                return None;
-            }
-        }
-        Some(NO_ACTIVE_NODE)
-    }
-
-    /// Restarts every daemon without its local keys, and every kube-apiserver. Returns the objects
-    /// that cannot be read.
-    async fn lost_objects(&mut self) -> Result<Vec<(Option<&'static str>, String)>> {
-        for node in 0..NODES {
-            self.restart_without_state(node).await?;
-        }
-        let mut unreadable = self.plane.unreadable_after_restart().await;
-        for _ in 0..2 {
-            if !unreadable.is_empty() {
-                sleep(Duration::from_secs(1)).await; // a busy machine may miss a deadline
-                unreadable = self.plane.unreadable_after_restart().await;
-            }
-        }
-        let mut lost = Vec::new();
-        for (key, error) in unreadable {
-            let ciphertext = self.plane.ciphertext(&key)?;
-            let written = &self.writes[&key];
-            let is_recreated = self.is_of_recreated_key(&ciphertext).await?;
-            // A local key encrypts many objects, so a node that knows the original key must never
-            // derive one from a recreated key.
-            let is_local = ciphertext.contains(":local2:");
-            let explains_loss = |gap: &&str| is_recreated && (!is_local || *gap == NEW_NODE);
-            let gap = self.gaps[&ciphertext].filter(explains_loss);
-            let version = ciphertext.split(':').take(2).collect::<Vec<_>>().join(":");
-            let origin = if is_recreated { "a recreated key" } else { "the original key" };
-            lost.push((gap, format!("{key} ({written}), {version} of {origin}: {error}")));
-        }
-        Ok(lost)
-    }
-
-    /// Whether one of the recreated keys produced `ciphertext`.
-    async fn is_of_recreated_key(&self, ciphertext: &str) -> Result<bool> {
-        let ciphertext = to_vault_ciphertext(ciphertext);
-        let copy = format!("{}-copy", self.names[0]);
-        for backup in &self.recreated {
-            self.admin.restore(&copy, backup).await?;
-            if self.admin.decrypt(&copy, &ciphertext).await.is_ok() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
 }
 
 // === impl Sequence: the daemons ===
@@ -509,16 +489,21 @@ impl Sequence<'_> {
     }
 
     fn config(&self, node: usize) -> Config {
-        let [first, second] = self.names.each_ref().map(String::as_str);
-        let (names, mut retired) = match self.world.key_changes(node) {
-            0 => (vec![first], vec![]),
-            1 => (vec![first, second], vec![]),
-            2 => (vec![second, first], vec![]),
-            _ => (vec![second], vec![first]),
+        let (keys, mut retired) = match self.world.key_changes(node) {
+            0 => (vec![0], vec![]),
+            1 => (vec![0, 1], vec![]),
+            2 => (vec![1, 0], vec![]),
+            _ => (vec![1], vec![self.names[0].as_str()]),
         };
+        let names: Vec<&str> = keys.iter().map(|key| self.names[*key].as_str()).collect();
         retired.extend(self.retired.iter().map(String::as_str));
-        let proxies: Vec<String> = self.site.proxies[node].iter().map(FaultProxy::https).collect();
-        let config = self.config.clone().keys(&names).with("retired", json!(retired));
+        let first_proxy = self.first_address.iter().map(|address| address.proxy(node));
+        let proxies: Vec<String> =
+            first_proxy.chain(&self.site.proxies[node]).map(FaultProxy::https).collect();
+        let mut config = self.config.clone().keys(&names).with("retired", json!(retired));
+        if self.world.has_known_keys {
+            config = config.with("knownKeys", self.known_keys(&keys));
+        }
         let config = config.addresses(&proxies).with("outage", self.outage_settings(node));
         let config = config.with("stateDir", self.file("state", node).display().to_string());
         config.with("tokenFile", self.file("token", node).display().to_string())
@@ -536,19 +521,9 @@ impl Sequence<'_> {
         self.plane.daemon(node).wait_readyz("survives a restart of the daemon", WAIT_TIMEOUT).await
     }
 
-    /// Unless there is a fault, this waits until the daemon has read its keys.
-    async fn restart_without_state(&mut self, node: usize) -> Result {
-        self.plane.daemon(node).stop().await?;
-        std::fs::remove_dir_all(self.file("state", node))?;
-        self.restart_daemon(node).await?;
-        if self.world.is_new[node] {
-            return Ok(());
-        }
-        self.plane.daemon(node).wait_ready(WAIT_TIMEOUT).await
-    }
-
     async fn restart_daemon(&mut self, node: usize) -> Result {
         self.plane.daemon(node).stop().await?;
+        self.keep_log(node);
         let mut daemon = Daemon::builder(self.binary).config(self.config(node));
         // Only a sequence with `Step::OffForWeeks` needs libfaketime.
         if self.world.days[node] > 0 {
@@ -559,6 +534,12 @@ impl Sequence<'_> {
         }
         self.plane.replace_daemon(node, daemon.start().await?);
         Ok(())
+    }
+
+    fn keep_log(&mut self, node: usize) {
+        let at = self.started_at.elapsed().as_secs_f32();
+        let log = self.plane.daemon(node).log();
+        self.logs.push(format!("--- daemon {node}, until {at:.1} s\n{log}"));
     }
 
     /// Returns the error if the daemon rejects its new configuration.
@@ -575,6 +556,7 @@ impl Sequence<'_> {
         if !before.is_in_use(1) {
             self.site.create_key(&self.names[1]).await?;
             self.backups[1] = self.admin.backup(&self.names[1]).await?;
+            self.record_original(1).await?;
         }
         let is_changed = |node: &usize| before.key_changes(*node) != self.world.key_changes(*node);
         let node = (0..NODES).find(is_changed).unwrap_or_default();
@@ -593,7 +575,7 @@ impl Sequence<'_> {
     /// Waits until every daemon encrypts with the latest version of its key.
     async fn wait_newest_versions(&self) -> Result {
         for node in 0..NODES {
-            let name = &self.names[usize::from(self.world.key_changes(node) >= 2)];
+            let name = &self.names[self.world.primary_key_of(node)];
             let version = format!("{name}:v{}:", self.admin.key(name).await?.latest_version);
             let v2 = self.plane.daemon(node).kms().v2();
             eventually(&format!("daemon {node} uses {version}"), WAIT_TIMEOUT, || async {
@@ -615,10 +597,6 @@ impl Sequence<'_> {
         if before == Key::Recreated {
             self.recreated.push(self.admin.backup(name).await?);
         }
-        if before == Key::Original {
-            let times = self.admin.key(name).await?.created.into_values();
-            self.original_times.insert(name.clone(), times.collect());
-        }
         if state == Key::Original {
             return self.admin.restore(name, &self.backups[key]).await;
         }
@@ -639,6 +617,7 @@ impl Sequence<'_> {
         self.admin.rotate(&self.names[key]).await?;
         if self.world.keys[key] == Key::Original {
             self.backups[key] = self.admin.backup(&self.names[key]).await?;
+            self.record_original(key).await?;
         }
         Ok(())
     }
@@ -713,7 +692,7 @@ impl Sequence<'_> {
         Ok(())
     }
 
-    async fn write_policy(&self, policy: Policy) -> Result {
+    async fn write_policy(&self, vault: &Admin, policy: Policy) -> Result {
         let all = self.names.each_ref().map(String::as_str);
         let keys = if policy == Policy::Nothing { &[] } else { &all[..] };
         let mut rules = policy_for(keys);
@@ -722,14 +701,25 @@ impl Sequence<'_> {
         }
         let is_allowed = |rule: &&str| policy != Policy::NoRead || !rule.contains("/keys/");
         let rules: Vec<&str> = rules.lines().filter(is_allowed).collect();
-        self.admin.write_policy(&self.names[0], &rules.join("\n")).await
+        vault.write_policy(&self.names[0], &rules.join("\n")).await
     }
 
     async fn new_token(&self, node: usize) -> Result {
-        let policies = [&self.names[0]];
-        let options = json!({ "policies": policies, "no_default_policy": true, "ttl": "1h" });
-        let token = self.admin.create_token(options).await?;
+        // A rebuilt Vault node can accept the same token only if Vault has not generated it.
+        let id = format!("{}-{}", self.names[0], self.started_at.elapsed().as_nanos());
+        let id = self.first_address.is_some().then_some(id.as_str());
+        let token = self.create_token(self.admin, id).await?;
+        self.share_token(&token).await?;
         crate::tls::replace_file(&self.file("token", node), &token)
+    }
+
+    async fn create_token(&self, vault: &Admin, id: Option<&str>) -> Result<String> {
+        let policies = [&self.names[0]];
+        let mut options = json!({ "policies": policies, "no_default_policy": true, "ttl": "1h" });
+        if let Some(id) = id {
+            options["id"] = id.into();
+        }
+        vault.create_token(options).await
     }
 }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use crate::random::Random;
 
+mod knowledge;
+
 /// The number of control plane nodes.
 pub(super) const NODES: usize = 3;
 
@@ -41,8 +43,24 @@ pub enum Step {
     MaxAgePasses,
     /// Moves the Transit mount to another path, or back (`false`).
     MoveMount(bool),
-    /// A daemon starts without a state file, as on a node that has been replaced.
+    /// A daemon starts without a state file, while its kube-apiserver keeps running.
     LoseState(usize),
+    /// A new control plane node takes the place of a node, and writes. It has no state file, a new
+    /// state key, and nothing in the cache of its kube-apiserver.
+    NewNode(usize),
+    /// A daemon that has started without a state file during a fault finds the original keys
+    /// without help, now that the faults have ended.
+    FindKeys(usize),
+    /// Adds `knownKeys` on every node. From then on, each name in `keyNames` has an entry.
+    AddKnownKeys,
+    /// The Vault node at the first address is wiped, and initialized as a new cluster. In a
+    /// sequence with this step, `addr` begins with an additional address of Vault node 0.
+    RebuildVault(Rebuilt),
+    /// Checks that each daemon that can identify its key works despite the rebuilt Vault node.
+    CheckService,
+    /// Runs [`Step::CheckService`]. Then the rebuilt Vault node is wiped again, and joins the
+    /// original cluster. Whatever only its keys could decrypt is lost.
+    RejoinVault,
     /// Changes the policy of the daemons.
     SetPolicy(Policy),
     /// Revokes the token of a daemon, or gives it a new one (`true`).
@@ -86,6 +104,15 @@ pub enum Key {
     Recreated,
 }
 
+/// What a rebuilt Vault node contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rebuilt {
+    /// Nothing, so it rejects the daemons' tokens.
+    Empty,
+    /// New keys with the original names, and a copy of the policy. It accepts the daemons' tokens.
+    WithKeys,
+}
+
 /// The versions that a restore loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
@@ -127,6 +154,11 @@ pub(super) struct World {
     pub(super) is_state_key_persistent: [bool; NODES],
     /// Whether a daemon has lost its state during a fault, so that it may not know the right keys.
     pub(super) is_new: [bool; NODES],
+    /// Whether a new daemon without `knownKeys` has had an occasion to see only a wrong key.
+    pub(super) may_be_misled: [bool; NODES],
+    pub(super) has_known_keys: bool,
+    /// The contents of the rebuilt Vault node, and the policy that it has copied.
+    pub(super) rebuilt: Option<(Rebuilt, Policy)>,
     is_mount_moved: bool,
     is_archived: [bool; 2],
     /// Whether all objects were written with local keys.
@@ -145,7 +177,9 @@ pub(super) struct World {
 
 /// Generates a random sequence of 8 to 25 steps, each with the delay that follows it. The daemons
 /// begin with outage protection and a volatile state key, as in the shipped configuration. Every
-/// fourth seed turns the protection off first.
+/// fourth seed turns the protection off first. Half of the seeds add `knownKeys` first. Every third
+/// seed has neither rebuilt Vault nodes nor new control plane nodes, which leaves more steps for
+/// the other faults.
 pub fn random_steps(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
     let mut random = Random(seed);
     let mut world = World::new(vaults);
@@ -158,8 +192,13 @@ pub fn random_steps(seed: u64, vaults: usize) -> Vec<(Step, Duration)> {
             steps.push((Step::Protect(node, false), Duration::ZERO));
         }
     }
+    if (seed / 4).is_multiple_of(2) {
+        world = world.after(Step::AddKnownKeys);
+        steps.push((Step::AddKnownKeys, Duration::ZERO));
+    }
+    let replaces_nodes = !seed.is_multiple_of(3);
     for _ in 0..length {
-        let step = random.step(favorites, &world);
+        let step = random.step(favorites, replaces_nodes, &world);
         world = world.after(step);
         // Most delays are short, because a daemon notices a replaced key after some seconds.
         let longest = match step {
@@ -184,6 +223,9 @@ impl World {
             is_protected: [true; NODES],
             is_state_key_persistent: [false; NODES],
             is_new: [false; NODES],
+            may_be_misled: [false; NODES],
+            has_known_keys: false,
+            rebuilt: None,
             is_mount_moved: false,
             is_archived: [false; 2],
             is_covered: false,
@@ -197,22 +239,32 @@ impl World {
 
     /// Whether `step` is possible and changes something.
     pub(super) fn allows(&self, step: Step) -> bool {
-        let up = self.is_vault_up.iter().filter(|up| **up).count();
-        let has_leader = 2 * up > self.is_vault_up.len();
+        let has_leader = self.has_leader();
         let can_change_keys = has_leader && !self.is_mount_moved;
         let needs_local_keys = self.needs_trimmed_versions || self.needs_lost_versions;
         match step {
             // The documentation warns against these steps while a key is lost.
-            Step::Protect(_, false) | Step::LoseState(_) if needs_local_keys => false,
+            Step::Protect(_, false) | Step::LoseState(_) | Step::NewNode(_) if needs_local_keys => {
+                false
+            }
             Step::PowerCut(node) if needs_local_keys && !self.is_state_key_persistent[node] => {
                 false
             }
             Step::SetPolicy(Policy::Nothing) if self.needs_lost_versions => false,
             Step::MaxAgePasses => !self.needs_trimmed_versions && self.is_protected.contains(&true),
 
-            Step::Write(_) | Step::List(_) | Step::LoseState(_) => true,
+            Step::Write(_) | Step::List(_) | Step::LoseState(_) | Step::NewNode(_) => true,
             Step::RestartApiserver(_) | Step::RestartDaemon(_) | Step::KillDaemon(_) => true,
             Step::NextDay(_) => true,
+            Step::FindKeys(node) => {
+                self.is_new[node] && !self.may_be_misled[node] && self.repairs_of_vault().is_empty()
+            }
+            Step::AddKnownKeys => !self.has_known_keys && self.repairs().is_empty(),
+            Step::RebuildVault(_) => self.rebuilt.is_none(),
+            Step::CheckService => {
+                self.rebuilt.is_some() && (0..NODES).any(|node| self.can_find_keys(node))
+            }
+            Step::RejoinVault => self.rebuilt.is_some(),
             // A node that has never seen the key cannot tell it from the other Vault's.
             Step::AnotherVault(node) => !self.is_new[node],
             Step::Archive(key, _) => {
@@ -244,6 +296,7 @@ impl World {
             Step::StopVault(vault, _) => self.is_vault_up[vault],
             // A node must not see the second key for the first time while it is recreated.
             Step::ChangeKeyNames if self.is_in_use(1) && self.keys[1] != Key::Original => false,
+            Step::ChangeKeyNames if self.rebuilt.is_some() && !self.has_known_keys => false,
             Step::ChangeKeyNames if self.key_changes >= 2 * NODES => {
                 self.key_changes < 3 * NODES && self.repairs().is_empty()
             }
@@ -270,10 +323,16 @@ impl World {
             Step::PersistStateKey(node) => next.is_state_key_persistent[node] = true,
             Step::PowerCut(node) => next.is_covered &= self.is_state_key_persistent[node],
             Step::MaxAgePasses => next.is_covered = false,
-            Step::LoseState(node) => {
+            Step::LoseState(node) | Step::NewNode(node) => {
                 next.is_new[node] = !self.repairs_of_vault().is_empty();
+                next.may_be_misled[node] = false;
+                next.is_state_key_persistent[node] &= step == Step::LoseState(node);
                 next.is_covered = false;
             }
+            Step::FindKeys(node) => next.is_new[node] = false,
+            Step::AddKnownKeys => next.has_known_keys = true,
+            Step::RebuildVault(contents) => next.rebuilt = Some((contents, self.policy)),
+            Step::RejoinVault => next.rebuilt = None,
             Step::MoveMount(is_moved) => next.is_mount_moved = is_moved,
             Step::RestoreOldBackup(lost) => {
                 next.needs_lost_versions |= lost != Lost::Pending;
@@ -298,13 +357,23 @@ impl World {
             }
             _ => {}
         }
+        for node in 0..NODES {
+            next.may_be_misled[node] |= next.cannot_know_better(node);
+        }
         next
     }
 
     /// The steps that end all faults, in order.
     pub(super) fn repairs(&self) -> Vec<Step> {
         let new_nodes = (0..NODES).filter(|node| self.is_new[*node]);
-        self.repairs_of_vault().into_iter().chain(new_nodes.map(Step::LoseState)).collect()
+        // The state after the repairs counts, because each of them changes what a node sees.
+        let mut steps = self.repairs_of_vault();
+        let repaired = steps.iter().fold(self.clone(), |world, step| world.after(*step));
+        steps.extend(new_nodes.map(|node| match repaired.may_be_misled[node] {
+            true => Step::LoseState(node),
+            false => Step::FindKeys(node),
+        }));
+        steps
     }
 
     /// The steps after which every daemon can read the original keys.
@@ -319,8 +388,15 @@ impl World {
             steps.push(Step::Archive(key, false));
             steps.push(Step::SetKey(key, Key::Original));
         }
+        // This comes last, so that its check finds the original cluster working.
+        steps.push(Step::RejoinVault);
         steps.retain(|step| self.after(*step) != *self);
         steps
+    }
+
+    fn has_leader(&self) -> bool {
+        let up = self.is_vault_up.iter().filter(|up| **up).count();
+        2 * up > self.is_vault_up.len()
     }
 
     /// Whether a daemon has this key.
@@ -330,8 +406,13 @@ impl World {
 
     /// The key with which all nodes encrypt, unless they use different ones.
     pub(super) fn primary_key(&self) -> Option<usize> {
-        let key = |node| usize::from(self.key_changes(node) >= 2);
-        (key(0) == key(NODES - 1)).then(|| key(0))
+        let key = self.primary_key_of(0);
+        (key == self.primary_key_of(NODES - 1)).then_some(key)
+    }
+
+    /// The key with which a node encrypts.
+    pub(super) fn primary_key_of(&self, node: usize) -> usize {
+        usize::from(self.key_changes(node) >= 2)
     }
 
     /// How often the `keyNames` of a node were changed: 0 to 3 times.
@@ -345,7 +426,7 @@ impl World {
 impl Random {
     /// Picks a random step that is possible in `world`. `favorites` has one bit for each kind of
     /// step: a sequence that repeats a few kinds of step explores them more deeply.
-    fn step(&mut self, favorites: u64, world: &World) -> Step {
+    fn step(&mut self, favorites: u64, replaces_nodes: bool, world: &World) -> Step {
         let vaults = world.is_vault_up.len();
         let node = self.below(NODES);
         let vault = self.below(vaults);
@@ -356,6 +437,10 @@ impl Random {
         let lost = self.pick(&[Lost::Active, Lost::Pending, Lost::Both]);
         // These steps matter most while objects need a lost version.
         let after_loss = if world.needs_lost_versions { 6 } else { 1 };
+        // A new node matters most while it could meet a wrong key.
+        let has_wrong_key = world.rebuilt.is_some() || world.keys.contains(&Key::Recreated);
+        let near_wrong_key = if has_wrong_key { 12 } else { 1 };
+        let replacement = usize::from(replaces_nodes);
         let weighted = [
             (8, Step::Write(node)),
             (1, Step::List(node)),
@@ -387,6 +472,10 @@ impl Random {
             (1, Step::NextDay(node)),
             (1, Step::Protect(node, on)),
             (4, Step::ChangeKeyNames),
+            (3 * replacement, Step::RebuildVault(Rebuilt::Empty)),
+            (9 * replacement, Step::RebuildVault(Rebuilt::WithKeys)),
+            (near_wrong_key * replacement, Step::NewNode(node)),
+            (3, Step::CheckService),
         ];
         let weight = |n: usize, weight| if favorites >> n & 1 == 1 { 4 * weight } else { weight };
         let steps =

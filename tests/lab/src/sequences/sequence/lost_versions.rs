@@ -82,7 +82,7 @@ impl Sequence<'_> {
 
     /// Reloads every daemon, with these `rotation` settings or the usual ones. A daemon rejects the
     /// reload until it has recovered from earlier faults.
-    async fn wait_for_reloads(&self, rotation: Option<Value>) -> Result {
+    pub(super) async fn wait_for_reloads(&self, rotation: Option<Value>) -> Result {
         for node in 0..NODES {
             let config = match &rotation {
                 Some(rotation) => self.config(node).with("rotation", rotation.clone()),
@@ -176,27 +176,17 @@ impl Sequence<'_> {
         Ok(())
     }
 
-    /// Whether a daemon has seen the original of every key that was deleted at some point.
-    pub(super) async fn knows_original_keys(&self, node: usize) -> bool {
-        let status = self.admin_json(node, "/statusz").await.unwrap_or_default();
-        items(&status["keks"]).all(|kek| {
-            let original = kek["name"].as_str().and_then(|name| self.original_times.get(name));
-            let mut seen = kek["creationTimes"].as_object().into_iter().flatten();
-            original.is_none_or(|times| seen.any(|(_, seen)| times.iter().any(|time| seen == time)))
-        })
-    }
-
     async fn lost_key_ids(&self, node: usize) -> Result<BTreeSet<String>> {
         let mut running = self.admin_json(node, "/configz").await?;
         Ok(serde_json::from_value(running["lost"].take())?)
     }
 
-    async fn admin_json(&self, node: usize, path: &str) -> Result<Value> {
+    pub(super) async fn admin_json(&self, node: usize, path: &str) -> Result<Value> {
         let (_, body) = self.plane.daemon(node).admin_get(path).await?;
         Ok(serde_json::from_str(&body)?)
     }
 }
 
-fn items(array: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
