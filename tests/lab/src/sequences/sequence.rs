@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use self::rebuilt_vault::FirstAddress;
+use self::rebuilt_vault::AddedAddresses;
 use self::service::ServiceRecord;
 use super::Outcome;
 use super::step::{Key, NODES, Policy, Step, Stop, World};
@@ -63,8 +63,8 @@ struct Sequence<'a> {
     recreated: Vec<String>,
     /// The numbers and creation times of all versions that each original key has had.
     original_versions: [BTreeSet<(u32, i64)>; 2],
-    /// Only a sequence with `Step::RebuildVault` has this address.
-    first_address: Option<FirstAddress>,
+    /// Only a sequence with `Step::RebuildVault` has these addresses.
+    added_addresses: Option<AddedAddresses>,
     service: ServiceRecord,
     /// The logs of the daemon processes that have ended.
     logs: Vec<String>,
@@ -178,7 +178,7 @@ impl<'a> Sequence<'a> {
             names,
             recreated: Vec::new(),
             original_versions: Default::default(),
-            first_address: None,
+            added_addresses: None,
             service: ServiceRecord::default(),
             logs: Vec::new(),
             must_reencrypt: false,
@@ -188,7 +188,7 @@ impl<'a> Sequence<'a> {
             gaps: BTreeMap::new(),
         };
         if steps.iter().any(|(step, _)| matches!(step, Step::RebuildVault(_))) {
-            sequence.first_address = Some(FirstAddress::start(&site.cluster).await?);
+            sequence.added_addresses = Some(AddedAddresses::start(&site.cluster).await?);
         }
         sequence.record_original(0).await?;
         sequence.write_policy(admin, Policy::Full).await?;
@@ -497,9 +497,9 @@ impl Sequence<'_> {
         };
         let names: Vec<&str> = keys.iter().map(|key| self.names[*key].as_str()).collect();
         retired.extend(self.retired.iter().map(String::as_str));
-        let first_proxy = self.first_address.iter().map(|address| address.proxy(node));
+        let added = self.added_addresses.iter().flat_map(|addresses| addresses.of(node));
         let proxies: Vec<String> =
-            first_proxy.chain(&self.site.proxies[node]).map(FaultProxy::https).collect();
+            added.chain(&self.site.proxies[node]).map(FaultProxy::https).collect();
         let mut config = self.config.clone().keys(&names).with("retired", json!(retired));
         if self.world.has_known_keys {
             config = config.with("knownKeys", self.known_keys(&keys));
@@ -707,7 +707,7 @@ impl Sequence<'_> {
     async fn new_token(&self, node: usize) -> Result {
         // A rebuilt Vault node can accept the same token only if Vault has not generated it.
         let id = format!("{}-{}", self.names[0], self.started_at.elapsed().as_nanos());
-        let id = self.first_address.is_some().then_some(id.as_str());
+        let id = self.added_addresses.is_some().then_some(id.as_str());
         let token = self.create_token(self.admin, id).await?;
         self.share_token(&token).await?;
         crate::tls::replace_file(&self.file("token", node), &token)

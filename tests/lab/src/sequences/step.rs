@@ -54,7 +54,7 @@ pub enum Step {
     /// Adds `knownKeys` on every node. From then on, each name in `keyNames` has an entry.
     AddKnownKeys,
     /// The Vault node at the first address is wiped, and initialized as a new cluster. In a
-    /// sequence with this step, `addr` begins with an additional address of Vault node 0.
+    /// sequence with this step, `addr` begins with two more addresses of Vault node 0.
     RebuildVault(Rebuilt),
     /// Checks that each daemon that can identify its key works despite the rebuilt Vault node.
     CheckService,

@@ -2,30 +2,36 @@
 
 use super::{Sequence, next_second};
 use crate::sequences::step::{NODES, Rebuilt};
-use crate::{Cluster, Context as _, DevNode, FaultProxy, Result};
+use crate::{Cluster, Context as _, DevNode, FaultProxy, Gate, Result};
 
 const NO_ADDRESS: &str = "the sequence has no address for a rebuilt Vault node";
 
-/// The first address in `addr`. It leads to Vault node 0, or to the rebuilt Vault node.
-pub(super) struct FirstAddress {
+/// The first two addresses in `addr`. The first one leads to Vault node 0, or to the rebuilt Vault
+/// node. The second one always leads to Vault node 0, so that the original cluster keeps most of
+/// the addresses, as it does when one of three nodes is rebuilt.
+pub(super) struct AddedAddresses {
     /// One proxy for each daemon.
-    proxies: Vec<FaultProxy>,
+    first: Vec<FaultProxy>,
+    second: Vec<FaultProxy>,
     rebuilt: Option<DevNode>,
 }
 
-// === impl FirstAddress ===
+// === impl AddedAddresses ===
 
-impl FirstAddress {
+impl AddedAddresses {
     pub(super) async fn start(cluster: &Cluster) -> Result<Self> {
-        let mut proxies = Vec::new();
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         for _ in 0..NODES {
-            proxies.push(FaultProxy::start(cluster.node(0).address()).await?);
+            first.push(FaultProxy::start(cluster.node(0).address()).await?);
+            second.push(FaultProxy::start(cluster.node(0).address()).await?);
         }
-        Ok(Self { proxies, rebuilt: None })
+        Ok(Self { first, second, rebuilt: None })
     }
 
-    pub(super) fn proxy(&self, node: usize) -> &FaultProxy {
-        &self.proxies[node]
+    /// The proxies of a daemon, in the order of `addr`.
+    pub(super) fn of(&self, node: usize) -> [&FaultProxy; 2] {
+        [&self.first[node], &self.second[node]]
     }
 }
 
@@ -35,7 +41,7 @@ impl Sequence<'_> {
     /// Wipes the Vault node at the first address, which is down until it has its new `contents`.
     pub(super) async fn rebuild_vault(&mut self, contents: Rebuilt) -> Result {
         self.note_working_daemons().await;
-        for proxy in &self.first_address()?.proxies {
+        for proxy in &self.added_addresses()?.first {
             proxy.refuse().await?;
         }
         let (rebuilt, ()) = tokio::join!(self.site.cluster.start_rebuilt_node(), next_second());
@@ -63,7 +69,7 @@ impl Sequence<'_> {
 
     /// Makes a rebuilt Vault node that has the keys accept a new token too.
     pub(super) async fn share_token(&self, token: &str) -> Result {
-        let rebuilt = self.first_address.as_ref().and_then(|address| address.rebuilt.as_ref());
+        let rebuilt = self.added_addresses.as_ref().and_then(|added| added.rebuilt.as_ref());
         if let (Some(rebuilt), Some((Rebuilt::WithKeys, _))) = (rebuilt, self.world.rebuilt) {
             self.create_token(rebuilt.admin(), Some(token)).await?;
         }
@@ -74,28 +80,27 @@ impl Sequence<'_> {
     /// rebuilt Vault node stays reachable.
     pub(super) async fn cut_off(&self, node: usize, vaults: usize) -> Result {
         self.site.cut_off(node, vaults).await?;
-        let Some(address) = &self.first_address else { return Ok(()) };
-        match address.rebuilt.is_none() && vaults & 1 == 1 {
-            true => address.proxy(node).refuse().await,
-            false => address.proxy(node).heal().await,
-        }
+        let Some(added) = &self.added_addresses else { return Ok(()) };
+        let gate = if vaults & 1 == 1 { Gate::Refuse } else { Gate::Open };
+        added.first[node].gate(if added.rebuilt.is_some() { Gate::Open } else { gate }).await?;
+        added.second[node].gate(gate).await
     }
 
     async fn set_rebuilt_node(&mut self, rebuilt: Option<DevNode>) -> Result {
         let target = rebuilt.as_deref().unwrap_or(self.site.cluster.node(0)).address().to_owned();
-        let address = self.first_address.as_mut().context(NO_ADDRESS)?;
-        for proxy in &address.proxies {
+        let added = self.added_addresses.as_mut().context(NO_ADDRESS)?;
+        for proxy in &added.first {
             proxy.refuse().await?;
             proxy.redirect(&target)?;
         }
-        address.rebuilt = rebuilt;
+        added.rebuilt = rebuilt;
         for node in 0..NODES {
             self.cut_off(node, self.world.cut_off[node]).await?;
         }
         Ok(())
     }
 
-    fn first_address(&self) -> Result<&FirstAddress> {
-        self.first_address.as_ref().context(NO_ADDRESS)
+    fn added_addresses(&self) -> Result<&AddedAddresses> {
+        self.added_addresses.as_ref().context(NO_ADDRESS)
     }
 }

@@ -10,8 +10,9 @@ use crate::kms::APISERVER_TIMEOUT;
 use crate::sequences::step::{NODES, World};
 use crate::{Context as _, Result, eventually, fail, sum_metric};
 
-/// How long a daemon may take to find its keys. This allows for two regular health checks.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(25);
+/// How long a daemon may take to find its keys. After a fault of the original cluster, the daemon
+/// may pass over that cluster for 30 seconds. A regular health check takes another 10.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(45);
 
 /// The kinds of problem that declare a key lost.
 const LOSSES: [&str; 3] = ["key_lost", "mount_moved", "other_vault"];
