@@ -204,3 +204,18 @@ async fn a_restarted_daemon_works_beside_an_empty_vault() -> lab::Result {
     run_without_gaps(&[Step::RebuildVault(Rebuilt::Empty), Step::KillDaemon(0), Step::CheckService])
         .await
 }
+
+/// The original cluster refuses the read for a while, and the rebuilt one rejects the token.
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
+async fn a_new_node_returns_to_the_original_vault_when_its_policy_is_repaired() -> lab::Result {
+    let steps = [
+        (Step::AddKnownKeys, 0),
+        (Step::SetPolicy(Policy::NoRead), 0),
+        (Step::RebuildVault(Rebuilt::Empty), 0),
+        (Step::NewNode(0), 5),
+        (Step::SetPolicy(Policy::Full), 0),
+        (Step::CheckService, 0),
+    ];
+    run_sequence(&steps.map(|(step, delay)| (step, Duration::from_secs(delay)))).await.map(drop)
+}
