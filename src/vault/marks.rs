@@ -30,6 +30,9 @@ pub enum KeyEvidence {
     HasKey,
     /// The cluster lacks the key that encrypts.
     LacksPrimaryKey,
+    /// A policy denies reading the key that encrypts, and this control plane node has not found
+    /// that key in any other cluster.
+    DeniesPrimaryKey,
     /// The cluster lacks a key that only decrypts. It may still be the only one that works.
     LacksOtherKey,
     /// The cluster cannot be used now, but may have the key.
@@ -55,10 +58,11 @@ struct Mark {
 #[derive(Clone, Debug)]
 pub(super) enum Reason {
     Login(RejectedLogin),
-    /// The cluster lacks this key. If a reload changes the key's settings, it is tested anew.
+    /// The cluster lacks this key, or denies access to it. If a reload changes the key's settings,
+    /// it is tested anew. `is_decisive` is set for [`KeyEvidence::LacksPrimaryKey`].
     Key {
         kek: KekSettings,
-        is_primary: bool,
+        is_decisive: bool,
     },
 }
 
@@ -75,13 +79,14 @@ pub(super) struct RejectedLogin {
 /// The order of preference among clusters, lowest first.
 ///
 /// A missing primary key weighs most. If the original cluster rejects a revoked credential, the
-/// daemon therefore stays there, and reports the credential instead of a lost key. Other keys weigh
-/// least, so that a mistake in one of them never moves the calls to a cluster that cannot encrypt.
+/// daemon therefore stays there, and reports the credential instead of a lost key. Other evidence
+/// about keys weighs least, so that a mistake in a policy or in a second key never moves the calls
+/// to a cluster that rejects the login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     missing_primary_keys: usize,
     has_rejected_login: bool,
-    missing_other_keys: usize,
+    other_key_failures: usize,
 }
 
 // === impl Marks ===
@@ -95,9 +100,9 @@ impl Marks {
         let mut rank = Rank::default();
         for reason in self.reasons(cluster_id) {
             match reason {
-                Reason::Key { is_primary: true, .. } => rank.missing_primary_keys += 1,
+                Reason::Key { is_decisive: true, .. } => rank.missing_primary_keys += 1,
                 Reason::Login(_) => rank.has_rejected_login = true,
-                Reason::Key { is_primary: false, .. } => rank.missing_other_keys += 1,
+                Reason::Key { is_decisive: false, .. } => rank.other_key_failures += 1,
             }
         }
         rank
@@ -141,15 +146,17 @@ impl Marks {
                 self.end_if(|mark| mark.cluster_id == cluster_id && has_same_name(mark));
             }
             KeyEvidence::Unusable => self.end_if(Mark::is_due),
-            KeyEvidence::LacksPrimaryKey | KeyEvidence::LacksOtherKey => {
-                let is_primary = evidence == KeyEvidence::LacksPrimaryKey;
-                if is_primary {
+            KeyEvidence::LacksPrimaryKey
+            | KeyEvidence::DeniesPrimaryKey
+            | KeyEvidence::LacksOtherKey => {
+                let is_decisive = evidence == KeyEvidence::LacksPrimaryKey;
+                if evidence != KeyEvidence::LacksOtherKey {
                     self.end_if(Mark::is_due);
                 }
                 let is_same =
                     |mark: &Mark| mark.cluster_id == cluster_id && mark.key() == Some(kek);
                 if !self.marks.iter().any(is_same) {
-                    self.add(cluster_id, Reason::Key { kek: kek.clone(), is_primary });
+                    self.add(cluster_id, Reason::Key { kek: kek.clone(), is_decisive });
                 }
             }
         }

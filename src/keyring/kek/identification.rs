@@ -5,7 +5,7 @@ use crate::config::settings::KnownVersion;
 use crate::health::diagnosis::ProblemKind;
 use crate::keyring::identity::{self, Unidentified};
 use crate::keyring::observation::{Observation, Response};
-use crate::transit::{KeyEvidence, KeyMetadata, Topology};
+use crate::transit::{KeyEvidence, KeyMetadata, Topology, VaultRefusal};
 
 impl State {
     /// Whether this node has recorded no version of the key.
@@ -109,7 +109,13 @@ impl State {
                 Some(KeyEvidence::Unusable)
             }
             Response::Unidentified(_) => None,
-            Response::Failed(error) if error.refusal().is_some() => lacks_key,
+            Response::Failed(error) if error.refusal().is_some() => {
+                let is_denied = error.refusal() == Some(&VaultRefusal::PolicyDenied);
+                if is_denied && self.is_primary && self.has_no_record() {
+                    return lacks_key.and(Some(KeyEvidence::DeniesPrimaryKey));
+                }
+                lacks_key
+            }
             // The login decides for itself when to try another cluster.
             Response::Failed(error) if error.diagnosis(kek).kind == ProblemKind::LoginFails => None,
             Response::Failed(_) => Some(KeyEvidence::Unusable),

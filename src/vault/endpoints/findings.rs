@@ -147,7 +147,9 @@ impl Endpoints {
         let marks = self.marks();
         let failure = match marks.reasons(cluster_id).next() {
             Some(Reason::Login(_)) => "has rejected the login".to_owned(),
-            Some(Reason::Key { kek, .. }) => format!("lacks the key {}", kek.name),
+            Some(Reason::Key { kek, .. }) => {
+                format!("lacks the key {}, or denies access to it", kek.name)
+            }
             None => {
                 let text = format!(
                     "{other_cluster}, whose cluster receives all calls. {OTHER_CLUSTER_ADVICE}"

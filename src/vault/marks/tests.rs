@@ -2,7 +2,7 @@
 
 use tokio::time::advance;
 
-use super::KeyEvidence::{HasKey, LacksOtherKey, LacksPrimaryKey, Unusable};
+use super::KeyEvidence::{DeniesPrimaryKey, HasKey, LacksOtherKey, LacksPrimaryKey, Unusable};
 use super::*;
 use crate::config::settings::{ClusterName, KekName};
 
@@ -28,16 +28,18 @@ fn is_marked(marks: &Marks, cluster_id: &str) -> bool {
 }
 
 #[test]
-fn a_rejected_login_ranks_between_the_two_kinds_of_missing_key() {
+fn only_a_missing_primary_key_weighs_more_than_a_rejected_login() {
     let mut marks = Marks::default();
     marks.record_rejected_login("login", rejected_for(Duration::ZERO));
     marks.record_key("primary key", &kek("a"), LacksPrimaryKey);
     for name in ["b", "c", "c"] {
         marks.record_key("other keys", &kek(name), LacksOtherKey);
     }
-    let ranks = ["unmarked", "other keys", "login", "primary key"].map(|id| marks.rank(id));
+    marks.record_key("denied", &kek("a"), DeniesPrimaryKey);
+    let ranks =
+        ["unmarked", "denied", "other keys", "login", "primary key"].map(|id| marks.rank(id));
     assert!(ranks.is_sorted_by(|better, worse| better < worse), "{ranks:?}");
-    assert_eq!(marks.changes(), 4, "the same evidence adds no second mark");
+    assert_eq!(marks.changes(), 5, "the same evidence adds no second mark");
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,14 +86,16 @@ async fn a_mistake_in_a_second_key_does_not_move_the_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn clusters_that_all_lack_the_key_take_turns() {
-    let mut marks = Marks::default();
-    marks.record_key("first", &kek("a"), LacksPrimaryKey);
-    marks.record_key("second", &kek("a"), LacksPrimaryKey);
-    marks.record_key("first", &kek("a"), LacksPrimaryKey);
-    assert_eq!(marks.rank("first"), marks.rank("second"));
-    advance(MIN_DURATION).await;
-    marks.record_key("first", &kek("a"), LacksPrimaryKey);
-    assert!(marks.rank("second") < marks.rank("first"));
+    for evidence in [LacksPrimaryKey, DeniesPrimaryKey] {
+        let mut marks = Marks::default();
+        for cluster_id in ["first", "second", "first"] {
+            marks.record_key(cluster_id, &kek("a"), evidence);
+        }
+        assert_eq!(marks.rank("first"), marks.rank("second"));
+        advance(MIN_DURATION).await;
+        marks.record_key("first", &kek("a"), evidence);
+        assert!(marks.rank("second") < marks.rank("first"));
+    }
 }
 
 #[tokio::test(start_paused = true)]
