@@ -94,7 +94,7 @@ async fn an_empty_first_node_is_reported_with_the_other_addresses() -> lab::Resu
     first.write_config(&repaired)?;
     check_beside(&first).await?.expect(0, &["Reload the daemon"]);
     first.reload(repaired, RELOAD_SUCCEEDED).await?;
-    status_with(&first, "All keys work").await?.expect(0, &[]);
+    status_with(&first, "generation 2").await?.expect(0, &["All keys work"]);
     assert_eq!(first.kms().v2().decrypt(&encrypted, "uid").await?, DEK);
     Ok(())
 }
