@@ -69,17 +69,21 @@ fn encrypt() -> lab::Result<String> {
     Ok(command.trim_end().to_owned())
 }
 
-/// Prepares a node that has no kube-apiserver, and lets it join.
-async fn join(node: &Machine, first: &Machine) -> lab::Result {
+/// Gives a node the package, and the files that it needs from `first`.
+async fn prepare_join(node: &Machine, first: &Machine) -> lab::Result {
     node.run("install -d -m 0700 prod-1").await?;
     for name in ["vault-plugin.yaml", "ca.pem", "secret-id"] {
         let file = first.path(&format!("etc/vault-kms-proxy/{name}"))?;
         node.copy(&file, &format!("root/prod-1/{name}"))?;
     }
     node.copy(&first.path("etc/kubernetes/encryption/config.yaml")?, "root/config.yaml")?;
-    for phrase in ["apt install", "install"] {
-        node.run(&block(NODES, "## Add a node", phrase)?).await?;
-    }
+    node.run(&block(NODES, "## Add a node", "apt install")?).await.map(drop)
+}
+
+/// Prepares a node that has no kube-apiserver, and lets it join.
+async fn join(node: &Machine, first: &Machine) -> lab::Result {
+    prepare_join(node, first).await?;
+    node.run(&block(NODES, "## Add a node", "install")?).await?;
     node.join(first).await?;
     wait_for(node, "kubectl --server=https://$(hostname):6443 get secret before").await
 }

@@ -8,6 +8,7 @@ mod drift;
 mod kine;
 mod lifecycle;
 mod migration;
+mod rebuilt_vault;
 mod release;
 mod restore;
 mod tpm;

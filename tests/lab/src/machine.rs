@@ -391,6 +391,11 @@ impl Site {
         self.directory.path().join("prod-1")
     }
 
+    /// Makes `vault-0.example` lead to the server at `address`, and closes its connections.
+    pub fn redirect_first_address(&self, address: &str) -> Result {
+        self.proxies[0].redirect(address)
+    }
+
     /// Makes Vault unreachable from the machines, or reachable again.
     pub async fn set_vault_unreachable(&self, is_unreachable: bool) -> Result {
         for proxy in &self.proxies {
