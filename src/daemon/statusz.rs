@@ -139,6 +139,9 @@ pub struct KekStatus {
     /// A daemon that is still running an earlier release omits this field.
     #[serde(default)]
     pub lost_versions: BTreeMap<String, u32>,
+    /// The key ID of each recorded version that is in an HSM, and therefore has no creation time.
+    #[serde(default)]
+    pub hsm_versions: Vec<String>,
 }
 
 /// A key version that is not used for encryption yet.
@@ -318,6 +321,7 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding], untested: &[KekName]) -> K
             .map(|(version, wait)| NextVersion { version, seconds: wait.as_secs() }),
         creation_times: kek.creation_times,
         lost_versions: kek.lost_versions,
+        hsm_versions: kek.hsm_versions,
     }
 }
 

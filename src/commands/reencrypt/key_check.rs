@@ -93,6 +93,7 @@ impl KeyCheck<'_> {
         self.records.into_iter().flatten().any(|record| match &category.key_id {
             Some(key_id) => {
                 record.creation_times.contains_key(key_id)
+                    || record.hsm_versions.contains(key_id)
                     || record.lost_versions.contains_key(key_id)
             }
             None => {

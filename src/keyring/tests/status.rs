@@ -159,5 +159,7 @@ async fn a_version_without_a_creation_time_has_no_age() {
         let snapshot = harness.keyring.primary().snapshot();
         assert_eq!(snapshot.version_age.is_some(), has_age);
         assert_eq!(!snapshot.creation_times.is_empty(), has_age);
+        let key_id = harness.keyring.status().unwrap().key_id.as_str().to_owned();
+        assert_eq!(snapshot.hsm_versions.contains(&key_id), !has_age);
     }
 }

@@ -27,6 +27,7 @@ impl Node {
             name: "kube".to_owned(),
             creation_times: [("kube:v1:seen".to_owned(), UnixSeconds(1))].into(),
             lost_versions: [("kube:v3:lost".to_owned(), 3)].into(),
+            hsm_versions: vec!["kube:v1:hsm".to_owned()],
             ..KekStatus::default()
         }];
         action(KeyCheck {
@@ -69,7 +70,7 @@ fn an_unseen_key_with_the_same_name_is_held_back() {
 
 #[test]
 fn a_recorded_or_lost_version_is_rescued() {
-    for key_id in ["kube:v1:seen", "kube:v3:lost"] {
+    for key_id in ["kube:v1:seen", "kube:v1:hsm", "kube:v3:lost"] {
         for test in [Rejected, VersionUnavailable, Inconclusive] {
             assert_eq!(NODE.decide(&kms_v2(key_id), test), Proceed, "{key_id}, {test:?}");
         }

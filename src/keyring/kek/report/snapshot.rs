@@ -37,6 +37,8 @@ pub struct KekSnapshot {
     pub creation_times: BTreeMap<String, UnixSeconds>,
     /// The number of each version that Vault has lost and the operator has not retired, by key_id.
     pub lost_versions: BTreeMap<String, u32>,
+    /// The key_id of each recorded version that is in an HSM, and therefore has no creation time.
+    pub hsm_versions: Vec<String>,
     /// The time since the KEK last encrypted a value and decrypted it correctly.
     pub since_last_success: Option<Duration>,
     /// `None` if outage protection is disabled, or does not support this type of key.
@@ -82,6 +84,7 @@ pub(super) fn without_creation_times(state: &State, now: UnixSeconds) -> KekSnap
         next_version: next_version(state, active_version, now),
         creation_times: BTreeMap::new(),
         lost_versions: lost_versions(state),
+        hsm_versions: hsm_versions(state),
         since_last_success: state.last_success.map(|time| time.elapsed()),
         protection: protection(state, status_version),
         can_replace_state_key: can_replace_state_key(state, now),
@@ -102,6 +105,14 @@ pub(super) fn creation_times(
         }
     }
     times
+}
+
+fn hsm_versions(state: &State) -> Vec<String> {
+    let in_hsm = state.history.record.versions.iter().filter(|(_, created)| created.0 <= 0);
+    let versions = in_hsm.map(|(&number, &created)| KeyVersion { number, created });
+    let key_ids =
+        versions.map(|version| key_id::compute(&state.settings, version, Encrypter::Vault));
+    key_ids.map(|key_id| key_id.as_str().to_owned()).collect()
 }
 
 fn lost_versions(state: &State) -> BTreeMap<String, u32> {
