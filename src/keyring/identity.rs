@@ -147,9 +147,10 @@ impl Unidentified {
                  has used the wrong key. {CHECK_ENTRY}"
             ),
             Self::SeveralClusters(topology) => format!(
-                "{never_used}, because `addr` leads to several Vault clusters ({}). List only the \
-                 original cluster in `addr`, or add the key's entry to `knownKeys` unless the key \
-                 is in an HSM. Then reload the daemon. See docs/incidents/lost-key.md",
+                "{never_used}, because `addr` leads to several Vault clusters ({}). Run \
+                 `vault-kms-proxy status` on an older control plane node to find the original. \
+                 List only that cluster in `addr`, or add the key's entry to `knownKeys` unless the \
+                 key is in an HSM. Then reload the daemon. See docs/incidents/lost-key.md",
                 list_clusters(topology)
             ),
             Self::LoginRejected(topology) => format!(
