@@ -308,8 +308,6 @@ pub(crate) fn split_entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     use super::*;

@@ -13,7 +13,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in release.yml. A new release can add clippy warnings.
+  RUSTUP_TOOLCHAIN: "1.100.1" # Keep it the same in release.yml. A new release can add clippy warnings.
   VAULT_KMS_PROXY_LAB_FAKETIME: /usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1
   SELECTED: ${{ inputs.phases }}
   NEEDS_APISERVER: ${{ contains(inputs.phases, 'apiserver') || contains(inputs.phases, 'robustness') }}
@@ -46,11 +46,12 @@ jobs:
               --override-channels --channel conda-forge micromamba=2.9.0
           sudo ln --symbolic "$RUNNER_TEMP/micromamba/bin/micromamba" /usr/local/bin
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
       # The runner's default Go is too old to build kube-apiserver and etcd.
       - if: env.NEEDS_APISERVER == 'true'
         uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - name: Cache kube-apiserver and etcd
         if: env.NEEDS_APISERVER == 'true'

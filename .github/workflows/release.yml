@@ -14,7 +14,7 @@ concurrency:
   group: release-${{ github.ref }}
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95.0" # Keep it the same in phases.yml.
+  RUSTUP_TOOLCHAIN: "1.100.1" # Keep it the same in phases.yml.
 
 jobs:
   test:
@@ -45,7 +45,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with:
-          go-version: "1.26" # for syft
+          go-version: "1.27" # for syft
           cache: false
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends jq python3-venv rpm skopeo umoci
       - run: .ci/release build

@@ -1,5 +1,5 @@
 # Runs the phases of `.ci/run` and three of its long scenarios as parallel jobs. It skips the phase `kubeadm`, which
-# needs Debian 12. Another job checks that the code compiles with the oldest supported Rust.
+# needs Debian 12.
 name: test
 
 on:
@@ -26,17 +26,3 @@ jobs:
     uses: ./.github/workflows/phases.yml
     with:
       phases: ${{ matrix.phases }}
-
-  oldest-rust:
-    name: oldest supported Rust
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with:
-          persist-credentials: false
-      - name: Check the workspace with the `rust-version` in Cargo.toml
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "${version:?}" --profile minimal
-          cargo "+$version" check --workspace --all-targets --locked

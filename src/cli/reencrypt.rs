@@ -7,8 +7,8 @@ use clap::Args;
 use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
 use super::verdict::format_time_left;
 use super::{
-    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, fail, print, print_line, required_sources,
-    results, usage_error,
+    EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, print, print_error, print_line,
+    required_sources, results, usage_error,
 };
 use crate::clock::node_time;
 use crate::commands::reencrypt::{self, Options, Outcome, PendingVersion};
@@ -76,7 +76,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
 
     let outcome = block_on(reencrypt::run(&options, &results::progress_reporter()))?;
     let report_error = |error| {
-        fail(&error);
+        print_error(format_args!("error: {error}"));
         results::error_exit_code(&error)
     };
     match outcome.map_err(report_error)? {

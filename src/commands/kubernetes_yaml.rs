@@ -106,7 +106,7 @@ fn read_document(text: &str, duplicate_keys: DuplicateKeys) -> Result<Value, Err
     };
     loop {
         match reader.next_event()? {
-            Event::StreamEnd => return Ok(Value::Null),
+            Event::StreamEnd { .. } => return Ok(Value::Null),
             event if event.is_node() => return reader.read_value(event),
             _ => {}
         }
@@ -145,7 +145,7 @@ fn is_merge_key(event: &Event<'_>) -> bool {
     let Some(("<<", style)) = event.scalar() else { return false };
     match event.tag() {
         Some(tag) => standard_name(tag).as_deref() == Some("merge"),
-        None => style == ScalarStyle::Plain,
+        None => matches!(style, ScalarStyle::Plain { .. }),
     }
 }
 
@@ -159,7 +159,7 @@ fn scalar_value(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Option<Val
             let bytes = STANDARD.decode(text.replace(['\r', '\n'], "")).ok()?;
             Some(String::from_utf8_lossy(&bytes).into())
         }
-        _ if tag.is_none() && style == ScalarStyle::Plain => Some(infer_type(text)),
+        _ if tag.is_none() && matches!(style, ScalarStyle::Plain { .. }) => Some(infer_type(text)),
         _ => Some(text.into()),
     }
 }
@@ -212,13 +212,13 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>> Reader<E> {
     /// Reads the value that begins with `event`.
     fn read_value(&mut self, event: Event<'t>) -> Result<Value, Error> {
         let value = match &event {
-            Event::Scalar(text, style, ..) => {
+            Event::Scalar { value: text, style, .. } => {
                 scalar_value(text, *style, event.tag()).ok_or_else(|| self.error())?
             }
-            Event::SequenceStart(..) => self.read_sequence()?,
-            Event::MappingStart(..) => self.read_mapping()?,
-            Event::Alias(anchor) => {
-                let json = self.anchors.get(anchor).ok_or_else(|| self.error())?;
+            Event::SequenceStart { .. } => self.read_sequence()?,
+            Event::MappingStart { .. } => self.read_mapping()?,
+            Event::Alias { anchor_id, .. } => {
+                let json = self.anchors.get(anchor_id).ok_or_else(|| self.error())?;
                 self.copied_bytes += json.len();
                 serde_json::from_str(json).map_err(|_| Error::ExcessiveAliases)?
             }
@@ -244,7 +244,7 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>> Reader<E> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                Event::SequenceEnd => return Ok(Value::Array(items)),
+                Event::SequenceEnd { .. } => return Ok(Value::Array(items)),
                 event => items.push(self.read_value(event)?),
             }
         }
@@ -255,7 +255,7 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>> Reader<E> {
         let mut names = HashSet::new();
         loop {
             match self.next_event()? {
-                Event::MappingEnd => return Ok(Value::Object(fields)),
+                Event::MappingEnd { .. } => return Ok(Value::Object(fields)),
                 event if is_merge_key(&event) => self.merge_into(&mut fields)?,
                 event => {
                     let name = match self.read_value(event)? {

@@ -25,8 +25,8 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 
 use crate::clock::UnixSeconds;
 use crate::config::settings::KekName;
@@ -123,7 +123,7 @@ impl LocalKey {
     ) -> Option<LocalCiphertext> {
         let mut salt = [0; SALT_LEN];
         // Avoid AWS-LC's random number generator, whose first call on each thread takes 300 ms.
-        OsRng.try_fill_bytes(&mut salt).ok()?;
+        SysRng.try_fill_bytes(&mut salt).ok()?;
         self.encrypt_with_salt(salt, kek, wrapped, plaintext)
     }
 

@@ -200,7 +200,11 @@ impl Snapshot {
 /// Checks the first `database_len` bytes of `file` against the hash that follows them.
 fn verify_hash(file: &mut File, database_len: u64) -> io::Result<()> {
     let mut hash = Sha256::new();
-    io::copy(&mut file.by_ref().take(database_len), &mut hash)?;
+    let mut database = file.by_ref().take(database_len);
+    let mut buffer = vec![0; 64 << 10];
+    while let length @ 1.. = database.read(&mut buffer)? {
+        hash.update(&buffer[..length]);
+    }
     let mut expected = Vec::new();
     file.read_to_end(&mut expected)?;
     if hash.finalize()[..] != expected {

@@ -24,11 +24,11 @@ fn next_repair(text: &str) -> Option<Repair> {
     let mut styles = Vec::new();
     for result in Parser::new_from_str_with_options(text, super::parser_options()) {
         match result.map(|(event, _)| event) {
-            Ok(Event::SequenceStart(style, ..) | Event::MappingStart(style, ..)) => {
+            Ok(Event::SequenceStart { style, .. } | Event::MappingStart { style, .. }) => {
                 styles.push(style)
             }
-            Ok(Event::SequenceEnd | Event::MappingEnd) => drop(styles.pop()),
-            Ok(Event::DocumentEnd) => break,
+            Ok(Event::SequenceEnd { .. } | Event::MappingEnd { .. }) => drop(styles.pop()),
+            Ok(Event::DocumentEnd { .. }) => break,
             Ok(_) => {}
             Err(error) => return repair_for(&error, text, styles.contains(&StructureStyle::Flow)),
         }

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -80,7 +80,7 @@ pub(crate) enum Error {
     #[error("the credential does not contain the expected {LENGTH}-byte key")]
     UnexpectedContents,
     #[error("cannot generate a key: {0}")]
-    Random(#[source] rand::rand_core::OsError),
+    Random(#[source] rand::rngs::SysError),
     #[error("{CREDENTIAL_FILE}: {0}")]
     File(#[from] io::Error),
 }
@@ -254,7 +254,7 @@ async fn create_and_store_key() -> Result<Plaintext, Error> {
 
 fn generate_key() -> Result<Plaintext, Error> {
     let mut key = vec![0; LENGTH];
-    OsRng.try_fill_bytes(&mut key).map_err(Error::Random)?;
+    SysRng.try_fill_bytes(&mut key).map_err(Error::Random)?;
     Ok(Plaintext::new(key))
 }
 

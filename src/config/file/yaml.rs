@@ -49,11 +49,11 @@ pub(in crate::config) fn parse(
         let (event, span) = reader.next_event()?;
         if event.is_node() {
             root = Some(reader.read_value(event, span, path)?);
-        } else if matches!(event, Event::DocumentStart(..)) && root.is_some() {
+        } else if matches!(event, Event::DocumentStart { .. }) && root.is_some() {
             let advice = "put everything in one document, and remove `---`";
             let location = reader.start_of(span);
             return reader.error(location, "the file contains a second YAML document", advice);
-        } else if event == Event::StreamEnd {
+        } else if matches!(event, Event::StreamEnd { .. }) {
             return Some(root.unwrap_or_else(|| Value::from("")));
         }
     }
@@ -89,9 +89,9 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
             return self.error(location, "tags (`!name`) are not supported", advice);
         }
         match event {
-            Event::Scalar(text, style, ..) => {
+            Event::Scalar { value: text, style, .. } => {
                 let is_null = matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
-                if is_null && style == ScalarStyle::Plain {
+                if is_null && matches!(style, ScalarStyle::Plain { .. }) {
                     return Some(Value::from(""));
                 }
                 // Diagnostics about a scalar point to the value, so overwrite the location that was
@@ -99,8 +99,8 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
                 self.report.locations.set(path, location);
                 Some(Value::from(self.unfold(&text, span)))
             }
-            Event::SequenceStart(..) => self.read_sequence(path),
-            Event::MappingStart(..) => self.read_mapping(path),
+            Event::SequenceStart { .. } => self.read_sequence(path),
+            Event::MappingStart { .. } => self.read_mapping(path),
             _ => {
                 let advice =
                     "replace the alias with its value, or quote the value if it starts with `*`";
@@ -122,7 +122,7 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
         let mut items = Vec::new();
         loop {
             let (event, span) = self.next_event()?;
-            if event == Event::SequenceEnd {
+            if matches!(event, Event::SequenceEnd { .. }) {
                 return Some(Value::from(items));
             }
             let item_path = format!("{path}[{}]", items.len());
@@ -138,8 +138,10 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>, L: Fn(usize, usize) -> Location>
             let (key_event, key_span) = self.next_event()?;
             let key_location = self.start_of(key_span);
             let name = match key_event {
-                Event::MappingEnd => return Some(Value::from(entries)),
-                Event::Scalar(name, ..) if !name.is_empty() => self.canonical_name(&name, path),
+                Event::MappingEnd { .. } => return Some(Value::from(entries)),
+                Event::Scalar { value: name, .. } if !name.is_empty() => {
+                    self.canonical_name(&name, path)
+                }
                 _ => return self.error(key_location, "a key must be a string", "use `key: value`"),
             };
 

@@ -44,7 +44,7 @@ where
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let task = OwnedTask::spawn(async move {
-        for number in 1.. {
+        for number in 1..=u32::MAX {
             let (stream, _) = listener.accept().await.unwrap();
             tokio::spawn(serve(number, stream));
         }

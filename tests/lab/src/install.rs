@@ -47,7 +47,7 @@ const KINE: &str = "0.17.6";
 
 const GRPCIO: Package = Package {
     name: "grpcio",
-    directory: "grpcio-1.76.0",
+    directory: "grpcio-1.86.1",
     marker: "grpc/__init__.py",
     remedy: "only the independent client needs it",
 };
@@ -533,7 +533,7 @@ pub fn python_with_cryptography() -> Result<PathBuf> {
     if import.is_ok_and(|output| output.status.success()) {
         return Ok(system);
     }
-    conda("python=3.13 cryptography=46", "bin/python3")
+    conda("python=3.15 cryptography=50", "bin/python3")
 }
 
 /// Returns `prometheus`: the one on PATH, or the one from Debian's package, which is downloaded and unpacked on

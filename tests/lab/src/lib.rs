@@ -34,6 +34,11 @@
 //! temporary directories. They are stopped when their owner is dropped, and also when the test
 //! process is killed.
 
+// Cargo would call these unused. `cargo test` does not build the binary, which needs clap, and
+// Cargo.toml explains regex-syntax.
+use clap as _;
+use regex_syntax as _;
+
 mod admin;
 pub mod apiserver;
 mod callers;

@@ -1,7 +1,7 @@
 //! Tests calls during outages and elections, and the load that they put on Vault.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
