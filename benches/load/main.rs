@@ -227,10 +227,8 @@ async fn build_daemon() -> Result<PathBuf> {
         fail!("cargo build --release failed");
     }
 
-    // Cargo puts this benchmark in `target/release/deps`, and the daemon one directory above it.
-    let program = std::env::current_exe()?;
-    let directory = program.ancestors().nth(2).context("this program has no parent directory")?;
-    Ok(directory.join("vault-kms-proxy"))
+    // Both profiles write to `target/release`, so that build has replaced this file.
+    Ok(env!("CARGO_BIN_EXE_vault-kms-proxy").into())
 }
 
 /// Raises the limit on open files, because 1024 callers of the direct target need 1024 connections.
