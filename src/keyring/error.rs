@@ -76,6 +76,9 @@ pub enum KeyLoss {
     /// The key was deleted, recreated or imported.
     #[default]
     Key,
+    /// The key cannot decrypt the canary, and its versions cannot be compared instead. The canary
+    /// may be from a key that was replaced long ago, before the daemon tested it.
+    Canary,
     /// No Transit secrets engine is mounted at the configured path. The daemon cannot distinguish a
     /// moved mount from a disabled one, or from one below a sealed OpenBao namespace.
     Mount,
@@ -180,6 +183,13 @@ impl KeyLoss {
                  backup, as docs/incidents/lost-key.md describes. Do not restore a snapshot over \
                  the running Vault, because that destroys newer versions of other keys. If you \
                  have no backup, switch to a key with a different name"
+            ),
+            Self::Canary => format!(
+                "the Transit key {key} was deleted or replaced, or restored from an older backup. \
+                 It does not decrypt a test value that this node has encrypted earlier. \
+                 {DO_NOT_RESTART} Do not recreate the key. Restore it from its newest backup, as \
+                 docs/incidents/lost-key.md describes. If no object needs the earlier key, accept \
+                 the current one by setting a new `epoch` for it in keyNames"
             ),
             Self::Mount => format!(
                 "the mount of the Transit key {key} was moved or disabled. {DO_NOT_RESTART} Do not \

@@ -40,7 +40,8 @@ pub(super) struct History {
     ///
     /// If another Vault cluster starts responding, its key must decrypt the canary to prove that it
     /// is the same key. Comparing creation times is not enough, because automation can create keys
-    /// in two clusters within the same second.
+    /// in two clusters within the same second. The canary also identifies a key that the policy does
+    /// not allow to be read.
     pub(super) canary: Option<VaultCiphertext>,
     /// The current metadata, limited to the listed versions that can be trusted. `None` until the
     /// metadata has been fetched.

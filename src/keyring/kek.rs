@@ -12,6 +12,7 @@
 //! | `fetch` | Reads the key once, and gathers an observation |
 //! | `cluster_change` | Repeats a call that has reached the wrong Vault cluster |
 //! | `probe` | Tests a key that is in an HSM, in another Vault cluster, or behind a load balancer |
+//! | `canary` | Tests a key that the policy does not allow to be read |
 //! | `self_test` | Periodically encrypts and decrypts a test value |
 //! | `last_copy` | Rejects a reload that would discard a local key that Vault cannot supply again |
 //! | `state` | Applies observations and results, and derives the condition of the key |
@@ -48,6 +49,7 @@ pub use stored::StoredKek;
 pub(super) use stored::record_associated_data;
 
 mod active_node;
+mod canary;
 mod cluster_change;
 mod fetch;
 mod identification;
@@ -109,9 +111,11 @@ pub struct Kek {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum VersionCheck {
     None,
-    /// The version is checked, unless Vault rejects the request for the key's metadata. Oracle's
-    /// policy does not allow that request.
+    /// The version is checked, unless Vault rejects the request for the key's metadata.
     IfReadable(KeyVersion),
+    /// The version is checked if it is known, and if the key can be read. Otherwise, as with
+    /// Oracle's policy, the key must decrypt the canary.
+    OrCanary(Option<KeyVersion>),
     Required(KeyVersion),
 }
 

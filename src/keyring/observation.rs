@@ -19,6 +19,8 @@ pub(super) struct Observation {
     pub(super) response: Response,
     /// Set if a policy denied the read, and the token's capabilities are known.
     pub(super) access_without_read: Option<AccessWithoutRead>,
+    /// Set if a policy denied the read, and the active node was asked to decrypt the canary instead.
+    pub(super) canary_test: Option<CanaryTest>,
     /// Whether the response could change the active version, but may have come from a clone of the
     /// Vault cluster that had not been confirmed yet.
     pub(super) is_clone_suspected: bool,
@@ -40,6 +42,13 @@ pub(super) enum Response {
     Unidentified(Unidentified),
     /// The read failed, or the test of the canary did.
     Failed(TransitError),
+}
+
+/// Whether a key that cannot be read is the one that produced the canary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CanaryTest {
+    Passed,
+    Failed,
 }
 
 /// What the health checks show about the Vault that receives the requests.

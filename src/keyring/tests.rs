@@ -13,6 +13,7 @@ use crate::keyring::fake::{Harness, key_with_version_count};
 
 mod archived_versions;
 mod background_tasks;
+mod canary;
 mod decrypt;
 mod encrypt;
 mod intervals;

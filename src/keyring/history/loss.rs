@@ -13,7 +13,11 @@
 //! | A trusted list shows any other new loss. | `Suspected` |
 //! | There is no trusted list. | `Suspected` stays. Otherwise, `AwaitingConfirmation` or `Failed`. |
 //! | The list may be from a confirmed clone. | `AwaitingConfirmation` or `Failed` |
+//! | A key that cannot be read decrypts the canary. | `AwaitingConfirmation` or `Failed` |
 //! | `state.json` was read. | `Suspected` stays. Otherwise, `AwaitingConfirmation`. |
+//!
+//! If a key that cannot be read rejects the canary, that counts as a trusted list without any
+//! version.
 //!
 //! `docs/development/keys.md` explains the reaction to each [`Comparison`], and why a loss must be
 //! confirmed.
@@ -26,7 +30,7 @@ use tokio::time::Instant;
 use super::{History, KeyRecord, LostVersion};
 use crate::clock::node_time;
 use crate::keyring::KeyLoss;
-use crate::keyring::observation::{Observation, RespondingVault, Response};
+use crate::keyring::observation::{CanaryTest, Observation, RespondingVault, Response};
 use crate::keyring::rotation::KeyVersion;
 use crate::transit::{KeyMetadata, RequiredNode, VaultRefusal};
 
@@ -75,6 +79,8 @@ enum Evidence {
     /// A Vault cluster and its clone both respond. Each may have versions that the other lacks, so
     /// an earlier suspicion proves nothing either.
     ClonedCluster,
+    /// The key cannot be read, but it decrypts the canary, so it has not been replaced.
+    CanaryDecrypts,
     /// Versions from an earlier process were merged in, and no list has been compared with them.
     RecordRestored,
 }
@@ -139,7 +145,7 @@ impl History {
         observation: &Observation,
         activation_delay: Duration,
     ) -> Reading {
-        let Observation { requested_at, node, response, vault, now, .. } = observation;
+        let Observation { requested_at, response, canary_test, vault, now, .. } = observation;
         // A rebuilt Vault rejects the daemon's login, so `sys/health` may have the only sign of the
         // loss.
         if self.is_vault_replaced(vault) {
@@ -147,17 +153,24 @@ impl History {
         }
 
         let has_cluster_changed = self.has_cluster_changed(vault.cluster_id.as_deref());
-        let refusal = response.refusal(*node);
+        let refusal = response.refusal(observation.node);
+        let has_canary_failed = *canary_test == Some(CanaryTest::Failed);
         let listed = match response {
             Response::Key(metadata) => Some(metadata.clone()),
             Response::OtherKey => None,
             Response::Failed(_) if is_key_missing(refusal, has_cluster_changed) => None,
+            Response::Failed(_) if has_canary_failed => None,
+            Response::Failed(_) if *canary_test == Some(CanaryTest::Passed) => {
+                self.accept_canary();
+                return Reading::Inconclusive;
+            }
             Response::Failed(_) | Response::Unidentified(_) => {
                 self.step(Evidence::NoTrustedList);
                 return Reading::Inconclusive;
             }
         };
-        self.detection.cause = apparent_cause(refusal, has_cluster_changed);
+        let is_judged_by_canary = has_canary_failed || self.record.versions.is_empty();
+        self.detection.cause = apparent_cause(refusal, has_cluster_changed, is_judged_by_canary);
 
         if observation.has_cloned_cluster && response.error().is_none() {
             // Either cluster may have responded, so only previously recorded versions are used.
@@ -173,8 +186,22 @@ impl History {
         }
 
         let is_due = |version: KeyVersion| version.is_due(activation_delay, *now);
-        let is_accepted = self.observe_list(listed, *node, *requested_at, is_due);
+        // Only the active node tests the canary, whichever node has denied the read.
+        let node = if has_canary_failed { RequiredNode::Active } else { observation.node };
+        let is_accepted = self.observe_list(listed, node, *requested_at, is_due);
         if is_accepted { Reading::Accepted } else { Reading::NotAccepted }
+    }
+
+    /// Ends the report or the suspicion of a replaced key, because the key decrypts the canary.
+    ///
+    /// The canary says nothing about the other versions. If any are recorded, the sign of a loss
+    /// therefore remains until a list can be compared with them.
+    fn accept_canary(&mut self) {
+        let record = &mut self.record;
+        let had_sign = record.is_replaced || record.has_unconfirmed_loss;
+        record.has_unconfirmed_loss = had_sign && !record.versions.is_empty();
+        record.is_replaced = false;
+        self.step(Evidence::CanaryDecrypts);
     }
 
     /// Updates the history with the versions that `node` listed in response to a request from
@@ -217,7 +244,9 @@ impl History {
 
     /// Moves the check to its next state.
     fn step(&mut self, evidence: Evidence) {
-        use Evidence::{ClonedCluster, NewLoss, NoNewLoss, NoTrustedList, RecordRestored};
+        use Evidence::{
+            CanaryDecrypts, ClonedCluster, NewLoss, NoNewLoss, NoTrustedList, RecordRestored,
+        };
         use LossCheck::{AwaitingConfirmation, Complete, Failed, Suspected};
 
         let current = self.detection.check;
@@ -235,10 +264,12 @@ impl History {
             (_, NewLoss { loss, .. }) => Suspected { loss, since: Instant::now() },
             (Suspected { .. }, NoTrustedList | RecordRestored) => current,
             (_, RecordRestored) => AwaitingConfirmation,
-            (_, NoTrustedList | ClonedCluster) if self.is_awaiting_confirmation() => {
+            (_, NoTrustedList | ClonedCluster | CanaryDecrypts)
+                if self.is_awaiting_confirmation() =>
+            {
                 AwaitingConfirmation
             }
-            (_, NoTrustedList | ClonedCluster) => Failed,
+            (_, NoTrustedList | ClonedCluster | CanaryDecrypts) => Failed,
         };
     }
 
@@ -257,7 +288,8 @@ impl History {
 
     /// Compares the listed versions with the recorded ones.
     fn compare(&self, listed: Option<&KeyMetadata>) -> Comparison {
-        if self.record.versions.is_empty() {
+        let is_canary_lost = self.canary.is_some() && listed.is_none();
+        if self.record.versions.is_empty() && !is_canary_lost {
             return Comparison::Healthy;
         }
         let Some(listed) = listed else { return Comparison::Replaced };
@@ -469,11 +501,17 @@ fn is_key_missing(refusal: Option<&VaultRefusal>, has_cluster_changed: bool) -> 
 }
 
 /// Determines which cause to report if the key turns out to be lost.
-fn apparent_cause(refusal: Option<&VaultRefusal>, has_cluster_changed: bool) -> KeyLoss {
+fn apparent_cause(
+    refusal: Option<&VaultRefusal>,
+    has_cluster_changed: bool,
+    is_judged_by_canary: bool,
+) -> KeyLoss {
     if has_cluster_changed {
         KeyLoss::Cluster
     } else if matches!(refusal, Some(VaultRefusal::Misconfigured(_))) {
         KeyLoss::Mount
+    } else if is_judged_by_canary {
+        KeyLoss::Canary
     } else {
         KeyLoss::Key
     }

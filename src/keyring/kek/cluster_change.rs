@@ -33,7 +33,10 @@ impl Kek {
         if !self.transit.topology().has_several_clusters() {
             return Err(error);
         }
-        let can_verify = !self.state.lock().is_encrypt_only();
+        let can_verify = {
+            let state = self.state.lock();
+            !state.is_encrypt_only() || state.has_only_canary()
+        };
         if can_verify && !self.is_cluster_verified() {
             self.refresh_metadata(deadline).await;
         }

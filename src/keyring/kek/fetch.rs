@@ -15,7 +15,9 @@ use tracing::Span;
 use super::probe::Probe;
 use super::{Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY};
 use crate::clock::Deadline;
-use crate::keyring::observation::{AccessWithoutRead, Observation, RespondingVault, Response};
+use crate::keyring::observation::{
+    AccessWithoutRead, CanaryTest, Observation, RespondingVault, Response,
+};
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
 use crate::transit::{KeyEvidence, KeyMetadata, RequiredNode, TransitError, VaultRefusal};
@@ -31,13 +33,15 @@ struct Read {
     response: Response,
     /// The key that the cluster has listed, if it is [`Response::OtherKey`].
     other_key: Option<KeyMetadata>,
+    /// See [`Observation::canary_test`].
+    canary_test: Option<CanaryTest>,
 }
 
 impl Kek {
     /// Reads the key once, and asks Vault whatever else is needed to interpret the response.
     pub(super) async fn gather_observation(&self) -> Observation {
         let requested_at = Instant::now();
-        let Read { node, response, .. } = self.find_key().await;
+        let Read { node, response, canary_test, .. } = self.find_key().await;
         if let Some(error) = response.error() {
             traces::record_error(&Span::current(), error);
         }
@@ -56,6 +60,7 @@ impl Kek {
             node,
             response,
             access_without_read,
+            canary_test,
             is_clone_suspected,
             has_cloned_cluster: self.transit.has_cloned_cluster(),
             vault: RespondingVault::of(&*self.transit),
@@ -78,7 +83,7 @@ impl Kek {
         loop {
             let routing = self.transit.routing();
             let read = self.read_key(Deadline::after(METADATA_TIMEOUT)).await;
-            if self.may_be_wrong_cluster(&read.response) {
+            if self.may_be_wrong_cluster(&read) {
                 self.transit.wait_for_topology().await;
             }
 
@@ -98,21 +103,26 @@ impl Kek {
         }
     }
 
-    /// Whether `response` may be due to a cluster that has merely been faster than the right one.
-    fn may_be_wrong_cluster(&self, response: &Response) -> bool {
-        let lacks_key = match response {
+    /// Whether `read` may be from a cluster that has merely been faster than the right one.
+    fn may_be_wrong_cluster(&self, read: &Read) -> bool {
+        let lacks_key = match &read.response {
             Response::Key(_) => false,
             Response::OtherKey | Response::Unidentified(_) => true,
             Response::Failed(error) => error.refusal().is_some(),
         };
-        lacks_key && !self.state.lock().has_no_record() && !self.is_cluster_verified()
+        let knows_key =
+            read.canary_test == Some(CanaryTest::Failed) || !self.state.lock().has_no_record();
+        lacks_key && knows_key && !self.is_cluster_verified()
     }
 
     /// Records what `read` shows about the cluster with this ID, which has responded to it.
     fn record_cluster(&self, cluster_id: Option<&str>, read: &Read) {
         let Some(cluster_id) = cluster_id else { return };
         let mut state = self.state.lock();
-        let evidence = state.evidence(cluster_id, &read.response, read.other_key.as_ref());
+        let evidence = match read.canary_test.filter(|_| state.has_no_record()) {
+            Some(test) => state.evidence_of_canary(cluster_id, test),
+            None => state.evidence(cluster_id, &read.response, read.other_key.as_ref()),
+        };
         if evidence == Some(KeyEvidence::HasKey) {
             state.history.record.cluster_id = Some(cluster_id.to_owned());
         }
@@ -148,7 +158,23 @@ impl Kek {
             Err(error) => (Response::Failed(error), None),
         };
         self.state.lock().active_node.record_read(active_node_error);
-        Read { node, response, other_key }
+        let canary_test = self.test_canary_if_denied(&response, deadline).await;
+        Read { node, response, other_key, canary_test }
+    }
+
+    /// Tests the canary on the active node, if a policy has denied the read and there is a doubt
+    /// about the key.
+    async fn test_canary_if_denied(
+        &self,
+        response: &Response,
+        deadline: Deadline,
+    ) -> Option<CanaryTest> {
+        let is_denied = response.error()?.refusal() == Some(&VaultRefusal::PolicyDenied);
+        let cluster_id = self.transit.cluster_id();
+        if !is_denied || !self.state.lock().needs_canary_test(cluster_id.as_deref()) {
+            return None;
+        }
+        self.test_canary(RequiredNode::Active, deadline).await.ok()?
     }
 
     /// Checks whether the `listed` key is the right one. Also returns it if it is another key.
@@ -179,9 +205,10 @@ impl Kek {
 
     /// Whether the key in Vault passes the tests that come before the comparison of its versions.
     ///
-    /// The metadata does not identify the key if the Vault cluster has changed, or if the key is in
-    /// an HSM, where a different key can be given the same name. In those cases, the key must
-    /// decrypt the canary, a ciphertext that the daemon saved earlier for this purpose.
+    /// The metadata does not identify the key if the Vault cluster has changed, if the key is in an
+    /// HSM, where a different key can be given the same name, or if the policy has only just begun
+    /// to allow the read. In those cases, the key must decrypt the canary, a ciphertext that the
+    /// daemon saved earlier for this purpose.
     async fn is_same_key(
         &self,
         metadata: &KeyMetadata,
@@ -191,6 +218,11 @@ impl Kek {
         if metadata.is_external() && !self.state.lock().has_authenticated_cipher {
             probe.check_authenticated_cipher(deadline).await?;
             self.state.lock().has_authenticated_cipher = true;
+        }
+
+        if self.state.lock().has_only_canary() && !metadata.is_external() {
+            let test = self.test_canary(RequiredNode::Any, deadline).await?;
+            return Ok(test != Some(CanaryTest::Failed));
         }
 
         let current_cluster = self.transit.cluster_id();

@@ -4,7 +4,7 @@ use super::state::{State, is_retired};
 use crate::config::settings::KnownVersion;
 use crate::health::diagnosis::ProblemKind;
 use crate::keyring::identity::{self, Unidentified};
-use crate::keyring::observation::{Observation, Response};
+use crate::keyring::observation::{CanaryTest, Observation, Response};
 use crate::transit::{KeyEvidence, KeyMetadata, Topology, VaultRefusal};
 
 impl State {
@@ -16,6 +16,11 @@ impl State {
     /// Whether this node has neither read the key nor encrypted with it.
     pub(super) fn is_key_new(&self) -> bool {
         self.has_no_record() && self.history.canary.is_none()
+    }
+
+    /// Whether this node has encrypted with the key, but has never been allowed to read it.
+    pub(super) fn has_only_canary(&self) -> bool {
+        self.has_no_record() && self.history.canary.is_some()
     }
 
     /// Whether a read must wait until the order of `addr` can decide between the Vault clusters. A
@@ -93,11 +98,7 @@ impl State {
         } else {
             self.history.has_cluster_changed(Some(cluster_id))
         };
-        let lacks_key = can_be_blamed.then_some(if self.is_primary {
-            KeyEvidence::LacksPrimaryKey
-        } else {
-            KeyEvidence::LacksOtherKey
-        });
+        let lacks_key = can_be_blamed.then_some(self.lacks_key());
         match response {
             Response::Key(_) => Some(KeyEvidence::HasKey),
             Response::OtherKey => {
@@ -120,6 +121,24 @@ impl State {
             Response::Failed(error) if error.diagnosis(kek).kind == ProblemKind::LoginFails => None,
             Response::Failed(_) => Some(KeyEvidence::Unusable),
         }
+    }
+
+    /// Like [`Self::evidence`], for a node that knows the key only by its canary.
+    pub(super) fn evidence_of_canary(
+        &self,
+        cluster_id: &str,
+        test: CanaryTest,
+    ) -> Option<KeyEvidence> {
+        match test {
+            CanaryTest::Passed => Some(KeyEvidence::HasKey),
+            CanaryTest::Failed => {
+                self.history.has_cluster_changed(Some(cluster_id)).then_some(self.lacks_key())
+            }
+        }
+    }
+
+    const fn lacks_key(&self) -> KeyEvidence {
+        if self.is_primary { KeyEvidence::LacksPrimaryKey } else { KeyEvidence::LacksOtherKey }
     }
 
     fn has_had_version(&self, known: KnownVersion) -> bool {

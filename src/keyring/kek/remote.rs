@@ -11,7 +11,7 @@ use crate::clock::Deadline;
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{EncryptCaller, Encrypter, KeyId, KeyringError};
 use crate::secret::Plaintext;
-use crate::transit::{RequiredNode, TransitCause, VaultCiphertext, VaultRefusal};
+use crate::transit::{KeyMetadata, RequiredNode, TransitCause, VaultCiphertext, VaultRefusal};
 
 /// To verify a new ciphertext, the daemon asks the active node to decrypt it. If that takes this
 /// many times as long as the encrypt request did, the daemon also tries other Vault nodes.
@@ -89,14 +89,16 @@ impl Kek {
         let expected = version.or_else(|| self.mark_number_used(ciphertext.version()));
         let check = match expected {
             Some(expected) if is_read_required => VersionCheck::Required(expected),
-            Some(expected) => VersionCheck::IfReadable(expected),
-            None => VersionCheck::None,
+            expected => VersionCheck::OrCanary(expected),
         };
         let hedge_delay = VERIFY_HEDGE_FACTOR * started.elapsed();
         match self.decrypt_on_active_node(&ciphertext, check, hedge_delay, deadline).await {
             Ok(decrypted) if decrypted == *plaintext => {
                 if version.is_none() {
                     self.check_no_cluster_is_passed_over()?;
+                    if self.state.lock().is_canary_outdated(&ciphertext) {
+                        self.wake_self_test.notify_one();
+                    }
                 }
                 self.state.lock().record_success(version);
                 Ok((ciphertext, key_id))
@@ -173,8 +175,7 @@ impl Kek {
         }
     }
 
-    /// Decrypts `ciphertext`, provided that Vault still lists the version in `check` with the same
-    /// creation time.
+    /// Decrypts `ciphertext`, provided that the key passes `check`.
     ///
     /// This check rejects ciphertexts from a recreated key. If the original key were restored
     /// later, it could not decrypt those ciphertexts. kube-apiserver would nevertheless keep
@@ -186,37 +187,73 @@ impl Kek {
         node: RequiredNode,
         deadline: Deadline,
     ) -> Result<Plaintext, KeyringError> {
-        // The read vouches for the decryption only if the same Vault cluster has served both.
-        let (read_result, decrypt_result) = loop {
+        // The check vouches for the decryption only if the same Vault cluster has served both.
+        let (check_result, decrypt_result) = loop {
             let routing = self.transit.routing();
             self.check_same_cluster()?;
-            let read = self.transit.read(node, deadline);
+            let check_key = self.check_key(check, node, deadline);
             let decrypt = self.decrypt(ciphertext, node, deadline);
-            let (read_result, decrypt_result) = future::join(read, decrypt).await;
+            let (check_result, decrypt_result) = future::join(check_key, decrypt).await;
             let is_outage = decrypt_result.as_ref().is_err_and(KeyringError::is_outage);
             if is_outage || !self.transit.has_moved_since(&routing) {
-                break (read_result, decrypt_result);
+                break (check_result, decrypt_result);
             }
         };
         let is_refused = decrypt_result
             .as_ref()
             .is_err_and(|error| error.refusal().is_some() || error.unconfirmed_refusal().is_some());
-        let (metadata, version) = match (read_result, check) {
+        match check_result {
+            Ok(()) => decrypt_result,
             // The rejection may be the only sign that the key is lost.
-            (Err(error), _) if error.is_outage() && is_refused => return decrypt_result,
-            (Err(error), _) if error.is_outage() => return Err(self.transit_error(error)),
-            (Err(error), VersionCheck::Required(_)) => {
-                // The next fetch makes Status report the problem too.
-                self.wake_refresh.notify_one();
-                let reason = messages::unconfirmed_key(&error);
-                return decrypt_result.and(Err(self.not_ready_error(reason)));
+            Err(error) if error.is_outage() && is_refused => decrypt_result,
+            Err(error @ KeyringError::NotReady { .. }) => decrypt_result.and(Err(error)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Checks that the key on `node` is still the one that this control plane node knows.
+    async fn check_key(
+        &self,
+        check: VersionCheck,
+        node: RequiredNode,
+        deadline: Deadline,
+    ) -> Result<(), KeyringError> {
+        let (version, canary) = match check {
+            VersionCheck::None => (None, None),
+            VersionCheck::IfReadable(version) | VersionCheck::Required(version) => {
+                (Some(version), None)
             }
-            (Err(_), _) | (_, VersionCheck::None) => return decrypt_result,
-            (Ok(metadata), VersionCheck::IfReadable(version) | VersionCheck::Required(version)) => {
-                (metadata, version)
-            }
+            VersionCheck::OrCanary(version) => (version, self.state.lock().history.canary.clone()),
         };
 
+        let skips_read = canary.is_some() && self.state.lock().is_encrypt_only();
+        if !skips_read {
+            match (self.transit.read(node, deadline).await, version) {
+                (Ok(metadata), Some(version)) => {
+                    return self.check_version_is_listed(version, &metadata, node);
+                }
+                (Err(error), _) if error.is_outage() => return Err(self.transit_error(error)),
+                (Err(error), _) if matches!(check, VersionCheck::Required(_)) => {
+                    // The next fetch makes Status report the problem too.
+                    self.wake_refresh.notify_one();
+                    return Err(self.not_ready_error(messages::unconfirmed_key(&error)));
+                }
+                (Ok(_), None) | (Err(_), _) => {}
+            }
+        }
+        match canary {
+            Some(canary) => self.verify_with_canary(&canary, node, deadline).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the `metadata` from `node` shows that Vault has replaced `version`.
+    fn check_version_is_listed(
+        &self,
+        version: KeyVersion,
+        metadata: &KeyMetadata,
+        node: RequiredNode,
+    ) -> Result<(), KeyringError> {
         let is_replaced = match metadata.versions.get(&version.number) {
             Some(created) => *created != version.created,
             // A new version may not have reached the standbys yet, so a missing version counts as
@@ -227,7 +264,7 @@ impl Kek {
             let reason = format!("Vault has replaced version v{} of the key", version.number);
             return Err(self.verification_error(reason, Some(VaultRefusal::WrongKey)));
         }
-        decrypt_result
+        Ok(())
     }
 
     /// Fails if requests are reaching a Vault cluster other than the one in which this control
@@ -245,8 +282,11 @@ impl Kek {
     }
 
     /// Fails if the requests have left a cluster because it rejected the login. Without the key's
-    /// metadata, nothing shows that the next cluster has the same key.
+    /// metadata or a canary, nothing shows that the next cluster has the same key.
     fn check_no_cluster_is_passed_over(&self) -> Result<(), KeyringError> {
+        if self.state.lock().history.canary.is_some() {
+            return Ok(());
+        }
         let topology = self.transit.topology();
         let earlier = topology.split_at_selected().map_or(&[][..], |(_, earlier)| earlier);
         if earlier.iter().any(|cluster| cluster.has_rejected_login) {
@@ -283,7 +323,11 @@ impl Kek {
         }
     }
 
-    fn verification_error(&self, reason: String, refusal: Option<VaultRefusal>) -> KeyringError {
+    pub(super) fn verification_error(
+        &self,
+        reason: String,
+        refusal: Option<VaultRefusal>,
+    ) -> KeyringError {
         KeyringError::VerificationFailed { kek: self.name().clone(), reason, refusal }
     }
 }

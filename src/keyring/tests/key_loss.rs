@@ -103,8 +103,11 @@ async fn v2_refuses_a_version_that_it_cannot_confirm() {
     for harness in [start_protected().await, Harness::start_and_wait(&["kube"]).await] {
         let key_id = harness.keyring.status().unwrap().key_id;
         harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
-        recreate_key(&harness);
+        // The local key expires during an outage.
+        harness.fake_vault(0).is_down = true;
         harness.wait_seconds(13 * HOUR).await;
+        harness.fake_vault(0).is_down = false;
+        harness.wait_seconds(60).await;
 
         harness.encrypt_v2().await.unwrap_err();
         let status = harness.keyring.status().unwrap();

@@ -151,15 +151,20 @@ async fn a_ciphertext_is_verified_again_if_the_requests_have_moved() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreadable_key_does_not_encrypt_after_a_rejected_login() {
-    let harness = Harness::start(&["kube"], |_| ());
-    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
-    harness.wait_seconds(1).await;
-    for has_rejected_login in [false, true] {
+async fn an_unreadable_key_needs_a_canary_to_encrypt_after_a_rejected_login() {
+    for (has_rejected_login, has_canary, may_encrypt) in
+        [(false, false, true), (true, false, false), (true, true, true)]
+    {
+        let harness = Harness::start(&["kube"], |_| ());
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+        harness.fake_vault(0).unavailable_operation = (!has_canary).then_some("encrypt");
+        harness.wait_seconds(1).await;
+
+        harness.fake_vault(0).unavailable_operation = None;
         let first = ReportedCluster { has_rejected_login, ..ReportedCluster::default() };
         let second = ReportedCluster { is_selected: true, ..ReportedCluster::default() };
         harness.fake_vault(0).topology = Topology { clusters: vec![first, second] };
-        assert_eq!(harness.encrypt(EncryptCaller::V1).await.is_err(), has_rejected_login);
+        assert_eq!(harness.encrypt(EncryptCaller::V1).await.is_ok(), may_encrypt);
     }
 }
 

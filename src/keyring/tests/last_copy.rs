@@ -151,8 +151,21 @@ async fn assert_last_copy_outlasts(set_fault: fn(&mut FakeVault, bool)) {
 async fn an_expired_key_is_kept_while_a_denied_read_hides_its_loss() {
     assert_last_copy_outlasts(|vault, is_on| {
         vault.metadata_error = is_on.then_some(VaultRefusal::PolicyDenied);
+        // A self-test would reveal the loss.
+        vault.encrypt_error = is_on.then_some(VaultRefusal::PolicyDenied);
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_copy_keeps_decrypting_if_only_the_canary_shows_its_loss() {
+    let harness = start_protected().await;
+    let encrypted = harness.encrypt_v2().await.unwrap();
+    harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+    recreate_key(&harness);
+    harness.wait_seconds(13 * HOUR).await;
+    harness.keyring.status().unwrap_err();
+    assert_eq!(harness.decrypt(&encrypted.ciphertext).await.unwrap(), dek_seed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -54,7 +54,9 @@ pub(super) fn self_test_finding(state: &State) -> Option<Finding> {
 pub(super) fn diagnosis(state: &State) -> Diagnosis {
     let kek = &*state.settings;
     let kind = match (state.condition(), &state.round_trip_error) {
-        (Condition::Replaced { cause: KeyLoss::Key, .. }, _) => ProblemKind::KeyLost,
+        (Condition::Replaced { cause: KeyLoss::Key | KeyLoss::Canary, .. }, _) => {
+            ProblemKind::KeyLost
+        }
         (Condition::Replaced { cause: KeyLoss::Mount, .. }, _) => ProblemKind::MountMoved,
         (Condition::Replaced { cause: KeyLoss::Cluster, .. }, _) => ProblemKind::OtherVault,
         (Condition::Unidentified(reason), _) => reason.kind(),

@@ -44,6 +44,7 @@ fn observation(response: Response) -> Observation {
         node: RequiredNode::Active,
         response,
         access_without_read: None,
+        canary_test: None,
         is_clone_suspected: false,
         has_cloned_cluster: false,
         vault: cluster("original"),

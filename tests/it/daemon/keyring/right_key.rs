@@ -26,6 +26,7 @@ mod logins;
 mod new_node;
 mod recreated_key;
 mod replication;
+mod unreadable_key;
 mod wrong_address;
 
 const KEY: &str = "kube";

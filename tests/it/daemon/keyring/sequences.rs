@@ -181,6 +181,20 @@ async fn run_without_gaps(steps: &[Step]) -> lab::Result {
 
 #[tokio::test]
 #[ignore = "slow: uses a short deadline"]
+async fn a_recreated_key_that_cannot_be_read_never_encrypts_with_kms_v1() -> lab::Result {
+    run_without_gaps(&[
+        Step::Protect(0, false),
+        Step::SetPolicy(Policy::NoRead),
+        Step::SetKey(0, Key::Recreated),
+        Step::Write(0),
+        Step::KillDaemon(0),
+        Step::Write(0),
+    ])
+    .await
+}
+
+#[tokio::test]
+#[ignore = "slow: uses a short deadline"]
 async fn a_new_node_with_known_keys_rejects_a_recreated_key() -> lab::Result {
     run_without_gaps(&[Step::AddKnownKeys, Step::SetKey(0, Key::Recreated), Step::NewNode(0)]).await
 }

@@ -443,7 +443,7 @@ impl Sequence<'_> {
 impl Sequence<'_> {
     /// A kube-apiserver calls Status. If the key_id has changed, the daemon encrypts a new seed.
     async fn probe(&mut self, node: usize) {
-        let gap = self.gap(node, false).await;
+        let gap = self.gap(node).await;
         let _ = self.plane.probe(node).await;
         if let Some(seed) = self.plane.seed(node) {
             self.gaps.entry(seed).or_insert(gap);
@@ -457,7 +457,7 @@ impl Sequence<'_> {
     }
 
     async fn write(&mut self, node: usize, key: &str) {
-        let gap = self.gap(node, is_config_map(key)).await;
+        let gap = self.gap(node).await;
         if self.plane.put(node, key).await.is_ok()
             && let Ok(ciphertext) = self.plane.ciphertext(key)
         {

@@ -9,19 +9,16 @@ use super::{Sequence, to_vault_ciphertext};
 use crate::Result;
 use crate::sequences::step::NODES;
 
-// Why a recreated key may encrypt an object. docs/concepts/security-model.md lists these limits.
+/// Why a recreated key may encrypt an object. docs/concepts/security-model.md describes this limit.
 const NEW_NODE: &str = "a node with neither state nor knownKeys saw only a recreated key";
-const V1_WITHOUT_READ: &str = "KMS v1 used a recreated key that the token could not read";
 
 impl Sequence<'_> {
     /// The known limitation that applies to an Encrypt now.
-    pub(super) async fn gap(&self, node: usize, is_v1: bool) -> Option<&'static str> {
+    pub(super) async fn gap(&self, node: usize) -> Option<&'static str> {
         // Such a node keeps the wrong key after the fault has ended, but only if it has not seen
         // the original first.
-        if self.world.may_be_misled[node] && !self.knows_original_key(node).await {
-            return Some(NEW_NODE);
-        }
-        (is_v1 && self.world.has_unreadable_wrong_key()).then_some(V1_WITHOUT_READ)
+        let is_misled = self.world.may_be_misled[node] && !self.knows_original_key(node).await;
+        is_misled.then_some(NEW_NODE)
     }
 
     /// Restarts every daemon without its local keys, and every kube-apiserver. Returns the objects
@@ -42,11 +39,7 @@ impl Sequence<'_> {
             let ciphertext = self.plane.ciphertext(&key)?;
             let written = &self.writes[&key];
             let is_recreated = self.is_of_recreated_key(&ciphertext).await?;
-            // A local key encrypts many objects, so a node that knows the original key must never
-            // derive one from a recreated key.
-            let is_local = ciphertext.contains(":local2:");
-            let explains_loss = |gap: &&str| is_recreated && (!is_local || *gap == NEW_NODE);
-            let gap = self.gaps[&ciphertext].filter(explains_loss);
+            let gap = self.gaps[&ciphertext].filter(|_| is_recreated);
             let version = ciphertext.split(':').take(2).collect::<Vec<_>>().join(":");
             let origin = if is_recreated { "a recreated key" } else { "the original key" };
             lost.push((gap, format!("{key} ({written}), {version} of {origin}: {error}")));

@@ -19,12 +19,6 @@ impl World {
         }
     }
 
-    /// Whether a Vault cluster encrypts with a wrong key that its policy does not allow to be read.
-    pub(in crate::sequences) fn has_unreadable_wrong_key(&self) -> bool {
-        let in_original = self.policy == Policy::NoRead && self.keys.contains(&Key::Recreated);
-        in_original || self.rebuilt == Some((Rebuilt::WithKeys, Policy::NoRead))
-    }
-
     /// Whether the original cluster serves the original keys to a node, and the node can identify
     /// them by its state or by `knownKeys`.
     pub(in crate::sequences) fn can_find_keys(&self, node: usize) -> bool {
