@@ -53,6 +53,13 @@ pub trait TransitKey: Send + Sync + 'static {
     /// Fetches the key's metadata from Vault.
     fn read(&self, node: RequiredNode, deadline: Deadline) -> TransitFuture<'_, KeyMetadata>;
 
+    /// Fetches the key's metadata from the active node, and then from a standby that has replicated
+    /// everything that the active node has stored. Returns `None` unless both have responded.
+    fn read_on_active_and_standby(
+        &self,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Option<(KeyMetadata, KeyMetadata)>>;
+
     /// Returns the token's capabilities on this key's encrypt path, from `sys/capabilities-self`.
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>>;
 

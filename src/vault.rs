@@ -17,6 +17,7 @@
 //! | TLS certificates | `certificates`, `certificate_report` |
 //! | When a circuit breaker opens and closes | `circuit_state` |
 //! | Reaching the active node through a standby | `forwarding` |
+//! | Reading what a standby has replicated | `standby_reads` |
 //! | Logging in and renewing the token | [`token`], `auth_method` |
 //!
 //! Retries are in `failover::retry_policy` for a failed attempt, in `authentication::retry` for a
@@ -47,6 +48,7 @@ pub mod role;
 mod secret_id;
 mod selection;
 pub mod stack;
+mod standby_reads;
 pub mod token;
 mod topology;
 pub(crate) mod transport;

@@ -217,6 +217,18 @@ groups:
             After a rotation, all nodes normally switch at the same time.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxykeysdiffer
 
+      - alert: VaultKmsProxyRotationFailed
+        expr: vault_kms_proxy_problem{kind="version_not_stored"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Vault has not stored a new key version. Repeat the rotation.
+          description: >-
+            Only Vault's active node has the newest version of {{ $labels.component }}, so
+            {{ $labels.instance }} does not encrypt with it. Do not restart or seal that Vault node.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxyrotationfailed
+
       # The metric allows for `rotation.activationDelay`, and is 0 for a key without an
       # `auto_rotate_period`. Vault checks only once an hour whether a key is due.
       - alert: VaultKmsProxyRotationOverdue

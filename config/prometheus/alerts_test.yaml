@@ -410,6 +410,26 @@ tests:
                 rotation, all nodes normally switch at the same time.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxykeysdiffer
 
+  # In the job "repeated", the operator repeats the rotation at once.
+  - name: a rotation is not stored
+    interval: 1m
+    input_series:
+      - series: 'vault_kms_proxy_problem{job="failed", instance="a", kind="version_not_stored", component="key kube"}'
+        values: 1x10
+      - series: 'vault_kms_proxy_problem{job="repeated", instance="b", kind="version_not_stored", component="key kube"}'
+        values: 1 1 stale
+    alert_rule_test:
+      - alertname: VaultKmsProxyRotationFailed
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { job: failed, instance: a, kind: version_not_stored, component: key kube, severity: warning }
+            exp_annotations:
+              summary: Vault has not stored a new key version. Repeat the rotation.
+              description: >-
+                Only Vault's active node has the newest version of key kube, so a does not encrypt with it. Do not
+                restart or seal that Vault node.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxyrotationfailed
+
   # Each job is a Kubernetes cluster. In the job "off", the hourly scan is disabled. In the job
   # "plain", a Secret cannot be re-encrypted.
   - name: missing scans and stale objects are reported per cluster

@@ -249,6 +249,7 @@ const fn allows_restart(kind: ProblemKind) -> bool {
         ProblemKind::SocketMissing
             | ProblemKind::Drift(_)
             | ProblemKind::SocketUnused
+            | ProblemKind::VersionNotStored
             | ProblemKind::EndpointDown
             | ProblemKind::RestartRequired
             | ProblemKind::NotProtected

@@ -95,6 +95,8 @@ pub enum ProblemKind {
     SocketUnused,
     /// No entry of `addr` can be resolved, so only the IP addresses in the daemon's memory work.
     DnsFails,
+    /// Vault's active node lists a version that it has failed to store.
+    VersionNotStored,
     /// The credential or the token will stop working.
     CredentialAtRisk,
     /// The token still works, but the last attempt to renew, verify or replace it has failed.

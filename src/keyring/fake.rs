@@ -47,6 +47,8 @@ pub(super) struct FakeVault {
     pub(super) key_material: u8,
     /// The key on the standbys, if it differs from the key on the active node.
     pub(super) standby: Option<KeyMetadata>,
+    /// The key on a standby that has caught up with the active node; `None` if there is none.
+    pub(super) stored: Option<KeyMetadata>,
     /// Simulates a Vault cluster with no active node, or one whose active node cannot be
     /// identified. A rejection that replication lag could explain then remains unconfirmed.
     pub(super) is_leaderless: bool,
@@ -284,6 +286,7 @@ impl FakeTransit {
             key: Some(key_with_version_count(1)),
             key_material,
             standby: None,
+            stored: None,
             is_leaderless: false,
             active_node_fault: None,
             is_clone_suspected: false,
@@ -468,6 +471,19 @@ impl TransitKey for FakeTransit {
                 None => vault.key_at(node).cloned(),
             }
         }))
+    }
+
+    fn read_on_active_and_standby(
+        &self,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Option<(KeyMetadata, KeyMetadata)>> {
+        Box::pin(async move {
+            let stored = self.vault.lock().unwrap().stored.clone()?;
+            let read = self.respond("compare", RequiredNode::Active, deadline, |vault| {
+                vault.key_at(RequiredNode::Active).cloned()
+            });
+            Some((read.await.ok()?, stored))
+        })
     }
 
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {

@@ -3,7 +3,8 @@
 //! Vault's active node is the authority on which versions exist, and [`History`] records every
 //! version that it lists. A standby's list is recorded in only two cases: when a new version from
 //! that list has been used to encrypt, and when only standbys have responded for ten minutes. The
-//! module `loss` compares each new list with the recorded versions, and decides what is lost.
+//! module `loss` compares each new list with the recorded versions, and decides what is lost. The
+//! module `unstored` holds back a version that the active node lists, but has failed to store.
 //!
 //! `docs/development/keys.md` defines the states of a version, such as *archived*, *trimmed* and
 //! *lost*.
@@ -24,9 +25,11 @@ pub(super) use loss::{
     CONFIRMATION_DELAY, Comparison, LastCopies, LossCheck, LossSign, Reading, is_other_key,
 };
 pub(super) use migration::deserialize_record;
+pub(super) use unstored::{Storage, UnstoredVersions};
 
 mod loss;
 mod migration;
+mod unstored;
 
 const SECONDS_PER_HOUR: i64 = 3_600;
 
@@ -47,6 +50,8 @@ pub(super) struct History {
     /// metadata has been fetched.
     pub(super) metadata: Option<KeyMetadata>,
     detection: Detection,
+    /// The newest version that a standby has shown to be stored.
+    confirmed_stored: Option<KeyVersion>,
 }
 
 /// The form in which a [`History`] is saved in `state.json`. It must survive an upgrade and a
@@ -86,6 +91,9 @@ pub struct KeyRecord {
     pub cluster_id: Option<String>,
     /// The canary ciphertext (see `History::canary`), indexed by its key version.
     pub canaries: BTreeMap<u32, String>,
+    /// The versions that must not encrypt, because Vault has provably not stored them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unstored: Option<UnstoredVersions>,
     /// Always `None` after [`deserialize_record`].
     #[serde(skip_serializing)]
     fault: Option<Fault>,
@@ -137,6 +145,7 @@ impl History {
         record.active = record.active.max(earlier.active);
         record.last_success = record.last_success.max(earlier.last_success);
         record.vault_needed = record.vault_needed.max(earlier.vault_needed);
+        record.unstored = record.unstored.or(earlier.unstored);
         record.cluster_id = earlier.cluster_id.or(record.cluster_id.take());
 
         let earlier_canary =
@@ -146,6 +155,11 @@ impl History {
         if let Some(version) = earlier.newest_used {
             self.mark_used(version);
         }
+    }
+
+    /// Whether this node has encrypted with the key, but has never been allowed to read it.
+    pub(super) fn has_only_canary(&self) -> bool {
+        self.record.versions.is_empty() && self.canary.is_some()
     }
 
     /// Returns the recorded version with this number.
@@ -301,7 +315,7 @@ impl History {
         if self.metadata.is_some() {
             return None;
         }
-        self.version(pinned.or(self.record.active)?)
+        self.version(pinned.or(self.record.active)?).filter(|version| !self.is_unstored(*version))
     }
 
     /// Records that `version` encrypted and decrypted a value. Objects may depend on this version

@@ -11,7 +11,7 @@
 //! | `refresh` | Schedules the background task that reads the key |
 //! | `fetch` | Reads the key once, and gathers an observation |
 //! | `cluster_change` | Repeats a call that has reached the wrong Vault cluster |
-//! | `probe` | Tests a key that is in an HSM, in another Vault cluster, or behind a load balancer |
+//! | `probe` | Tests a key that is in an HSM, in another Vault cluster, or behind a load balancer, and whether a new version is stored |
 //! | `canary` | Tests a key that the policy does not allow to be read |
 //! | `self_test` | Periodically encrypts and decrypts a test value |
 //! | `last_copy` | Rejects a reload that would discard a local key that Vault cannot supply again |

@@ -5,6 +5,7 @@
 
 use tokio::time::Instant;
 
+use super::history::Storage;
 use super::identity::Unidentified;
 use crate::clock::UnixSeconds;
 use crate::transit::{KeyMetadata, RequiredNode, Topology, TransitError, TransitKey, VaultRefusal};
@@ -19,8 +20,10 @@ pub(super) struct Observation {
     pub(super) response: Response,
     /// Set if a policy denied the read, and the token's capabilities are known.
     pub(super) access_without_read: Option<AccessWithoutRead>,
-    /// Set if a policy denied the read, and the active node was asked to decrypt the canary instead.
+    /// Set if a policy denied the read, and Vault was asked to decrypt the canary instead.
     pub(super) canary_test: Option<CanaryTest>,
+    /// Set if the response has a pending version, and a standby has shown whether it is stored.
+    pub(super) storage: Option<Storage>,
     /// Whether the response could change the active version, but may have come from a clone of the
     /// Vault cluster that had not been confirmed yet.
     pub(super) is_clone_suspected: bool,

@@ -105,6 +105,11 @@ pub(super) fn scheduled_switch(
     Some(rotation_time.plus(activation_delay))
 }
 
+/// Returns the newest version that `key` lists, even if it is not allowed to encrypt.
+pub(super) fn newest_version(key: &KeyMetadata) -> Option<KeyVersion> {
+    key.versions.last_key_value().map(|(&number, &created)| KeyVersion { number, created })
+}
+
 /// Returns the versions that are allowed to encrypt, oldest first. The caller must also check
 /// [`unusable_reason`].
 pub(super) fn usable_versions(key: &KeyMetadata) -> impl DoubleEndedIterator<Item = KeyVersion> {

@@ -29,6 +29,7 @@ mod rotation;
 mod sealed_nodes;
 mod status;
 mod unconfirmed;
+mod unstored_versions;
 
 /// A KMS v2 caller that has not called Status.
 const V2: EncryptCaller = EncryptCaller::V2 { reported: None };

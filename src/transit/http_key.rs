@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use serde_json::json;
 
 use super::batch::{Batcher, Key};
-use super::wire::{self, Encrypt, ReadKey};
+use super::wire::{self, Encrypt, Item as _, ReadKey};
 use super::{
     KeyEvidence, KeyMetadata, RequiredNode, Routing, Topology, TransitFuture, TransitKey,
     VaultCiphertext,
@@ -16,7 +16,7 @@ use super::{
 use crate::clock::{Deadline, UnixSeconds, VaultClock};
 use crate::config::settings::{AuthSettings, KekSettings};
 use crate::secret::Plaintext;
-use crate::vault::{Cluster, Verb, clone_detection};
+use crate::vault::{Call, Cluster, Response, Verb, clone_detection};
 
 /// A Transit key in a real Vault cluster. Concurrent requests of the same kind are batched.
 pub struct HttpTransitKey {
@@ -86,6 +86,25 @@ impl TransitKey for HttpTransitKey {
             RequiredNode::Active => Box::pin(self.metadata_on_active.send(ReadKey, deadline)),
             RequiredNode::Any => Box::pin(self.key.send_one(&ReadKey, node, deadline)),
         }
+    }
+
+    fn read_on_active_and_standby(
+        &self,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Option<(KeyMetadata, KeyMetadata)>> {
+        let key = &self.key;
+        let call = Call {
+            namespace: key.settings.namespace.clone(),
+            ..Call::new(ReadKey::VERB, key.path(ReadKey::OPERATION), deadline)
+        };
+        Box::pin(async move {
+            let (active, standbys) = key.cluster.read_on_active_and_standbys(call).await?;
+            let metadata = |response: Response| ReadKey.output(&response.body["data"]).ok();
+            // A response with a newer version may have come from the active node.
+            let oldest =
+                standbys.into_iter().filter_map(metadata).min_by_key(|key| key.latest_version);
+            metadata(active).zip(oldest)
+        })
     }
 
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>> {

@@ -27,6 +27,10 @@ pub(super) const X_VAULT_INCONSISTENT: HeaderName = HeaderName::from_static("x-v
 /// The value of [`X_VAULT_INCONSISTENT`]. Without this value, the standby would reject the request.
 pub(super) const FORWARD: HeaderValue = HeaderValue::from_static("forward-active-node");
 
+/// Makes a standby redirect a request that it would forward. Besides lag, a new token can cause that.
+pub(super) const X_VAULT_NO_FORWARDING: HeaderName =
+    HeaderName::from_static("x-vault-no-request-forwarding");
+
 /// The major and minor version of the first OpenBao release that supports these headers.
 pub(super) const MIN_OPENBAO_VERSION: (u32, u32) = (2, 7);
 
@@ -78,22 +82,37 @@ impl Forwarding {
 /// Returns the form of `header`, and the highest possible index for the cluster that it identifies.
 /// Returns `None` if `header` is not an OpenBao index.
 fn highest_index_from_header(header: &HeaderValue) -> Option<(Form, HeaderValue)> {
-    let index: Index = serde_json::from_slice(&STANDARD.decode(header).ok()?).ok()?;
-    let form = Form::of(&index.value)?;
+    let index = Index::decode(header)?;
+    let (form, _) = Form::parse(&index.value)?;
     Some((form, form.highest_index(index.cluster)?))
+}
+
+/// Returns the replication position in `header`, which grows with every write. Returns `None` if
+/// `header` is not an OpenBao index.
+pub(super) fn position(header: &HeaderValue) -> Option<u64> {
+    let (_, position) = Form::parse(&Index::decode(header)?.value)?;
+    Some(position)
+}
+
+// === impl Index ===
+
+impl Index {
+    fn decode(header: &HeaderValue) -> Option<Self> {
+        serde_json::from_slice(&STANDARD.decode(header).ok()?).ok()
+    }
 }
 
 // === impl Form ===
 
 impl Form {
-    /// Returns the form of `position`, or `None` if it has no known form.
-    fn of(position: &str) -> Option<Self> {
-        let is_hexadecimal = |number| u32::from_str_radix(number, 16).is_ok();
+    /// Returns the form and the value of `position`, or `None` if it has no known form.
+    fn parse(position: &str) -> Option<(Self, u64)> {
+        let hexadecimal = |number| u32::from_str_radix(number, 16).ok().map(u64::from);
         match position.split_once('/') {
             Some((high, low)) => {
-                (is_hexadecimal(high) && is_hexadecimal(low)).then_some(Self::LogPosition)
+                Some((Self::LogPosition, hexadecimal(high)? << u32::BITS | hexadecimal(low)?))
             }
-            None => position.parse::<u64>().is_ok().then_some(Self::Decimal),
+            None => Some((Self::Decimal, position.parse().ok()?)),
         }
     }
 
@@ -151,6 +170,17 @@ mod tests {
             forwarding.observe(&headers(&index(value)));
             assert_eq!(sent_index(&forwarding), Some(index(highest)));
             assert_eq!(forwarding.header_for_cluster("c".to_owned()), forwarding.header());
+        }
+    }
+
+    #[test]
+    fn positions_are_ordered_as_numbers() {
+        for values in [["9", "10"], ["0/F", "0/10"], ["9/FFFFFFFF", "A/0"]] {
+            let [earlier, later] = values.map(|value| {
+                let index = headers(&format!(r#"{{"cluster":"c","value":"{value}"}}"#));
+                position(&index[X_VAULT_INDEX]).unwrap()
+            });
+            assert_eq!(earlier + 1, later, "{values:?}");
         }
     }
 

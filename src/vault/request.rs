@@ -29,8 +29,12 @@ pub struct Call {
     pub token: Option<Arc<SecretString>>,
     /// Covers all attempts of the call.
     pub deadline: Deadline,
-    /// Sent as `X-Vault-Index`, so that a standby forwards the request to the active node.
+    /// Sent as `X-Vault-Index`, so that a standby that has not replicated up to this index forwards
+    /// the request to the active node.
     pub forwarding_index: Option<HeaderValue>,
+    /// Whether a standby must redirect the request instead of forwarding it, so that any other
+    /// response is its own.
+    pub forbids_forwarding: bool,
     /// Whether the request must not use a pooled connection, because those may have gone silent.
     pub needs_new_connection: bool,
 }
@@ -102,6 +106,7 @@ impl Call {
             token: None,
             deadline,
             forwarding_index: None,
+            forbids_forwarding: false,
             needs_new_connection: false,
         }
     }

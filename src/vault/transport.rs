@@ -37,7 +37,7 @@ use tracing::Span;
 
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
-use super::forwarding::{FORWARD, X_VAULT_INCONSISTENT, X_VAULT_INDEX};
+use super::forwarding::{FORWARD, X_VAULT_INCONSISTENT, X_VAULT_INDEX, X_VAULT_NO_FORWARDING};
 use super::request::{Call, Verb};
 use super::response::Response;
 use crate::config::values::port;
@@ -301,6 +301,9 @@ impl Shared {
         if let Some(index) = &call.forwarding_index {
             headers.insert(X_VAULT_INDEX, index.clone());
             headers.insert(X_VAULT_INCONSISTENT, FORWARD);
+        }
+        if call.forbids_forwarding {
+            headers.insert(X_VAULT_NO_FORWARDING, HeaderValue::from_static("true"));
         }
         traces::inject_traceparent(&Span::current(), headers);
         Ok(request)

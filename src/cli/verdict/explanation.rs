@@ -169,6 +169,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
                 .to_owned(),
             "Do not restart the daemon. Do not reboot this node. Repair DNS.",
         ),
+        ProblemKind::VersionNotStored => (
+            format!("Vault has not stored the newest version of the {component}."),
+            "Do not restart or seal Vault's active node. Repeat the rotation, and then back up \
+             Vault.",
+        ),
         ProblemKind::CredentialAtRisk => (
             format!("The next login to {component} may fail."),
             "Repair or replace the credential before the daemon restarts or its token expires.",

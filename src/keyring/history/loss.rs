@@ -158,7 +158,12 @@ impl History {
         let listed = match response {
             Response::Key(metadata) => Some(metadata.clone()),
             Response::OtherKey => None,
-            Response::Failed(_) if is_key_missing(refusal, has_cluster_changed) => None,
+            // An archived canary could never show that a missing key has returned.
+            Response::Failed(_)
+                if is_key_missing(refusal, has_cluster_changed) && !self.has_only_canary() =>
+            {
+                None
+            }
             Response::Failed(_) if has_canary_failed => None,
             Response::Failed(_) if *canary_test == Some(CanaryTest::Passed) => {
                 self.accept_canary();
@@ -185,8 +190,12 @@ impl History {
             return Reading::MayBeFromClone;
         }
 
-        let is_due = |version: KeyVersion| version.is_due(activation_delay, *now);
-        // Only the active node tests the canary, whichever node has denied the read.
+        let unstored = self.record.unstored;
+        let is_due = |version: KeyVersion| {
+            let is_held_back = unstored.is_some_and(|unstored| unstored.contains(version));
+            version.is_due(activation_delay, *now) && !is_held_back
+        };
+        // Only the active node can reject the canary, whichever node has denied the read.
         let node = if has_canary_failed { RequiredNode::Active } else { observation.node };
         let is_accepted = self.observe_list(listed, node, *requested_at, is_due);
         if is_accepted { Reading::Accepted } else { Reading::NotAccepted }

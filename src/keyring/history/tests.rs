@@ -363,6 +363,10 @@ fn full_record() -> KeyRecord {
         vault_needed: Some(UnixSeconds(25 * DAY)),
         cluster_id: Some("original".into()),
         canaries: [(2, "vault:v2:AAEC".into())].into(),
+        unstored: Some(UnstoredVersions {
+            newest_stored: 2,
+            newest: KeyVersion { number: 3, created: UnixSeconds(23 * DAY) },
+        }),
         fault: None,
     }
 }

@@ -49,7 +49,8 @@ impl Kek {
         }
     }
 
-    /// Tests the key with the canary for an observation. Returns `None` if there is no canary.
+    /// Tests the key with the canary for an observation. Returns `None` if there is no canary, or if
+    /// it cannot decide between several Vault clusters.
     ///
     /// # Errors
     /// Fails if Vault is unavailable.
@@ -63,7 +64,11 @@ impl Kek {
             Decryption::Correct => true,
             Decryption::OtherKey(_) => false,
             // Archiving the first versions of a recreated key must not end the report.
-            Decryption::Inconclusive => !self.state.lock().history.is_replaced(),
+            Decryption::Inconclusive if self.is_replaced() => false,
+            Decryption::Inconclusive if self.transit.topology().has_several_clusters() => {
+                return Ok(None);
+            }
+            Decryption::Inconclusive => true,
         };
         Ok(Some(if has_passed { CanaryTest::Passed } else { CanaryTest::Failed }))
     }
@@ -94,22 +99,24 @@ impl Kek {
 // === impl State ===
 
 impl State {
-    /// Whether the refresh task must test the canary after a denied read. `cluster_id` is that of
-    /// the Vault cluster that has denied it.
-    pub(super) fn needs_canary_test(&self, cluster_id: Option<&str>) -> bool {
+    /// Returns the node on which the refresh task must test the canary after a denied read, if it
+    /// must. `cluster_id` is that of the Vault cluster that has denied the read.
+    pub(super) fn node_for_canary_test(&self, cluster_id: Option<&str>) -> Option<RequiredNode> {
         let history = &self.history;
         let last_refusal = self.round_trip_error.as_ref().and_then(KeyringError::refusal);
         let was_rejected =
             last_refusal.and_then(|refusal| is_other_key(refusal, IS_SAME_CLUSTER)) == Some(true);
-        let is_new_cluster =
-            cluster_id.is_some_and(|_| history.record.cluster_id.as_deref() != cluster_id);
+        let is_suspected = history.suspected_loss() == Some(Comparison::Replaced);
+        // After a restore, a standby may still have the key that the active node has lost.
+        if was_rejected || is_suspected || history.is_replaced() {
+            return Some(RequiredNode::Active);
+        }
+
         // With a record, only a list of versions can settle these two doubts.
-        let is_unverified =
-            self.has_no_record() && (is_new_cluster || history.record.has_unconfirmed_loss);
-        was_rejected
-            || is_unverified
-            || history.is_replaced()
-            || history.suspected_loss() == Some(Comparison::Replaced)
+        let is_new_cluster =
+            cluster_id.is_some() && history.record.cluster_id.as_deref() != cluster_id;
+        let is_unverified = is_new_cluster || history.record.has_unconfirmed_loss;
+        (is_unverified && history.has_only_canary()).then_some(RequiredNode::Any)
     }
 
     /// Whether Vault has produced `ciphertext` with a newer version than the canary. The canary

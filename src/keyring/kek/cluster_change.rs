@@ -35,7 +35,7 @@ impl Kek {
         }
         let can_verify = {
             let state = self.state.lock();
-            !state.is_encrypt_only() || state.has_only_canary()
+            !state.is_encrypt_only() || state.history.has_only_canary()
         };
         if can_verify && !self.is_cluster_verified() {
             self.refresh_metadata(deadline).await;

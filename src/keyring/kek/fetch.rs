@@ -15,6 +15,7 @@ use tracing::Span;
 use super::probe::Probe;
 use super::{Kek, METADATA_TIMEOUT, MIN_HEDGE_DELAY};
 use crate::clock::Deadline;
+use crate::keyring::history::Storage;
 use crate::keyring::observation::{
     AccessWithoutRead, CanaryTest, Observation, RespondingVault, Response,
 };
@@ -55,12 +56,15 @@ impl Kek {
         metrics::add(Metric::MetadataReads, 1, &[kek_label, KeyValue::new("result", outcome)]);
 
         let is_clone_suspected = self.is_clone_suspected(response.metadata()).await;
+        let storage =
+            if is_clone_suspected { None } else { self.check_storage(&response, node).await };
         Observation {
             requested_at,
             node,
             response,
             access_without_read,
             canary_test,
+            storage,
             is_clone_suspected,
             has_cloned_cluster: self.transit.has_cloned_cluster(),
             vault: RespondingVault::of(&*self.transit),
@@ -162,19 +166,18 @@ impl Kek {
         Read { node, response, other_key, canary_test }
     }
 
-    /// Tests the canary on the active node, if a policy has denied the read and there is a doubt
-    /// about the key.
+    /// Tests the canary, if a policy has denied the read and there is a doubt about the key.
     async fn test_canary_if_denied(
         &self,
         response: &Response,
         deadline: Deadline,
     ) -> Option<CanaryTest> {
-        let is_denied = response.error()?.refusal() == Some(&VaultRefusal::PolicyDenied);
-        let cluster_id = self.transit.cluster_id();
-        if !is_denied || !self.state.lock().needs_canary_test(cluster_id.as_deref()) {
+        if response.error()?.refusal() != Some(&VaultRefusal::PolicyDenied) {
             return None;
         }
-        self.test_canary(RequiredNode::Active, deadline).await.ok()?
+        let cluster_id = self.transit.cluster_id();
+        let node = self.state.lock().node_for_canary_test(cluster_id.as_deref())?;
+        self.test_canary(node, deadline).await.ok()?
     }
 
     /// Checks whether the `listed` key is the right one. Also returns it if it is another key.
@@ -220,7 +223,7 @@ impl Kek {
             self.state.lock().has_authenticated_cipher = true;
         }
 
-        if self.state.lock().has_only_canary() && !metadata.is_external() {
+        if self.state.lock().history.has_only_canary() && !metadata.is_external() {
             let test = self.test_canary(RequiredNode::Any, deadline).await?;
             return Ok(test != Some(CanaryTest::Failed));
         }
@@ -254,6 +257,13 @@ impl Kek {
         let capabilities =
             self.transit.encrypt_capabilities(Deadline::after(METADATA_TIMEOUT)).await.ok()?;
         Some(AccessWithoutRead::from_capabilities(&capabilities))
+    }
+
+    /// Asks the standbys whether the newest version in the `response` of `node` is stored, if that
+    /// version could be activated.
+    async fn check_storage(&self, response: &Response, node: RequiredNode) -> Option<Storage> {
+        let newest = self.state.lock().version_to_confirm(response.metadata()?, node)?;
+        self.probe().check_storage(newest).await
     }
 
     /// Whether `listed` could change the active version, but may have come from a clone of the

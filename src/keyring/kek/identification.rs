@@ -18,11 +18,6 @@ impl State {
         self.has_no_record() && self.history.canary.is_none()
     }
 
-    /// Whether this node has encrypted with the key, but has never been allowed to read it.
-    pub(super) fn has_only_canary(&self) -> bool {
-        self.has_no_record() && self.history.canary.is_some()
-    }
-
     /// Whether a read must wait until the order of `addr` can decide between the Vault clusters. A
     /// restart with a record need not wait, because any cluster that has the key will do for now.
     /// But a reload must be tested in the cluster that is going to receive the calls.

@@ -8,6 +8,7 @@ use super::state::State;
 use super::versions::{MissingMetadata, NoVersion};
 use crate::config::settings::KekSettings;
 use crate::keyring::error::DO_NOT_RESTART;
+use crate::keyring::history::UnstoredVersions;
 use crate::keyring::rotation::KeyVersion;
 use crate::keyring::{Encrypter, KeyId, KeyLoss, KeyringError, Unidentified, key_id};
 use crate::text::{capitalize, human_duration};
@@ -150,6 +151,19 @@ pub(super) fn only_standbys(key: &str, error: &TransitError) -> String {
     format!("{key}; a standby responds, but the active node does not. {error}")
 }
 
+/// Describes the versions that only the active node has, and how to store them.
+pub(super) fn unstored_versions(kek: &KekSettings, unstored: UnstoredVersions) -> String {
+    let KekSettings { mount, transit_key, .. } = kek;
+    let UnstoredVersions { newest_stored, newest } = unstored;
+    format!(
+        "a rotation has failed: Vault's active node lists v{}, but has stored nothing after \
+         v{newest_stored}, so this node encrypts with no newer version. Do not restart or seal the \
+         active node. Repeat the rotation with `vault write -f {mount}/keys/{transit_key}/rotate`, \
+         and then back up Vault",
+        newest.number
+    )
+}
+
 pub(super) fn failed_self_test(error: &KeyringError) -> String {
     format!("its last test failed. {error}")
 }
@@ -199,8 +213,8 @@ pub(super) fn lost_pending_versions(state: &State) -> String {
     let key_id = |version| key_id::compute(&state.settings, version, Encrypter::Vault);
     let key_ids: Vec<_> = state.history.lost_versions().map(key_id).collect();
     format!(
-        "{} missing from Vault, probably because of a restore, but no object should be affected. \
-         The activation delay had not passed. Run `vault-kms-proxy scan --verify`. If it succeeds, \
+        "{} missing from Vault, probably because of a restore or a failed rotation, but no object \
+         should be affected. The activation was still pending. Run `vault-kms-proxy scan --verify`. If it succeeds, \
          add `retired: [{}]` to the configuration on each node, and reload the daemon",
         lost_versions_with_verb(state),
         Vec::from_iter(key_ids.iter().map(KeyId::as_str)).join(", ")

@@ -1,22 +1,36 @@
 //! Tests a Transit key where one read of its metadata says too little.
 //!
 //! A key in an HSM has no creation times and may use any cipher, a key in another Vault cluster may
-//! have the same creation times as the original, and a load balancer may lead to two Vaults.
+//! have the same creation times as the original, a load balancer may lead to two Vaults, and the
+//! active node may list a version that it has failed to store.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
 
 use super::{METADATA_TIMEOUT, TEST_VALUE};
 use crate::clock::Deadline;
 use crate::config::settings::KekSettings;
-use crate::keyring::history::is_other_key;
+use crate::keyring::history::{Storage, is_other_key};
 use crate::keyring::identity::{self, Unidentified};
+use crate::keyring::rotation::KeyVersion;
 use crate::secret::Plaintext;
 use crate::transit::{
     RequiredNode, TransitCause, TransitError, TransitKey, VaultCiphertext, VaultRefusal,
 };
-use futures_util::future::join_all;
 
 /// How many reads sample the Vaults behind one address. If a load balancer chooses between two at
 /// random, all reads miss the wrong one once in 65,536 times.
 const SAMPLE_COUNT: usize = 16;
+
+/// The timeout for reading the key on the active node and on a standby. At a start, a call may be
+/// waiting for the result, so a frozen node must not use up that call's time.
+const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The delay before a missing version is looked for again. The active node can list a version a
+/// moment before it has stored it.
+const STORAGE_RECHECK_DELAY: Duration = Duration::from_millis(250);
 
 /// The tests of one Transit key. They neither read nor change the state of its KEK.
 pub(super) struct Probe<'a> {
@@ -88,6 +102,23 @@ impl Probe<'_> {
         let reads = (0..SAMPLE_COUNT).map(|_| self.transit.read(RequiredNode::Any, deadline));
         let keys = join_all(reads).await;
         keys.iter().flatten().find_map(|listed| identity::contradiction(known, listed))
+    }
+
+    /// Finds out whether Vault has stored the `newest` version that it lists. A version counts as
+    /// not stored only if two comparisons agree. Returns `None` if no standby can tell.
+    pub(super) async fn check_storage(&self, newest: KeyVersion) -> Option<Storage> {
+        let compare = async || {
+            let deadline = Deadline::after(STORAGE_CHECK_TIMEOUT);
+            let (active, standby) = self.transit.read_on_active_and_standby(deadline).await?;
+            Storage::of(newest, &active, &standby)
+        };
+        match compare().await? {
+            stored @ Storage::Stored(_) => Some(stored),
+            Storage::Unstored(_) => {
+                sleep(STORAGE_RECHECK_DELAY).await;
+                compare().await
+            }
+        }
     }
 
     /// Checks that the key rejects a tampered ciphertext.

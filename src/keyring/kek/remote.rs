@@ -281,10 +281,10 @@ impl Kek {
         Ok(())
     }
 
-    /// Fails if the requests have left a cluster because it rejected the login. Without the key's
-    /// metadata or a canary, nothing shows that the next cluster has the same key.
+    /// Fails if the requests have left a cluster because it rejected the login, unless the canary
+    /// has shown that the next cluster has the same key.
     fn check_no_cluster_is_passed_over(&self) -> Result<(), KeyringError> {
-        if self.state.lock().history.canary.is_some() {
+        if self.transit.cluster_id().is_some() && self.is_cluster_verified() {
             return Ok(());
         }
         let topology = self.transit.topology();

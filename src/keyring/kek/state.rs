@@ -141,6 +141,8 @@ impl State {
         }
         let has_loss_changed = losses(&self.history) != previous_losses;
 
+        let is_due = |version: KeyVersion| version.is_due(self.activation_delay, observation.now);
+        self.history.observe_storage(observation.storage, self.reported_minimum, is_due);
         self.history.forbid_versions_below(self.reported_minimum);
         // A version may have been lost and retired while the daemon was not running.
         self.history.forget_lost(|version| is_retired(&self.settings, version, &self.retired));

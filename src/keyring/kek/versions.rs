@@ -13,10 +13,11 @@ use super::state::{Condition, State};
 use crate::clock::UnixSeconds;
 use crate::keyring::observation::AccessWithoutRead;
 use crate::keyring::rotation::{
-    KeyVersion, detects_wrong_key, is_legacy_rsa_key, unusable_reason, usable_versions,
+    KeyVersion, detects_wrong_key, is_legacy_rsa_key, newest_version, unusable_reason,
+    usable_versions,
 };
 use crate::keyring::{EncryptCaller, Encrypter, KeyId, KeyLoss, Unidentified, key_id};
-use crate::transit::{KeyMetadata, TransitError, VaultRefusal};
+use crate::transit::{KeyMetadata, RequiredNode, TransitError, VaultRefusal};
 
 /// Why no version of a key can encrypt.
 #[derive(Debug)]
@@ -138,9 +139,12 @@ impl State {
     }
 
     /// Whether `caller` may use Vault's latest version, because the token may encrypt but not read
-    /// the key. Only KMS v1 may, because the KMS v2 key_id is computed from the metadata.
+    /// the key. Only KMS v1 may, because the KMS v2 key_id is computed from the metadata, and not
+    /// if the latest version was found not to be stored.
     pub(super) fn may_encrypt_without_metadata(&self, caller: &EncryptCaller) -> bool {
-        *caller == EncryptCaller::V1 && self.is_encrypt_only()
+        *caller == EncryptCaller::V1
+            && self.is_encrypt_only()
+            && self.history.record.unstored.is_none()
     }
 
     /// Returns the version with this number, if the metadata allows it to encrypt.
@@ -168,6 +172,27 @@ impl State {
         if let Some(number) = held {
             self.history.forbid_versions_above(number);
         }
+    }
+
+    /// Returns the newest version that `node` has `listed`, if the standbys must show that it is
+    /// stored before this node moves on to a newer version.
+    pub(super) fn version_to_confirm(
+        &self,
+        listed: &KeyMetadata,
+        node: RequiredNode,
+    ) -> Option<KeyVersion> {
+        let history = &self.history;
+        let newest = newest_version(listed)?;
+        let candidate = self.settings.pinned_version.unwrap_or(newest.number);
+        let activated = self.last_activated.map(|version| version.number).or(history.record.active);
+        let is_pending = activated < Some(candidate)
+            && unusable_reason(listed).is_none()
+            && usable_versions(listed).next().is_some_and(|oldest| oldest.number < candidate);
+        // A standby's list is used only until the active node has responded.
+        let is_list_used = node == RequiredNode::Active || history.metadata.is_none();
+        let needs_proof = history.record.unstored.is_some()
+            || (is_pending && history.is_storage_unconfirmed(newest));
+        (needs_proof && is_list_used).then_some(newest)
     }
 
     /// Returns the versions that need a local key, newest first. These are the active version, any

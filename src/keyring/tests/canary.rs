@@ -3,7 +3,8 @@
 use super::{archive_versions_before, lose_latest_version, problem_text, recreate_key};
 use crate::keyring::fake::{Harness, key_with_version_count};
 use crate::keyring::{EncryptCaller, KeyLoss, KeyringError};
-use crate::transit::VaultRefusal;
+use crate::transit::{Topology, VaultRefusal};
+use crate::vault::ReportedCluster;
 
 type Change = fn(&Harness);
 
@@ -204,12 +205,35 @@ async fn a_standby_cannot_establish_that_the_key_was_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn another_cluster_encrypts_only_if_it_decrypts_the_canary() {
-    for (key_material, is_same_key) in [(0, true), (99, false)] {
+    let changes: [(Change, bool); 4] = [
+        (|_| (), true),
+        (|harness| harness.fake_vault(0).is_leaderless = true, true),
+        (|harness| harness.fake_vault(0).key_material = 99, false),
+        (
+            |harness| {
+                harness.fakes[0].rotate();
+                archive_versions_before(harness, 3);
+            },
+            false,
+        ),
+    ];
+    for (change, is_same_key) in changes {
         let harness = start().await;
         harness.fake_vault(0).cluster_id = Some("other");
-        harness.fake_vault(0).key_material = key_material;
+        harness.fake_vault(0).topology = Topology { clusters: vec![ReportedCluster::default(); 2] };
+        change(&harness);
         harness.wait_seconds(SETTLING_SECONDS).await;
         assert_eq!(encrypt(&harness).await.is_ok(), is_same_key);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_mount_neither_begins_nor_ends_a_replacement() {
+    for (harness, is_replaced) in [(start().await, false), (start_with_recreated_key().await, true)]
+    {
+        harness.fake_vault(0).metadata_error = Some(VaultRefusal::Misconfigured("sealed".into()));
+        harness.wait_seconds(900).await;
+        assert_eq!(harness.keyring.primary().is_replaced(), is_replaced);
     }
 }
 

@@ -157,8 +157,9 @@ async fn an_unreadable_key_needs_a_canary_to_encrypt_after_a_rejected_login() {
     {
         let harness = Harness::start(&["kube"], |_| ());
         harness.fake_vault(0).metadata_error = Some(VaultRefusal::PolicyDenied);
+        harness.fake_vault(0).cluster_id = Some("second");
         harness.fake_vault(0).unavailable_operation = (!has_canary).then_some("encrypt");
-        harness.wait_seconds(1).await;
+        harness.wait_seconds(10).await;
 
         harness.fake_vault(0).unavailable_operation = None;
         let first = ReportedCluster { has_rejected_login, ..ReportedCluster::default() };

@@ -12,3 +12,4 @@ mod right_key;
 mod rotation;
 mod sequences;
 mod synchronized_rotation;
+mod unstored_version;

@@ -142,9 +142,25 @@ fn usability_finding(facts: &Facts<'_>) -> Finding {
     } else {
         diagnosed(state, level, text)
     };
+    let finding = with_unstored_versions(state, finding);
     let is_outage = matches!(state.condition(), Condition::VaultUnavailable(_))
         || state.round_trip_error.as_ref().is_some_and(KeyringError::is_outage);
     if is_outage { finding.caused_by(vault(state)) } else { finding }
+}
+
+/// Adds the versions that Vault has not stored to the `finding` of a key that can be read.
+fn with_unstored_versions(state: &State, finding: Finding) -> Finding {
+    let is_readable = matches!(state.condition(), Condition::Readable);
+    let Some(unstored) = state.history.unstored_versions().filter(|_| is_readable) else {
+        return finding;
+    };
+    let text =
+        format!("{}; {}", finding.text, messages::unstored_versions(&state.settings, unstored));
+    let other_problem = (finding.level != Level::Ok).then_some(finding.diagnosis);
+    let level = if finding.level == Level::Error { Level::Error } else { Level::Warning };
+    Finding::new(subject(state), level, text)
+        .with_diagnosis(ProblemKind::VersionNotStored.of_key(&state.settings.name))
+        .with_further_problems(other_problem)
 }
 
 /// Returns the active key_id and what is wrong with it, or the reason that no version is active.

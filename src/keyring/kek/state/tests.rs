@@ -45,6 +45,7 @@ fn observation(response: Response) -> Observation {
         response,
         access_without_read: None,
         canary_test: None,
+        storage: None,
         is_clone_suspected: false,
         has_cloned_cluster: false,
         vault: cluster("original"),

@@ -64,6 +64,11 @@ fn fault_field() -> lab::Result<Fixture> {
     Fixture::copy("fault-field", vault.keys(&["prod-1", "prod-0", "prod-2"]))
 }
 
+fn unstored_version() -> lab::Result<Fixture> {
+    let vault = Config::new().addresses(&[DEAD_VAULT]).token("none").with("transitPath", "kms");
+    Fixture::copy("unstored-version", vault.keys(&["prod-1"]))
+}
+
 #[tokio::test]
 async fn saved_local_keys_decrypt_without_vault() -> lab::Result {
     let fixture = lost_version()?;
@@ -167,7 +172,7 @@ async fn a_migrated_lost_version_can_be_retired() -> lab::Result {
 /// After a downgrade, the build that wrote the fixture must find everything that it had stored.
 #[tokio::test]
 async fn the_daemon_writes_back_every_field() -> lab::Result {
-    for fixture in [lost_version()?, suspected_loss()?] {
+    for fixture in [lost_version()?, suspected_loss()?, unstored_version()?] {
         let daemon = fixture.start_daemon().await?;
         // Remove the copy, so that only a file that this daemon has written can pass.
         fs::remove_file(fixture.state_file())?;

@@ -79,20 +79,44 @@ async fn the_version_of_a_failed_rotation_is_reported_as_lost_after_a_restart() 
     Ok(())
 }
 
-/// Starts OpenBao and a daemon, fails the commit of a rotation, and repairs the database. Returns
-/// once the daemon uses version 2, which exists only in OpenBao's memory.
+#[tokio::test]
+#[ignore = "needs PostgreSQL and user namespaces"]
+async fn a_standby_keeps_the_version_of_a_failed_rotation_from_encrypting() -> lab::Result {
+    let postgres = Postgres::start().await?;
+    let (cluster, daemon) = start_and_fail_commit(&postgres, 2).await?;
+    daemon.wait_readyz("a rotation has failed", WAIT_TIMEOUT).await?;
+    let encrypted = daemon.kms().v2().encrypt(&SEED, "uid").await?;
+    assert!(encrypted.key_id.starts_with("kube:v1:"), "{}", encrypted.key_id);
+
+    cluster.leader().await?.terminate().await?;
+    cluster.heal().await?;
+    daemon.wait_readyz("no object should be affected", WAIT_TIMEOUT).await?;
+    assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, SEED);
+    Ok(())
+}
+
+/// Fails a rotation on a single node, where no standby can reveal that. Returns once the daemon uses
+/// version 2, which exists only in OpenBao's memory.
 async fn fail_rotation(postgres: &Postgres) -> lab::Result<(Cluster, Daemon)> {
+    let (cluster, daemon) = start_and_fail_commit(postgres, 1).await?;
+    daemon.wait_readyz("[+] kek kube: kube:v2:", WAIT_TIMEOUT).await?;
+    Ok((cluster, daemon))
+}
+
+/// Starts OpenBao and a daemon, fails the commit of a rotation, and repairs the database.
+async fn start_and_fail_commit(
+    postgres: &Postgres,
+    nodes: usize,
+) -> lab::Result<(Cluster, Daemon)> {
     lab::require_openbao("a rotation in a transaction")?;
-    let cluster = Cluster::builder().nodes(1).postgres(postgres).start().await?;
+    let cluster = Cluster::builder().nodes(nodes).postgres(postgres).start().await?;
     cluster.create_keys(&["kube"]).await?;
     let daemon = Daemon::start(DAEMON, cluster.config(&["kube"]).await?).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let first = daemon.kms().v2().status().await?.key_id;
 
     postgres.execute(FAIL_COMMITS).await?;
     let error = cluster.admin().rotate("kube").await.unwrap_err();
     assert!(error.to_string().contains("the commit has failed"), "{error}");
     postgres.execute("DROP FUNCTION fail_commit CASCADE").await?;
-    daemon.kms().v2().wait_key_id_change(&first, WAIT_TIMEOUT).await?;
     Ok((cluster, daemon))
 }
