@@ -223,6 +223,8 @@ async fn restore_in_place(first: &Machine, second: &Machine) -> lab::Result {
     for node in nodes {
         wait_for(node, &prints_nothing).await?;
     }
+    // The hourly timer may fire at any time. This node has not completed a scan yet.
+    second.exit_code("systemctl start vault-kms-proxy-reencrypt.service").await?;
     run_on_each(nodes, &step("mv /var/lib/etcd")?).await?;
 
     let example =
@@ -237,7 +239,7 @@ async fn restore_in_place(first: &Machine, second: &Machine) -> lab::Result {
     for node in nodes {
         wait_for(node, &step("kubectl")?).await?;
     }
-    first.run(&step("vault-kms-proxy reencrypt")?).await?;
+    run_on_each(nodes, &step("vault-kms-proxy reencrypt")?).await?;
     verify_restore(nodes).await?;
 
     assert_eq!(password(first, "before").await?, "hunter2");
