@@ -208,6 +208,7 @@ impl Cluster {
     /// may have repaired them.
     pub async fn reload_credentials(&self, requests: &[Call], deadline: Deadline) {
         let started_at = Instant::now();
+        self.endpoints.check_passed_over().await;
         self.tokens.reload(requests, deadline).await;
         self.endpoints.update_marks(|marks| marks.end_older_than(started_at));
     }

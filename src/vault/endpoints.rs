@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use futures_util::future::join_all;
 use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
 use parking_lot::Mutex;
@@ -217,6 +218,21 @@ impl Endpoints {
         if self.cluster_id() != before {
             self.availability_changed.notify_waiters();
         }
+    }
+
+    /// Repeats the health checks of the endpoints whose Vault cluster is passed over. A repaired node
+    /// belongs to another cluster now, and its responses must not count for the old one.
+    pub(super) async fn check_passed_over(&self) {
+        let marks = self.marks.load_full();
+        let is_passed_over = |endpoint: &&Arc<Endpoint>| {
+            endpoint.health.state().cluster_id.is_some_and(|id| marks.reasons(&id).next().is_some())
+        };
+        let current = self.current();
+        let checks = current
+            .iter()
+            .filter(is_passed_over)
+            .map(|endpoint| health_check::check(&endpoint.health, endpoint.transport.clone()));
+        join_all(checks).await;
     }
 
     /// Whether a node reports that it is not initialized, and none reports that it is, as after

@@ -7,7 +7,7 @@ use tonic::Code;
 use super::{
     Credential, DEK, KEY, Node, Refusal, SECOND_KEY, Vaults, create_newer_key, encryptions,
     expect_key_of, expect_no_failed_call, expect_no_loss, expect_passed_over, expect_refusal,
-    ready_daemon, wait_for_error, wait_for_split,
+    ready_daemon, redirect, wait_for_error, wait_for_split,
 };
 use crate::DAEMON;
 
@@ -65,6 +65,29 @@ async fn a_reboot_finds_the_original_with_a_token() -> lab::Result {
 #[tokio::test]
 async fn a_reboot_finds_the_original_with_an_approle() -> lab::Result {
     reboot(Credential::AppRole).await
+}
+
+/// The reload comes before the next regular health check. If the node still counted as the rebuilt
+/// cluster, the daemon would find the key there, and record the wrong cluster as its own.
+#[tokio::test]
+async fn a_reload_right_after_the_node_has_joined_ends_the_split() -> lab::Result {
+    let mut vaults = Vaults::with_recreated_key().await?;
+    let node = Node::new()?;
+    let config = node.config(&vaults.addresses(), Credential::Token);
+    node.use_key(&config).await?;
+    let original_id = node.saved_key(0)?["record"]["clusterId"].take();
+    vaults.rebuild_first().await?;
+    let daemon = ready_daemon(&config).await?;
+    expect_passed_over(&daemon, &vaults.addresses()[0], LACKS_KEY).await?;
+
+    redirect(&mut vaults.first, &vaults.original).await?;
+    daemon.reload(&config, RELOAD_SUCCEEDED).await?;
+    let (_, report) = daemon.admin_get("/readyz").await?;
+    assert!(!report.contains("different Vault cluster"), "{report}");
+    expect_key_of(vaults.original.admin(), &daemon).await?;
+    daemon.stop().await?;
+    assert_eq!(node.saved_key(0)?["record"]["clusterId"], original_id);
+    Ok(())
 }
 
 #[tokio::test]
