@@ -76,6 +76,9 @@ pub struct OutageProtection {
 pub(super) struct LocalKeys {
     /// `None` if outage protection is disabled, in which case there are no local keys.
     pub(super) protection: Option<OutageProtection>,
+    /// The last usable key that was read from the state key's file. It encrypts the records even
+    /// while that file cannot be read, so that a passing fault does not destroy them.
+    saving_key: Option<StateKey>,
     /// The associated data of the encrypted records. It identifies the Transit key, so a record
     /// that was saved for one Transit key cannot be used for another.
     associated_data: String,
@@ -113,13 +116,28 @@ impl OutageProtection {
         let state_key = StateKey::read(&settings.state_key_file);
         Self { settings: settings.clone(), state_key }
     }
+
+    fn usable_state_key(&self) -> Option<StateKey> {
+        self.state_key.key().map(|_| self.state_key.clone())
+    }
 }
 
 // === impl LocalKeys: reloads ===
 
 impl LocalKeys {
     pub(super) fn new(protection: Option<OutageProtection>, associated_data: String) -> Self {
-        Self { protection, associated_data, ..Self::default() }
+        let saving_key = protection.as_ref().and_then(OutageProtection::usable_state_key);
+        Self { protection, saving_key, associated_data, ..Self::default() }
+    }
+
+    /// Returns the key that encrypts the records after a change to the `next` settings.
+    fn saving_key_for(&self, next: Option<&OutageProtection>) -> Option<StateKey> {
+        let next = next?;
+        let is_same_file = self
+            .protection
+            .as_ref()
+            .is_some_and(|current| current.settings.state_key_file == next.settings.state_key_file);
+        next.usable_state_key().or_else(|| self.saving_key.clone().filter(|_| is_same_file))
     }
 
     /// Applies new settings. A new state key may decrypt records that the old one could not, which
@@ -132,6 +150,7 @@ impl LocalKeys {
         if self.protection.as_ref() == protection {
             return;
         }
+        self.saving_key = self.saving_key_for(protection);
         self.protection = protection.cloned();
         self.checked = None;
         let missing = std::mem::take(&mut self.missing);
@@ -145,6 +164,7 @@ impl LocalKeys {
     pub(super) fn inherit_from(&mut self, previous: &Self) {
         if self.protection.is_some() && self.associated_data == previous.associated_data {
             self.encoded = None;
+            self.saving_key = previous.saving_key_for(self.protection.as_ref());
             self.entries.extend(previous.entries.clone());
             if self.state_key() == previous.state_key() {
                 self.saved_fingerprints.clone_from(&previous.saved_fingerprints);
@@ -164,10 +184,9 @@ impl LocalKeys {
         next: Option<&OutageProtection>,
         next_associated_data: &str,
     ) -> Vec<LocalKeyEntry> {
-        let keeps_keys = self.protection.as_ref().zip(next).is_some_and(|(current, next)| {
-            let loses_state_key = self.state_key().is_some()
-                && current.settings.state_key_file != next.settings.state_key_file
-                && next.state_key.key().is_none();
+        let keeps_keys = self.protection.as_ref().and(next).is_some_and(|next| {
+            let loses_state_key =
+                self.saving_key.is_some() && self.saving_key_for(Some(next)).is_none();
             self.associated_data == next_associated_data && !loses_state_key
         });
         if keeps_keys {

@@ -10,6 +10,7 @@ use super::LocalKeys;
 use super::entry::TestOutcome;
 use super::record::{LocalKeyRecord, StoredKey, StoredKeys, rounded_age};
 use crate::keyring::local_key;
+use crate::keyring::state_key::StateKey;
 use crate::secret::Plaintext;
 
 /// How long it may take to save a new local key before that is reported as a problem.
@@ -59,11 +60,13 @@ impl LocalKeys {
     }
 
     pub(super) fn to_stored(&self, active: Option<u32>) -> Vec<StoredKey> {
+        let saving_key = self.saving_key.as_ref();
         let mut stored_keys = self.missing.clone();
         for entry in self.entries.values() {
             // Do not save a denied local key, because it must not start working again after a
             // restart.
-            let state_key = self.state_key().filter(|_| entry.outcome != TestOutcome::Denied);
+            let state_key =
+                saving_key.and_then(StateKey::key).filter(|_| entry.outcome != TestOutcome::Denied);
             let encrypted = state_key.and_then(|state_key| {
                 local_key::encrypt_record(
                     state_key,
@@ -77,7 +80,7 @@ impl LocalKeys {
                     version: entry.version,
                     number,
                     encrypted,
-                    volatile_key_id: self.volatile_key_id(),
+                    volatile_key_id: saving_key.and_then(StateKey::volatile_id),
                     ..StoredKey::default()
                 });
             }

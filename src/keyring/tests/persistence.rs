@@ -93,6 +93,24 @@ async fn only_saved_local_keys_are_reported_to_survive_a_reboot() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_state_key_neither_destroys_nor_prolongs_the_saved_keys() {
+    for (hours, survives) in [(1, true), (13, false)] {
+        let (harness, state_key) = start_with_state_key().await;
+        let encrypted = harness.encrypt_v2().await.unwrap();
+        harness.fake_vault(0).is_down = true;
+        std::fs::remove_file(&state_key).unwrap();
+        harness.save();
+        harness.wait_seconds(hours * HOUR).await;
+
+        let stored = serde_json::to_value(harness.keyring.keks[0].to_stored()).unwrap();
+        assert_eq!(stored["sealed_keys"][0]["sealed"].is_string(), survives, "{hours}");
+        std::fs::write(&state_key, [7; 32]).unwrap();
+        let restarted = restart_with(&harness, &stored).await;
+        assert_eq!(restarted.decrypt(&encrypted.ciphertext).await.is_ok(), survives, "{hours}");
+    }
+}
+
 /// The state key changes while the daemon is running and Vault is down.
 #[tokio::test(start_paused = true)]
 async fn new_state_key_reencrypts_the_local_keys() {
