@@ -33,6 +33,7 @@ mod reload;
 mod scan_reader;
 mod shared;
 mod snapshot;
+mod socket_watch;
 mod state;
 pub mod statusz;
 #[cfg(test)]
@@ -104,6 +105,7 @@ pub async fn run(
     let connections = connection::accept(socket, stop.clone());
 
     let state_file = StateFile::open(settings.state_dir.clone(), is_state_dir_configured).await;
+    shared.diagnostics.lock().state_dir = state_file.finding();
     let state_file = Arc::new(state_file);
     let _state_writer = spawn_state_writer(Arc::clone(&state_file), Arc::clone(&shared));
 
@@ -125,8 +127,7 @@ pub async fn run(
 
     // Wait for the first generation. The socket is already listening, so clients wait too, rather
     // than getting a connection error.
-    let _ =
-        tokio::time::timeout(FIRST_BUILD_TIMEOUT, shared.first_build_attempted.cancelled()).await;
+    let _ = tokio::time::timeout(FIRST_BUILD_TIMEOUT, shared.is_built.cancelled()).await;
     tracing::info!(socket = %socket_path.display(), "Serving KMS v1beta1 and v2.");
     let mut server = server::start(connections, &(Arc::clone(&shared) as _), &stop);
     tasks.push(spawn_systemd_status(Arc::clone(&shared)));
@@ -190,7 +191,13 @@ fn clone_if_bound_to(listener: &TcpListener, address: SocketAddr) -> Option<TcpL
 /// Spawns the task that saves each change to the state file.
 fn spawn_state_writer(state_file: Arc<StateFile>, shared: Arc<SharedState>) -> OwnedTask {
     OwnedTask::spawn_restartable("state file", move || {
-        state::write_changes(Arc::clone(&state_file), Arc::clone(&shared) as _)
+        let state_file = Arc::clone(&state_file);
+        let shared = Arc::clone(&shared);
+        async move {
+            // If the file can only be read now, there must be KEKs that take its contents.
+            shared.is_built.cancelled().await;
+            state::write_changes(state_file, shared).await;
+        }
     })
 }
 
@@ -213,7 +220,7 @@ fn spawn_version_activation(shared: Arc<SharedState>) -> OwnedTask {
 /// Spawns the task that notices when the socket file is deleted or replaced.
 fn spawn_socket_watch(path: PathBuf, shared: Arc<SharedState>) -> OwnedTask {
     OwnedTask::spawn_restartable("socket watch", move || {
-        findings::watch_socket(path.clone(), Arc::clone(&shared))
+        socket_watch::watch(path.clone(), Arc::clone(&shared))
     })
 }
 

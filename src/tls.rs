@@ -27,12 +27,13 @@ pub use explain::explain;
 /// The maximum size of a certificate or private key file, in bytes.
 const MAX_FILE_SIZE: u64 = 4 << 20;
 
-/// The TLS configuration as last read from its files. Clones share the same configuration.
+/// The TLS configuration as last read from its files, or why they have never been usable. Clones
+/// share the same configuration.
 ///
 /// Two values are equal if they have the same file contents and `tlsServerName`. A configuration
 /// reload keeps the open connections if the old and new values are equal.
 #[derive(Clone)]
-pub struct LoadedTls(Arc<ArcSwap<TlsSnapshot>>);
+pub struct LoadedTls(Arc<ArcSwap<Result<Arc<TlsSnapshot>, TlsError>>>);
 
 /// One version of the TLS configuration. Once a snapshot is replaced, the connections that were
 /// opened with it are not reused.
@@ -52,7 +53,7 @@ pub struct TlsSnapshot {
 }
 
 /// TLS settings that cannot be used. The message names the file and the problem.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(String);
 
@@ -97,23 +98,32 @@ impl LoadedTls {
         let server_name = server_name_resolver(settings.server_name.as_deref())?;
         let digest = digest.finalize().into();
         let snapshot = TlsSnapshot { config, classic, server_name, verifier, client, digest };
-        Ok(Self(Arc::new(ArcSwap::from_pointee(snapshot))))
+        Ok(Self(Arc::new(ArcSwap::from_pointee(Ok(Arc::new(snapshot))))))
+    }
+
+    /// Returns a value that allows no connection until it is replaced.
+    pub(crate) fn unusable(error: TlsError) -> Self {
+        Self(Arc::new(ArcSwap::from_pointee(Err(error))))
     }
 
     /// Returns the current configuration.
-    pub fn snapshot(&self) -> Arc<TlsSnapshot> {
-        self.0.load_full()
+    ///
+    /// # Errors
+    /// Fails if the files have never been usable.
+    pub fn snapshot(&self) -> Result<Arc<TlsSnapshot>, TlsError> {
+        Result::clone(&self.0.load())
     }
 
     /// Switches this value and all its clones to the configuration in `next`.
     pub(crate) fn replace(&self, next: &Self) {
-        self.0.store(next.snapshot());
+        self.0.store(next.0.load_full());
     }
 }
 
 impl PartialEq for LoadedTls {
     fn eq(&self, other: &Self) -> bool {
-        self.snapshot().digest == other.snapshot().digest
+        let digest = |tls: &Self| tls.snapshot().map(|snapshot| snapshot.digest);
+        digest(self) == digest(other)
     }
 }
 

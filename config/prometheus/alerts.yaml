@@ -353,6 +353,18 @@ groups:
             anything on that node, run `vault-kms-proxy status` there, and follow its advice.
           runbook_url: docs/incidents/runbook.md#vaultkmsproxynextstartfails
 
+      - alert: VaultKmsProxyStateDamaged
+        expr: vault_kms_proxy_problem{kind="state_damaged"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A file in which vault-kms-proxy remembers its keys or drift was damaged.
+          description: >-
+            {{ $labels.instance }} may have forgotten a problem. Run `vault-kms-proxy status` there,
+            and follow its advice.
+          runbook_url: docs/incidents/runbook.md#vaultkmsproxystatedamaged
+
       - alert: VaultKmsProxyCertificateRejected
         expr: |
           vault_kms_proxy_problem{kind="certificate_rejected"}

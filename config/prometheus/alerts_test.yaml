@@ -410,6 +410,24 @@ tests:
                 rotation, all nodes normally switch at the same time.
               runbook_url: docs/incidents/runbook.md#vaultkmsproxykeysdiffer
 
+  # In the job "passing", scan.json is unreadable for two minutes.
+  - name: a file in stateDir is damaged
+    interval: 1m
+    input_series:
+      - series: 'vault_kms_proxy_problem{job="damaged", instance="a", kind="state_damaged", component="stateDir"}'
+        values: 1x20
+      - series: 'vault_kms_proxy_problem{job="passing", instance="b", kind="state_damaged", component="stateDir"}'
+        values: 1 1 stale
+    alert_rule_test:
+      - alertname: VaultKmsProxyStateDamaged
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: damaged, instance: a, kind: state_damaged, component: stateDir, severity: warning }
+            exp_annotations:
+              summary: A file in which vault-kms-proxy remembers its keys or drift was damaged.
+              description: a may have forgotten a problem. Run `vault-kms-proxy status` there, and follow its advice.
+              runbook_url: docs/incidents/runbook.md#vaultkmsproxystatedamaged
+
   # In the job "repeated", the operator repeats the rotation at once.
   - name: a rotation is not stored
     interval: 1m

@@ -255,6 +255,7 @@ const fn allows_restart(kind: ProblemKind) -> bool {
             | ProblemKind::NotProtected
             | ProblemKind::ProtectionNotSaved
             | ProblemKind::StateDirUnusable
+            | ProblemKind::StateDamaged
             | ProblemKind::ReencryptionIncomplete
             | ProblemKind::EtcdFull
             | ProblemKind::EtcdQuotaUnknown

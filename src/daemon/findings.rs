@@ -1,24 +1,21 @@
 //! Collects the findings of all modules into one list, and logs changes to that list. A [`Finding`]
 //! describes the health of one component, such as a key encryption key (KEK) or a Vault cluster.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::generation::Generation;
 use super::notify;
 use super::scan_reader::CachedScan;
-use super::shared::{Diagnostics, SharedState};
+use super::shared::{Diagnostics, NOT_SERVING_REASON, SharedState};
 use super::state::StateFile;
 use crate::clock::node_time;
-use crate::file;
 use crate::health::component::{Component, Subject};
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level, ProblemLog};
 use crate::health::scan_report::{self, ScanReport};
 use crate::server::middleware::activity;
-use crate::server::socket::file_id;
 
 /// How often the findings are checked for changes. This is cheap, because collecting them sends no
 /// requests to Vault.
@@ -56,31 +53,6 @@ pub(super) async fn log_problems(state_file: Arc<StateFile>, shared: Arc<SharedS
         };
         findings.retain(|finding| !is_logged_elsewhere(&finding.subject));
         log.update(&findings);
-    }
-}
-
-/// Records whether the socket file at `path` has been deleted or replaced, for example by another
-/// KMS plugin. Runs until the task is dropped.
-///
-/// No other file can reuse the socket's inode number, because the daemon keeps the socket open.
-pub(super) async fn watch_socket(path: PathBuf, shared: Arc<SharedState>) {
-    // This may stay `None`: a socket from systemd may lie outside of the daemon's mount namespace.
-    let mut first_id = None;
-    loop {
-        let socket = path.clone();
-        if let Ok(Ok(id)) = file::run_blocking(move || file_id_if_exists(&socket)).await {
-            first_id = first_id.or(id);
-            shared.diagnostics.lock().missing_socket = (id != first_id).then(|| path.clone());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn file_id_if_exists(path: &Path) -> io::Result<Option<(u64, u64)>> {
-    match path.metadata() {
-        Ok(metadata) => Ok(Some(file_id(&metadata))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
     }
 }
 
@@ -129,11 +101,8 @@ impl DaemonHealth {
         uptime: Duration,
     ) -> Self {
         let Some(generation) = generation else {
-            let has_failed = diagnostics.start_error.is_some();
-            let kind = if has_failed { ProblemKind::UnusableFile } else { ProblemKind::Starting };
-            let reason = diagnostics.not_serving_reason();
-            let status =
-                Finding::new(Component::Configuration, Level::Error, reason).with_kind(kind);
+            let status = Finding::new(Component::Configuration, Level::Error, NOT_SERVING_REASON)
+                .with_kind(ProblemKind::Starting);
             return Self::new(status, Vec::new());
         };
         let status = generation.keyring.status_finding();
@@ -156,18 +125,26 @@ impl DaemonHealth {
 }
 
 /// Reports a problem with the state directory. A problem with the state file takes precedence over
-/// a stale scan report.
+/// a stale or damaged scan report.
 fn state_dir_finding(diagnostics: &Diagnostics, scan: &CachedScan) -> Option<Finding> {
     let state_file = diagnostics.state_dir.as_ref();
-    if scan.is_stale && state_file.is_none_or(|finding| finding.level == Level::Ok) {
+    if state_file.is_some_and(|finding| finding.level != Level::Ok) {
+        return state_file.cloned();
+    }
+    let (kind, text) = if scan.is_stale {
         let text = "reading scan.json timed out, so the reported results of the last scan of etcd \
                     may be out of date. Check the disk that holds this directory";
-        return Some(
-            Finding::new(Component::StateDir, Level::Warning, text)
-                .with_kind(ProblemKind::StateDirUnusable),
+        (ProblemKind::StateDirUnusable, text.to_owned())
+    } else if let Some(error) = &scan.error {
+        let text = format!(
+            "scan.json is unreadable or damaged ({error}), so drift may go unreported. To replace \
+             the file, run `vault-kms-proxy reencrypt`"
         );
-    }
-    state_file.cloned()
+        (ProblemKind::StateDamaged, text)
+    } else {
+        return state_file.cloned();
+    };
+    Some(Finding::new(Component::StateDir, Level::Warning, text).with_kind(kind))
 }
 
 /// Reports the problem that the hourly `reencrypt` run found, if any. For example, its scan of etcd
@@ -247,17 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_error_is_the_only_finding_before_the_first_generation() {
-        let shared = SharedState::default();
-        shared.report_start_error("ca.pem: no such file".into());
-        let findings = shared.health().findings;
-        assert_eq!(findings.len(), 1);
-        assert_eq!(findings[0].to_string(), "[-] configuration: ca.pem: no such file");
-        assert_eq!(findings[0].diagnosis.kind, ProblemKind::UnusableFile);
-    }
-
-    #[test]
-    fn no_file_is_blamed_before_the_first_build_has_failed() {
+    fn the_daemon_is_starting_before_the_first_generation() {
         let health = SharedState::default().health();
         assert!(!health.is_ready);
         assert_eq!(health.findings[0].diagnosis.kind, ProblemKind::Starting);
@@ -280,7 +247,8 @@ mod tests {
         ] {
             diagnostics.state_dir =
                 state_file.map(|level| Finding::new(Component::StateDir, level, "text"));
-            let finding = state_dir_finding(&diagnostics, &CachedScan { report: None, is_stale });
+            let scan = CachedScan { is_stale, ..CachedScan::default() };
+            let finding = state_dir_finding(&diagnostics, &scan);
             assert_eq!(finding.map(|finding| finding.level), expected);
         }
     }

@@ -47,7 +47,7 @@ pub(super) struct Generation {
     clusters: Clusters,
 }
 
-/// A generation could not be built because one of a Vault cluster's TLS files is unusable.
+/// A reload cannot build its generation, because one of a Vault cluster's TLS files is unusable.
 #[derive(Debug, thiserror::Error)]
 #[error("the TLS settings for {} are unusable. {}", cluster.label(), capitalize(source))]
 pub(super) struct BuildError {
@@ -77,24 +77,48 @@ pub(super) struct AccessError {
 // === impl Generation ===
 
 impl Generation {
-    /// Builds generation `number` from `settings`, reusing the unchanged components of `running`.
-    /// New KEKs are initialized from `stored_state`, the contents of the state file.
+    /// Builds the first generation. Its KEKs are initialized from `stored_state`, the contents of
+    /// the state file.
     ///
-    /// This does not wait for Vault, but the background tasks that it starts begin sending requests
-    /// immediately.
+    /// Unusable TLS files count as an outage of their Vault cluster, so that the saved local keys
+    /// and the other clusters serve calls.
+    pub(super) fn build_first(
+        settings: &Settings,
+        redacted: RedactedConfig,
+        stored_state: &StoredState,
+        connect: &Connect,
+    ) -> Self {
+        let clusters = settings.clusters.iter().map(|cluster| {
+            let tls = LoadedTls::read(&cluster.tls).unwrap_or_else(LoadedTls::unusable);
+            (cluster.name.clone(), (connect(Arc::clone(cluster), &tls), tls))
+        });
+        Self::assemble(settings, redacted, None, stored_state, clusters.collect())
+    }
+
+    /// Builds the generation that would replace this one, and reuses the unchanged components.
     ///
     /// # Errors
     /// Fails if a TLS file is unusable.
-    pub(super) fn build(
-        number: u64,
+    pub(super) fn build_next(
+        &self,
+        settings: &Settings,
+        redacted: RedactedConfig,
+        stored_state: &StoredState,
+        connect: &Connect,
+    ) -> Result<Self, BuildError> {
+        let clusters = build_clusters(settings, self, connect)?;
+        Ok(Self::assemble(settings, redacted, Some(self), stored_state, clusters))
+    }
+
+    /// Adds the KEKs to `clusters`. This does not wait for Vault, but the background tasks that it
+    /// starts begin sending requests immediately.
+    fn assemble(
         settings: &Settings,
         redacted: RedactedConfig,
         running: Option<&Self>,
         stored_state: &StoredState,
-        connect: &Connect,
-    ) -> Result<Self, BuildError> {
-        let clusters = build_clusters(settings, running, connect)?;
-
+        clusters: Clusters,
+    ) -> Self {
         let rotation = &settings.keyring.rotation;
         let outage = settings.keyring.outage.as_ref().map(OutageProtection::new);
         let keks = settings
@@ -139,13 +163,13 @@ impl Generation {
             })
             .collect();
 
-        Ok(Self {
-            number,
+        Self {
+            number: running.map_or(1, |running| running.number + 1),
             redacted,
             shutdown_grace: settings.shutdown_grace,
             keyring: Keyring::new(settings.keyring.clone(), keks),
             clusters,
-        })
+        }
     }
 
     pub(super) fn clusters(&self) -> impl Iterator<Item = &Arc<Cluster>> {
@@ -346,7 +370,7 @@ fn needed_requests(cluster: &Cluster, settings: &Settings, deadline: Deadline) -
 /// settings and TLS files are unchanged.
 fn build_clusters(
     settings: &Settings,
-    running: Option<&Generation>,
+    running: &Generation,
     connect: &Connect,
 ) -> Result<Clusters, BuildError> {
     let mut clusters = BTreeMap::new();
@@ -357,7 +381,8 @@ fn build_clusters(
         // The settings contain only the paths of files, so compare the contents of the TLS files as
         // well. `Generation::reload_credentials` handles changes to credential files.
         let unchanged = running
-            .and_then(|running| running.clusters.get(name))
+            .clusters
+            .get(name)
             .filter(|(cluster, files)| cluster.settings == *cluster_settings && *files == tls);
         let cluster = match unchanged {
             Some(unchanged) => unchanged.clone(),

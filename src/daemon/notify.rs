@@ -6,7 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use super::shared::SharedState;
-use crate::health::findings::problems;
+use crate::health::findings::{Finding, problems};
 use crate::text::{one_line, shorten};
 
 /// How often the status line in `systemctl status` is updated, unless the watchdog timeout requires
@@ -37,7 +37,7 @@ pub(super) async fn report_status(shared: Arc<SharedState>) {
         STATUS_INTERVAL.min(timeout / PINGS_PER_WATCHDOG_TIMEOUT)
     });
     loop {
-        let status = status_line(&shared);
+        let status = status_line(&shared.health().findings);
         let send = move || notify(&[NotifyState::Status(&status), NotifyState::Watchdog]);
         let _ = tokio::task::spawn_blocking(send).await;
         tokio::time::sleep(interval).await;
@@ -45,9 +45,8 @@ pub(super) async fn report_status(shared: Arc<SharedState>) {
 }
 
 /// Summarizes all current problems in one line.
-fn status_line(shared: &SharedState) -> String {
-    let findings = shared.health().findings;
-    let descriptions: Vec<String> = problems(&findings)
+fn status_line(findings: &[Finding]) -> String {
+    let descriptions: Vec<String> = problems(findings)
         .map(|problem| format!("{}: {}", problem.subject, problem.text))
         .collect();
     let summary =
@@ -63,13 +62,14 @@ pub(super) fn is_systemd_service() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::component::Component;
+    use crate::health::findings::Level;
 
     /// A line break would start another assignment in the notification.
     #[test]
     fn the_status_is_one_short_line() {
-        let shared = SharedState::default();
-        shared.report_start_error("\nREADY=1".repeat(100));
-        let status = status_line(&shared);
+        let text = "\nREADY=1".repeat(100);
+        let status = status_line(&[Finding::new(Component::Configuration, Level::Error, text)]);
         assert!(!status.contains('\n'), "{status}");
         assert_eq!(status.chars().count(), MAX_STATUS_CHARS + 1);
     }

@@ -11,7 +11,6 @@
 
 use std::future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
@@ -36,17 +35,13 @@ use crate::telemetry::logs::LogControl;
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
 
-/// The delay between attempts to build the first generation.
-const FIRST_BUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
-
 /// Builds generations and replaces the running one.
 pub(super) struct Reloader {
     /// SIGHUP. Signals that arrive during a reload are coalesced into one more reload.
     pub(super) hangup: Signal,
     /// Where to read the configuration.
     pub(super) sources: Sources,
-    /// The settings of the running generation. Until the first generation is built, these are the
-    /// settings that were read at startup.
+    /// The settings of the running generation.
     pub(super) settings: Settings,
     pub(super) watch: Option<FileWatch>,
     /// Holds the running generation.
@@ -62,8 +57,12 @@ pub(super) struct Reloader {
 
 impl Reloader {
     /// Builds the first generation, and then reloads on every SIGHUP or file change.
-    pub(super) async fn run(mut self) {
-        self.build_first().await;
+    pub(super) async fn run(self) {
+        self.build_first();
+        self.reload_on_request().await;
+    }
+
+    pub(super) async fn reload_on_request(mut self) {
         loop {
             self.wait_for_trigger().await;
             self.reload().await;
@@ -85,32 +84,13 @@ impl Reloader {
         }
     }
 
-    /// Builds the first generation. If that fails, for example because a file is missing, keeps
-    /// retrying until either a retry or a reload succeeds.
-    pub(super) async fn build_first(&mut self) {
-        while self.shared.generation().is_none() {
-            let redacted = self.shared.started_with.clone();
-            let stored_state = self.state_file.contents.lock().clone();
-            match Generation::build(1, &self.settings, redacted, None, &stored_state, &self.connect)
-            {
-                Ok(generation) => {
-                    self.activate(generation, &self.settings);
-                    tracing::info!(generation = 1, "The configuration is in effect.");
-                    return;
-                }
-                Err(error) => {
-                    let error = error.to_string();
-                    if self.shared.diagnostics.lock().start_error.as_ref() != Some(&error) {
-                        tracing::error!("The configuration cannot be used yet: {error}.");
-                    }
-                    self.shared.report_start_error(error);
-                }
-            }
-            if tokio::time::timeout(FIRST_BUILD_RETRY_DELAY, self.wait_for_trigger()).await.is_ok()
-            {
-                self.reload().await;
-            }
-        }
+    /// Builds the first generation, from the settings that were read at startup.
+    pub(super) fn build_first(&self) {
+        let redacted = self.shared.started_with.clone();
+        let stored_state = self.state_file.contents.lock().clone();
+        let first = Generation::build_first(&self.settings, redacted, &stored_state, &self.connect);
+        self.activate(first, &self.settings);
+        tracing::info!(generation = 1, "The configuration is in effect.");
     }
 
     /// Performs one reload, and reports the result to systemd, the admin endpoints and the log.
@@ -162,39 +142,27 @@ impl Reloader {
             tracing::warn!("{}", warning.one_line());
         }
 
-        let running = self.shared.generation();
-        let running_config = running.as_ref().map(|running| &running.redacted);
-        let in_use = running.as_deref().map(Generation::keks_in_use).unwrap_or_default();
+        // There is no generation only if the daemon is about to exit.
+        let Some(running) = self.shared.generation() else { return Ok(()) };
         let started_with = &self.shared.started_with;
-        change::check_changes(&new, started_with, running_config, &in_use)?;
+        change::check_changes(&new, started_with, Some(&running.redacted), &running.keks_in_use())?;
 
-        if let Some(running) = &running {
-            tracing::info!(
-                "Testing the new configuration; the current one remains active until it passes."
-            );
-            // This comes first, because a new KEK may need the new token.
-            running.reload_credentials(&self.settings, settings).await;
-        }
-        let number = running.as_ref().map_or(1, |running| running.number + 1);
+        tracing::info!(
+            "Testing the new configuration; the current one remains active until it passes."
+        );
+        // This comes first, because a new KEK may need the new token.
+        running.reload_credentials(&self.settings, settings).await;
         let stored_state = self.state_file.contents.lock().clone();
-        let next = Generation::build(
-            number,
-            settings,
-            redacted.clone(),
-            running.as_deref(),
-            &stored_state,
-            &self.connect,
-        )
-        .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
-        if let Some(running) = &running {
-            let errors = next.check_readiness(running, settings.reload.timeout).await;
-            reject_unless_ready(&new, &errors)?;
-            let losses = next.check_local_keys(running, settings).await;
-            reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
-            next.check_access(running, settings)
-                .await
-                .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
-        }
+        let next = running
+            .build_next(settings, redacted.clone(), &stored_state, &self.connect)
+            .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
+        let errors = next.check_readiness(&running, settings.reload.timeout).await;
+        reject_unless_ready(&new, &errors)?;
+        let losses = next.check_local_keys(&running, settings).await;
+        reject_if_any(losses.iter().map(|error| last_copy_problem(&new, error)).collect())?;
+        next.check_access(&running, settings)
+            .await
+            .map_err(|error| reject(cluster_problem(&new, &error.cluster, &error)))?;
 
         // A KEK that is being removed may have been the reason to keep the previous token.
         if self.settings.keyring.keks.iter().any(|kek| next.keyring.kek(&kek.name).is_none()) {
@@ -206,9 +174,8 @@ impl Reloader {
             reject(setting_problem(&new, "log.level", error, "correct the filter"))
         })?;
 
-        let differences = running_config
-            .map(|running_config| change::differences(running_config, redacted))
-            .unwrap_or_default();
+        let number = next.number;
+        let differences = change::differences(&running.redacted, redacted);
         let changes =
             if differences.is_empty() { "none".to_owned() } else { differences.join("; ") };
         next.forget_unneeded_denials(settings);

@@ -24,8 +24,10 @@ pub(super) struct ScanReader {
 /// The result of the last read that finished.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CachedScan {
-    /// `None` if the file is missing or corrupt, or has not been read yet.
+    /// `None` if the file is missing, or has not been read successfully yet.
     pub(super) report: Option<ScanReport>,
+    /// Why the file is unusable, in which case `report` is the last usable one.
+    pub(super) error: Option<String>,
     /// Whether the last refresh timed out, in which case `report` may be out of date.
     pub(super) is_stale: bool,
 }
@@ -50,8 +52,12 @@ impl ScanReader {
                 .await
                 .expect("the semaphore is never closed");
             let task = tokio::task::spawn_blocking(move || {
-                let report = ScanReport::try_read(&state_dir);
-                cached.lock().report = report;
+                let result = ScanReport::try_read(&state_dir);
+                let mut cached = cached.lock();
+                cached.error = result.as_ref().err().map(ToString::to_string);
+                if let Ok(report) = result {
+                    cached.report = report;
+                }
                 drop(permit);
             });
             task.await
@@ -64,6 +70,25 @@ impl ScanReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::UnixSeconds;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_damaged_file_keeps_the_last_report_but_a_deleted_one_does_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("scan.json");
+        let reader = ScanReader::new(directory.path().to_owned());
+        let read = async || {
+            reader.refresh().await;
+            (reader.cached().report, reader.cached().error.is_some())
+        };
+        let report = ScanReport::skipped(UnixSeconds(1));
+        report.write(directory.path()).unwrap();
+        assert_eq!(read().await, (Some(report.clone()), false));
+        std::fs::write(&path, "{").unwrap();
+        assert_eq!(read().await, (Some(report), true));
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(read().await, (None, false));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_copy_is_stale_while_an_earlier_read_hangs() {

@@ -1,5 +1,5 @@
-//! The state shared by the daemon's tasks: the running generation, and diagnostics about startup
-//! and the last reload.
+//! The state shared by the daemon's tasks: the running generation, and diagnostics such as
+//! the result of the last reload.
 //!
 //! A [`Generation`] holds the Vault clients and key encryption keys (KEKs) built from one version
 //! of the configuration.
@@ -22,6 +22,9 @@ use crate::health::findings::Finding;
 use crate::keyring::Keyring;
 use crate::server::{CurrentKeyring, NotServing};
 
+/// Why calls fail while there is no generation.
+pub(super) const NOT_SERVING_REASON: &str = "loading the configuration";
+
 /// The state shared by the daemon's tasks, including the running generation. Each Encrypt or
 /// Decrypt call uses the generation that was running when the call started, so a reload does not
 /// affect in-flight calls.
@@ -36,16 +39,13 @@ pub(super) struct SharedState {
     /// The configuration that the process started with, without secrets.
     pub(super) started_with: RedactedConfig,
     pub(super) diagnostics: Mutex<Diagnostics>,
-    /// Used as a latch: canceled when the first attempt to build a generation has finished, whether
-    /// or not it succeeded.
-    pub(super) first_build_attempted: CancellationToken,
+    /// Used as a latch: canceled when the first generation has been built.
+    pub(super) is_built: CancellationToken,
 }
 
 /// State that background tasks record for the admin endpoints to report.
 #[derive(Clone, Debug)]
 pub(super) struct Diagnostics {
-    /// Why the first generation could not be built. `None` until an attempt has failed.
-    pub(super) start_error: Option<String>,
     /// Whether a reload is in progress.
     pub(super) is_reloading: bool,
     pub(super) last_reload: Option<LastReload>,
@@ -69,15 +69,6 @@ pub struct LastReload {
     pub rejection_reason: Option<RejectionReason>,
 }
 
-// === impl Diagnostics ===
-
-impl Diagnostics {
-    /// Why there is no generation yet.
-    pub(super) fn not_serving_reason(&self) -> &str {
-        self.start_error.as_deref().unwrap_or("loading the configuration")
-    }
-}
-
 // === impl SharedState ===
 
 impl SharedState {
@@ -94,14 +85,13 @@ impl SharedState {
             started: Instant::now(),
             started_with,
             diagnostics: Mutex::new(Diagnostics {
-                start_error: None,
                 is_reloading: false,
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,
                 missing_socket: None,
             }),
-            first_build_attempted: CancellationToken::new(),
+            is_built: CancellationToken::new(),
         }
     }
 
@@ -122,18 +112,12 @@ impl SharedState {
     pub(super) fn swap(&self, next: Generation, missing_keks: Vec<String>) {
         self.diagnostics.lock().missing_keks = missing_keks;
         self.generation.store(Some(Arc::new(next)));
-        self.first_build_attempted.cancel();
+        self.is_built.cancel();
     }
 
     /// Drops the running generation at shutdown, after the last call has finished.
     pub(super) fn clear(&self) {
         self.generation.store(None);
-    }
-
-    /// Records why the first generation cannot be built yet.
-    pub(super) fn report_start_error(&self, error: String) {
-        self.diagnostics.lock().start_error = Some(error);
-        self.first_build_attempted.cancel();
     }
 }
 
@@ -148,7 +132,7 @@ impl CurrentKeyring for SharedState {
     fn current(&self) -> Result<Arc<Keyring>, NotServing> {
         match &*self.generation.load() {
             Some(generation) => Ok(Arc::clone(&generation.keyring)),
-            None => Err(NotServing(self.diagnostics.lock().not_serving_reason().to_owned())),
+            None => Err(NotServing(NOT_SERVING_REASON.to_owned())),
         }
     }
 }
@@ -157,24 +141,10 @@ impl CurrentKeyring for SharedState {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_failed_first_build_releases_the_startup_latch() {
-        let shared = SharedState::default();
-        let limit = std::time::Duration::from_secs(60);
-        assert!(
-            tokio::time::timeout(limit, shared.first_build_attempted.cancelled()).await.is_err()
-        );
-        shared.report_start_error("ca.pem: no such file".into());
-        assert!(
-            tokio::time::timeout(limit, shared.first_build_attempted.cancelled()).await.is_ok()
-        );
-    }
-
     #[test]
     fn calls_before_the_first_generation_fail_with_the_reason() {
         let shared = SharedState::default();
-        shared.report_start_error("ca.pem: no such file".into());
         let error = CurrentKeyring::current(&shared).err().unwrap();
-        assert_eq!(error.to_string(), "vault-kms-proxy is starting: ca.pem: no such file");
+        assert_eq!(error.to_string(), "vault-kms-proxy is starting: loading the configuration");
     }
 }

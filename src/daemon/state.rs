@@ -31,6 +31,10 @@ use crate::keyring::kek::StoredKek;
 use crate::server::CurrentKeyring;
 
 const STATE_FILE: &str = "state.json";
+/// The new name of a state file that another machine has written, such as one in a machine image.
+const FOREIGN_FILE: &str = "state.json.unused";
+/// The new name of any other unusable state file. It is reported for as long as it exists.
+const DAMAGED_FILE: &str = "state.json.damaged";
 const LOCK_FILE: &str = "state.lock";
 /// The file format version. It must not change, because an earlier release ignores a file with
 /// another version, and would lose the saved local keys after a downgrade. The format only gains
@@ -51,8 +55,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SUCCESS_INTERVAL_SECONDS: i64 = 30;
 /// How long to wait for the lock at startup. The previous process may still be writing the file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after a failed write or a failed attempt to take the lock.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The delay after a failed attempt to lock and read the file. It is short, because calls may be
+/// waiting for the local keys in the file.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a failed write.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The contents of the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +82,22 @@ pub(super) struct StateFile {
     /// Why the lock could not be taken, or why the last write failed.
     error: Mutex<Option<String>>,
     /// Whether the directory is expected to work, because it was configured explicitly or has
-    /// worked before. If not, an unusable directory is not reported as a problem.
+    /// been locked. If not, an unusable directory is not reported as a problem.
     is_expected_to_work: AtomicBool,
+    /// Whether [`DAMAGED_FILE`] exists.
+    has_damaged_file: AtomicBool,
+}
+
+/// Why a state file cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    /// The operating system has failed, which says nothing about the file's contents.
+    #[error("cannot read {STATE_FILE}: {0}; if that lasts, repair the file or move it aside")]
+    Io(io::Error),
+    #[error("another machine wrote it")]
+    Foreign,
+    #[error("{0}")]
+    Damaged(String),
 }
 
 // === impl StoredState ===
@@ -119,16 +140,21 @@ impl StoredState {
         self.keks.sort_by(|a, b| a.name.cmp(&b.name));
     }
 
-    /// Reads the state file. An unusable file is renamed rather than deleted.
+    /// Reads the state file. A file with unusable contents is renamed rather than deleted. After an
+    /// I/O error, the file stays in place, so that the caller can try again.
     fn read(directory: &Path, machine: Option<String>) -> io::Result<Self> {
         let path = directory.join(STATE_FILE);
-        let reason = match read_file(&path, machine.as_ref()) {
+        let (reason, new_name) = match read_file(&path, machine.as_ref()) {
             Ok(stored) => return Ok(Self { machine, ..stored }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::new(machine)),
-            Err(error) => error,
+            Err(ReadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(Self::new(machine));
+            }
+            Err(error @ ReadError::Io(_)) => return Err(io::Error::other(error)),
+            Err(reason @ ReadError::Foreign) => (reason, FOREIGN_FILE),
+            Err(reason @ ReadError::Damaged(_)) => (reason, DAMAGED_FILE),
         };
 
-        let unused = directory.join(format!("{STATE_FILE}.unused"));
+        let unused = directory.join(new_name);
         // Move the file aside, or the next write would overwrite it.
         std::fs::rename(&path, &unused).map_err(|error| {
             let unused = unused.display();
@@ -156,24 +182,31 @@ impl StoredState {
 
 /// Reads and validates the state file. Rejects the file if another user can write to it, or if it
 /// was written on another machine.
-fn read_file(path: &Path, machine: Option<&String>) -> io::Result<StoredState> {
-    let (text, metadata) = file::read(path, MAX_BYTES)?;
-    let is_private = is_owned_by_daemon(&metadata) && metadata.mode() & 0o022 == 0;
-    if !is_private || path.is_symlink() {
+fn read_file(path: &Path, machine: Option<&String>) -> Result<StoredState, ReadError> {
+    let metadata = path.symlink_metadata().map_err(ReadError::Io)?;
+    if !metadata.is_file() || !is_owned_by_daemon(&metadata) || metadata.mode() & 0o022 != 0 {
         let reason = "it is not a regular file that only the daemon's user can write";
-        return Err(io::Error::other(reason));
+        return Err(ReadError::Damaged(reason.to_owned()));
     }
 
-    let stored: StoredState = serde_json::from_slice(&text)?;
+    // No other user can replace the file meanwhile, because the directory has been checked.
+    let (text, _) = file::read(path, MAX_BYTES).map_err(ReadError::Io)?;
+    let stored: StoredState =
+        serde_json::from_slice(&text).map_err(|error| ReadError::Damaged(error.to_string()))?;
+    if stored.machine.as_ref().zip(machine).is_some_and(|(recorded, local)| recorded != local) {
+        return Err(ReadError::Foreign);
+    }
     if stored.format != FORMAT_VERSION {
         let reason =
             format!("it has format {}, but this release uses {FORMAT_VERSION}", stored.format);
-        return Err(io::Error::other(reason));
-    }
-    if stored.machine.as_ref().zip(machine).is_some_and(|(recorded, local)| recorded != local) {
-        return Err(io::Error::other("another machine wrote it"));
+        return Err(ReadError::Damaged(reason));
     }
     Ok(stored)
+}
+
+/// Whether [`lock_and_read`] has failed only because it could not read an existing state file.
+fn is_read_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<ReadError>())
 }
 
 fn is_owned_by_daemon(metadata: &Metadata) -> bool {
@@ -239,14 +272,16 @@ impl StateFile {
             tokio::time::sleep(POLL_INTERVAL).await;
             result = lock_and_read(&directory);
         }
+        let was_locked = result.as_ref().map_or_else(is_read_error, |_| true);
         let (lock, stored, error) = match result {
             Ok((lock, stored)) => (Some(lock), stored, None),
             Err(error) => {
                 (None, StoredState::new(machine_hash(MACHINE_ID_FILE)), Some(error.to_string()))
             }
         };
-        let is_expected_to_work = AtomicBool::new(is_configured || lock.is_some());
+        let is_expected_to_work = AtomicBool::new(is_configured || was_locked);
         Self {
+            has_damaged_file: AtomicBool::new(directory.join(DAMAGED_FILE).exists()),
             directory,
             contents: Mutex::new(stored),
             lock: Mutex::new(lock),
@@ -271,9 +306,27 @@ impl StateFile {
         used.filter(|entry| !is_configured(entry)).map(|entry| entry.name.clone()).collect()
     }
 
-    /// Returns a [`Finding`] (a health report) for the state directory if it cannot be used, and
-    /// `None` otherwise.
+    /// Returns a [`Finding`] (a health report) for the state directory if it cannot be used, or
+    /// contains a damaged state file.
     pub(super) fn finding(&self) -> Option<Finding> {
+        self.unusable_directory_finding().or_else(|| self.damaged_file_finding())
+    }
+
+    fn damaged_file_finding(&self) -> Option<Finding> {
+        self.has_damaged_file.load(Ordering::Relaxed).then(|| {
+            let text = format!(
+                "{STATE_FILE} was damaged or not private, so the daemon has started without its \
+                 record of the keys, and without the saved local keys. The file is now {}. If \
+                 `vault-kms-proxy scan --verify` passes, delete it to end this report. Otherwise, \
+                 keep it, and follow docs/incidents/lost-key.md",
+                self.directory.join(DAMAGED_FILE).display()
+            );
+            Finding::new(Component::StateDir, Level::Warning, text)
+                .with_kind(ProblemKind::StateDamaged)
+        })
+    }
+
+    fn unusable_directory_finding(&self) -> Option<Finding> {
         let error = self.error.lock().clone()?;
         let reason = format!("{} ({error})", self.directory.display());
         // A container may deliberately have no writable directory, so do not warn in that case.
@@ -320,9 +373,9 @@ impl StateFile {
 
         if written.as_ref() != Some(&snapshot) {
             snapshot.write(&self.directory)?;
-            if read_file(&self.directory.join(STATE_FILE), machine_hash(MACHINE_ID_FILE).as_ref())?
-                != snapshot
-            {
+            let machine = machine_hash(MACHINE_ID_FILE);
+            let read_back = read_file(&self.directory.join(STATE_FILE), machine.as_ref());
+            if read_back.map_err(io::Error::other)? != snapshot {
                 return Err(io::Error::other(format!(
                     "{STATE_FILE} differs from what was written"
                 )));
@@ -340,6 +393,7 @@ impl StateFile {
         written: Option<StoredState>,
     ) -> io::Result<Option<StoredState>> {
         let result = self.save(keyring, written);
+        self.has_damaged_file.store(self.directory.join(DAMAGED_FILE).exists(), Ordering::Relaxed);
         let is_durable = !is_on_tmpfs(&self.directory.join(STATE_FILE));
         let durable = match &result {
             Ok(Some(saved)) if is_durable => Some(saved),
@@ -403,7 +457,9 @@ pub(super) async fn write_changes(state: Arc<StateFile>, keyring: Arc<dyn Curren
             }
             Ok(Err(error)) => {
                 *state.error.lock() = Some(error.to_string());
-                tokio::time::sleep(RETRY_DELAY).await;
+                let is_read = state.lock.lock().is_some();
+                tokio::time::sleep(if is_read { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY })
+                    .await;
             }
             // Propagate the panic, so that this task is restarted.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

@@ -141,8 +141,8 @@ impl Node {
     }
 
     async fn start_from(setup: Setup) -> Self {
-        let mut node = Self::new(setup).await;
-        node.reloader.build_first().await;
+        let node = Self::new(setup).await;
+        node.reloader.build_first();
         wait_seconds(5).await;
         node
     }

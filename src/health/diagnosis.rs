@@ -120,6 +120,8 @@ pub enum ProblemKind {
     /// The local keys cannot be saved as configured.
     ProtectionNotSaved,
     StateDirUnusable,
+    /// `state.json` was damaged, or `scan.json` is, so a problem may have been forgotten.
+    StateDamaged,
     /// A version was lost before it started to encrypt.
     PendingVersionLost,
     /// The hourly scan has failed, or has left objects that need to be re-encrypted.

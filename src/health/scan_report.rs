@@ -23,7 +23,7 @@ use super::component::Component;
 use super::diagnosis::{DriftKind, ProblemKind};
 use super::etcd_shortage::Shortage;
 use super::findings::{Finding, Level};
-use crate::clock::UnixSeconds;
+use crate::clock::{UnixSeconds, node_time};
 use crate::file::{self, Access};
 use crate::text::human_duration;
 
@@ -119,21 +119,34 @@ impl ScanReport {
         Self { checked_at: Some(now), ..Self::default() }
     }
 
-    /// Reads the report. Returns the default if the file is missing or corrupt.
+    /// Reads the report for a run that will update it. Returns the default if the file is missing.
+    /// An unusable file may have recorded drift, so a scan is then expected.
     pub(crate) fn read(state_dir: &Path) -> Self {
-        Self::try_read(state_dir).unwrap_or_default()
+        match Self::try_read(state_dir) {
+            Ok(report) => report.unwrap_or_default(),
+            Err(_) => Self { expected_since: Some(node_time()), ..Self::default() },
+        }
     }
 
-    /// Reads the report. Returns `None` if the file is missing or corrupt.
-    pub(crate) fn try_read(state_dir: &Path) -> Option<Self> {
-        let (json, metadata) = file::read(&state_dir.join(FILE_NAME), MAX_BYTES).ok()?;
-        let mut report: Self = serde_json::from_slice(&json).ok()?;
+    /// Reads the report. Returns `None` if this process does not see such a file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or damaged.
+    pub(crate) fn try_read(state_dir: &Path) -> io::Result<Option<Self>> {
+        let path = state_dir.join(FILE_NAME);
+        let (json, metadata) = match file::read(&path, MAX_BYTES) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound || !path.exists() => {
+                return Ok(None);
+            }
+            result => result?,
+        };
+        let mut report: Self = serde_json::from_slice(&json)?;
         // Ignore the baseline if another user owns the file. Otherwise, the daemon's user could
         // replace the file so that the next scan, which runs as root, skips objects.
         if metadata.uid() != rustix::process::geteuid().as_raw() {
             report.baseline = None;
         }
-        Some(report)
+        Ok(Some(report))
     }
 
     /// Writes the report, replacing the previous one.

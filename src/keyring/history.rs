@@ -76,7 +76,8 @@ pub struct KeyRecord {
     /// Whether Vault has none of the recorded versions.
     pub is_replaced: bool,
     /// Whether there has been a sign of a loss since a list was last accepted: a trusted Vault
-    /// node lacked recorded versions, or a different or uninitialized Vault responded.
+    /// node lacked recorded versions, a different or uninitialized Vault responded, or Vault
+    /// repeatedly could not decode the key.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfirmed_loss: bool,
     /// The lost versions, in ascending order. Each stays here until Vault lists it again or the

@@ -57,6 +57,7 @@ fn transit_code(error: &TransitError) -> Code {
             | VaultRefusal::Trimmed
             | VaultRefusal::TooNew
             | VaultRefusal::KeyDeleted
+            | VaultRefusal::KeyDamaged(_)
             | VaultRefusal::BelowMinimumEncryption
             | VaultRefusal::NoSuchVersion
             | VaultRefusal::Misconfigured(_) => Code::FailedPrecondition,

@@ -53,7 +53,7 @@ fn error_for_public_issuer(settings: &TlsSettings) -> rustls::Error {
     let server = CertificateParams::new(["vault".to_owned()]).unwrap();
     let certificate = server.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
 
-    let tls = LoadedTls::read(settings).unwrap().snapshot();
+    let tls = LoadedTls::read(settings).unwrap().snapshot().unwrap();
     let name = ServerName::try_from("vault").unwrap();
     tls.verifier
         .verify_server_cert(certificate.der(), &[], &name, &[], UnixTime::now())
@@ -179,7 +179,7 @@ async fn connect(
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
 
     let (client_io, server_io) = tokio::io::duplex(1 << 16);
-    let client = TlsConnector::from(Arc::clone(&tls.snapshot().config));
+    let client = TlsConnector::from(Arc::clone(&tls.snapshot().unwrap().config));
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let accepting = TlsAcceptor::from(Arc::new(server)).accept(server_io);
     let (connected, _) = tokio::join!(client.connect(name, client_io), accepting);
@@ -233,7 +233,7 @@ async fn only_the_fallback_omits_post_quantum_key_exchange() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new("ca");
     let settings = with_ca(authority.write(directory.path(), "ca.pem"));
-    let tls = LoadedTls::read(&settings).unwrap().snapshot();
+    let tls = LoadedTls::read(&settings).unwrap().snapshot().unwrap();
 
     let preferred = negotiate(&tls.config, &authority, ALL_KX_GROUPS).await;
     assert_eq!(preferred, NamedGroup::X25519MLKEM768);
@@ -248,7 +248,7 @@ async fn a_server_may_have_any_one_classic_group() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new("ca");
     let settings = with_ca(authority.write(directory.path(), "ca.pem"));
-    let tls = LoadedTls::read(&settings).unwrap().snapshot();
+    let tls = LoadedTls::read(&settings).unwrap().snapshot().unwrap();
 
     for config in [&tls.config, &tls.classic] {
         for group in CLASSIC_GROUPS {
@@ -268,7 +268,7 @@ fn obsolete_certificates_are_explained() {
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let in_2030 = UnixTime::since_unix_epoch(Duration::from_secs(1_900_000_000));
     for (certificate, expected) in others.zip(["X.509 version 1", "such as SHA-1"]) {
-        let verifier = &tls.snapshot().verifier;
+        let verifier = &tls.snapshot().unwrap().verifier;
         let error =
             verifier.verify_server_cert(&certificate, &[], &name, &[], in_2030).unwrap_err();
         assert!(explain(&error).contains(expected), "{error}");
@@ -314,7 +314,7 @@ impl Chain {
         let tls = LoadedTls::read(&with_ca(write(directory.path(), "ca.pem", trusted))).unwrap();
         let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let name = ServerName::try_from("vault.example").unwrap();
-        let result = tls.snapshot().verifier.verify_server_cert(
+        let result = tls.snapshot().unwrap().verifier.verify_server_cert(
             &parse(&self.server),
             &[parse(&self.intermediate)],
             &name,

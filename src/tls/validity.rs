@@ -22,7 +22,7 @@ pub(crate) fn chain_expires_within(
     url: &Uri,
     tls: &LoadedTls,
 ) -> bool {
-    let snapshot = tls.snapshot();
+    let Ok(snapshot) = tls.snapshot() else { return false };
     let (Some((certificate, intermediates)), Ok(name)) =
         (chain.split_first(), snapshot.server_name.resolve(url))
     else {

@@ -2,7 +2,8 @@
 //!
 //! The files are polled every few seconds. Polling also detects a rename or a changed symlink. The
 //! previous certificates stay in use if the new ones are invalid or cannot be tested, or if
-//! connections to Vault work with the previous certificates but not with the new ones.
+//! connections to Vault work with the previous certificates but not with the new ones. If the
+//! files were unusable at startup, the first usable ones are loaded without a test.
 //!
 //! An open connection keeps working after its certificate has expired or been replaced. To detect
 //! TLS problems that affect only new connections, this module periodically opens a new connection
@@ -60,7 +61,7 @@ pub(super) async fn watch(
         metrics::add(Metric::TlsReloads, 1, &[label.clone(), KeyValue::new("result", result)]);
     };
 
-    let client_chain = || tls.snapshot().client.as_ref().map(|client| client.cert.clone());
+    let client_chain = || Some(tls.snapshot().ok()?.client.as_ref()?.cert.clone());
 
     let mut report = CertificateReport::default();
     let mut next_inspection = Instant::now();
@@ -71,6 +72,7 @@ pub(super) async fn watch(
             next_inspection = Instant::now() + jitter::around(INSPECTION_INTERVAL);
         }
 
+        let was_unusable = tls.snapshot().is_err();
         let previous_chain = client_chain();
         let result = reload_if_changed(&tls, &settings, &endpoints).await;
         if client_chain() != previous_chain {
@@ -80,6 +82,9 @@ pub(super) async fn watch(
         if result == Ok(true) {
             tracing::info!(%cluster, "The certificate files changed. New connections use them.");
             count_reload("ok");
+            if was_unusable {
+                next_inspection = Instant::now();
+            }
         } else if failures == FAILURE_THRESHOLD {
             count_reload("failed");
         }
@@ -109,8 +114,14 @@ async fn reload_if_changed(
     let files = settings.tls.clone();
     let candidate = file::run_blocking(move || LoadedTls::read(&files))
         .await
-        .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
+    if tls.snapshot().is_err() {
+        // There is nothing to lose. The endpoints report the error, so keep that up to date too.
+        tls.replace(&candidate.unwrap_or_else(LoadedTls::unusable));
+        return Ok(tls.snapshot().is_ok());
+    }
+
+    let candidate = candidate.map_err(|error| error.to_string())?;
     if candidate == *tls {
         return Ok(false);
     }
@@ -177,11 +188,9 @@ async fn inspect_certificates(
 
 /// Returns when the client certificate expires, with a warning if that is soon.
 fn inspect_client_certificate(tls: &LoadedTls, cluster: &ClusterName) -> Inspection {
-    let snapshot = tls.snapshot();
-    let validity = snapshot
-        .client
-        .as_ref()
-        .and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
+    let client = tls.snapshot().ok().and_then(|snapshot| snapshot.client.clone());
+    let validity =
+        client.and_then(|client| Validity::from_certificate(client.end_entity_cert().ok()?));
 
     let subject = Component::ClientCertificate(cluster.to_string());
     Inspection {
@@ -312,6 +321,28 @@ mod tests {
             assert_eq!(result.map_err(drop), expected, "{case}");
             assert_eq!(tls == next_tls, expected.is_ok(), "{case}");
         }
+    }
+
+    #[tokio::test]
+    async fn files_that_were_unusable_at_startup_are_loaded_while_vault_is_down() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::new("ours");
+        let (settings, repaired) = trust(&authority, directory.path());
+        let endpoints = silent_endpoints(&[UNREACHABLE]);
+        std::fs::remove_file(directory.path().join("ca.pem")).unwrap();
+        let tls = LoadedTls::unusable(LoadedTls::read(&settings.tls).unwrap_err());
+
+        write(directory.path(), "ca.pem", "not a certificate");
+        assert_eq!(reload_if_changed(&tls, &settings, &endpoints).await, Ok(false));
+        let fault = new_client(&endpoints.current()[0], &tls)
+            .send(health_check::request(RESPONSE_TIMEOUT))
+            .await
+            .unwrap_err();
+        assert!(fault.to_string().contains("ca.pem contains no certificate"), "{fault}");
+
+        authority.write(directory.path(), "ca.pem");
+        assert_eq!(reload_if_changed(&tls, &settings, &endpoints).await, Ok(true));
+        assert_eq!(tls, repaired);
     }
 
     #[tokio::test]

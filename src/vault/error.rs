@@ -31,6 +31,7 @@ use super::role::Role;
 use crate::config::settings::ClusterName;
 use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::text::capitalize;
+use crate::tls::TlsError;
 
 /// The delay before retrying a node whose cluster has no active node.
 pub(super) const ELECTION_DELAY: Option<Duration> = Some(Duration::from_millis(250));
@@ -97,6 +98,10 @@ pub enum Fault {
     /// TLS failed because of a certificate, the server name or the protocol.
     #[error("TLS failed; {0}")]
     Tls(String),
+    /// Nothing was sent, because the TLS files have not been usable since the daemon started.
+    #[error("the TLS files are unusable; {0}")]
+    #[strum(serialize = "tls")]
+    UnusableFile(TlsError),
     #[error("no response within the deadline")]
     Deadline,
     /// The response was truncated, too large, or not HTTP.
@@ -243,6 +248,11 @@ pub enum VaultRefusal {
     KeyNotFound,
     #[error("the key was soft-deleted; restore it in Vault")]
     KeyDeleted,
+    /// Vault has read the key's entry from its storage, and cannot decode it. Contains Vault's error.
+    #[error(
+        "the key is damaged in Vault's storage; see docs/incidents/lost-key.md. Vault's error: {0}"
+    )]
+    KeyDamaged(String),
     #[error(
         "the token's policy does not allow it; check that the role and the key belong to this \
          cluster, and then the policy's capabilities, required_parameters, allowed_parameters and \
@@ -317,7 +327,7 @@ impl CallError {
         self.failed_only_with(|fault| match fault {
             Fault::Declined { reason, .. } => *reason == Explanation::NoActiveNode,
             Fault::Redirected { .. } | Fault::Failed { .. } | Fault::CannotServe { .. } => true,
-            Fault::Tls(_) | Fault::Overruled(_) => true,
+            Fault::Tls(_) | Fault::UnusableFile(_) | Fault::Overruled(_) => true,
             _ => fault.is_no_response(),
         })
     }
@@ -397,7 +407,7 @@ impl Fault {
             Self::Redirected { .. } | Self::RateLimited { .. } | Self::Forbidden(_) => false,
             Self::Unreachable(_) | Self::Tls(_) | Self::Unsendable(_) | Self::NotTried(_) => false,
             Self::Refused(_) | Self::Stale(_) | Self::Hsm(_) | Self::TokenRejected => false,
-            Self::Unrecognized(_) | Self::Overruled(_) => false,
+            Self::Unrecognized(_) | Self::Overruled(_) | Self::UnusableFile(_) => false,
         }
     }
 
@@ -434,6 +444,7 @@ impl Fault {
         match self {
             Self::CannotServe { role, .. } => role.problem_kind(),
             Self::Tls(_) => ProblemKind::TlsFails,
+            Self::UnusableFile(_) => ProblemKind::UnusableFile,
             Self::RateLimited { limit: Limit::RateQuota | Limit::Proxy, .. } => {
                 ProblemKind::RateLimited
             }

@@ -107,6 +107,17 @@ const KNOWN_ERRORS: &[KnownError] = &[
     (LEASE_ERROR, &["failed to renew entry"], Response::bad_request),
 ];
 
+/// How Vault's error begins if it cannot decrypt an entry of its storage, or parse the entry's file.
+/// If it cannot access its storage, the error names the operation, the file or the server first.
+const DAMAGED_ENTRY_ERRORS: [&str; 6] = [
+    "decryption failed: ",
+    "no decryption key available for term ",
+    "invalid value",
+    "unexpected eof",
+    "invalid character ",
+    "illegal base64 data ",
+];
+
 const UNKNOWN_INDEX: &str = "does not understand the X-Vault-Index header";
 const LAGGING: &str = "declines the request, probably because it lags behind the active node";
 const TOO_LARGE: &str = "too large, probably for a proxy in front of Vault (HTTP 413)";
@@ -191,6 +202,10 @@ impl Response {
         let message = self.errors().unwrap_or_default().to_ascii_lowercase();
         if self.status == StatusCode::FORBIDDEN && is_storage_error(&message) {
             return Some(self.server_error());
+        }
+        // Other requests are retried after the same error, which a failing database can cause once.
+        if verb == Verb::ReadKey && self.status.as_u16() == 500 && is_key_damaged(&message) {
+            return Some(Fault::Stale(VaultRefusal::KeyDamaged(self.error_summary())));
         }
         KNOWN_ERRORS
             .iter()
@@ -349,6 +364,13 @@ fn is_storage_error(message: &str) -> bool {
             .is_some_and(|(operation, _)| operation.split(' ').any(|word| word == "open"))
     };
     message.lines().any(is_denied_open) && !message.contains("invalid token")
+}
+
+/// Whether `message` is from the Transit engine, which has failed to decode the key. Vault has then
+/// accepted the token, and has written the request to its audit log.
+fn is_key_damaged(message: &str) -> bool {
+    let engine_error = message.strip_prefix("1 error occurred:\n\t* ").unwrap_or_default();
+    DAMAGED_ENTRY_ERRORS.iter().any(|beginning| engine_error.starts_with(beginning))
 }
 
 /// Ranks a fault by how final it is. If a response matches several faults, the lowest rank wins, so

@@ -172,7 +172,7 @@ impl Service<Call> for HttpTransport {
 impl Shared {
     /// Sends one request and reads its response, without a deadline.
     async fn exchange(&self, call: &Call) -> Result<Response, Fault> {
-        let pool = self.current_pool();
+        let pool = self.current_pool()?;
         if !call.needs_new_connection {
             return self.exchange_over(&pool, call).await;
         }
@@ -218,16 +218,16 @@ impl Shared {
 
     /// Returns the pool for the current TLS configuration. After the certificates have been
     /// replaced, requests in flight finish on their old connections, and idle ones are closed.
-    fn current_pool(&self) -> Arc<Pool> {
-        let tls = self.tls.snapshot();
+    fn current_pool(&self) -> Result<Arc<Pool>, Fault> {
+        let tls = self.tls.snapshot().map_err(Fault::UnusableFile)?;
         if let Some(pool) = &*self.pool.load()
             && Arc::ptr_eq(&pool.tls, &tls)
         {
-            return Arc::clone(pool);
+            return Ok(Arc::clone(pool));
         }
         let pool = self.new_pool(tls);
         self.pool.store(Some(Arc::clone(&pool)));
-        pool
+        Ok(pool)
     }
 
     /// Creates an empty connection pool.

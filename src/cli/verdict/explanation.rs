@@ -228,6 +228,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "The daemon cannot use `stateDir`.".to_owned(),
             "Repair the directory, as the details describe.",
         ),
+        ProblemKind::StateDamaged => (
+            "A file in `stateDir` was damaged, so this node may have forgotten a problem."
+                .to_owned(),
+            "Run the command that the details name.",
+        ),
         ProblemKind::PendingVersionLost => (
             format!("Vault has lost a version of the {component} that was not active yet."),
             "Run `vault-kms-proxy scan --verify`. If it succeeds, retire that version, as the \

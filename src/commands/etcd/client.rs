@@ -113,7 +113,7 @@ impl Etcd {
         let tls = if settings.endpoints.iter().any(Endpoint::uses_tls) {
             tls::read_config(&settings.tls, "pass etcd's CA with --cacert")?
         } else {
-            Arc::clone(&LoadedTls::read(&Default::default())?.snapshot().config)
+            Arc::clone(&LoadedTls::read(&Default::default())?.snapshot()?.config)
         };
         let members =
             settings.endpoints.iter().map(|endpoint| Member::new(endpoint, &tls)).collect();

@@ -159,12 +159,11 @@ async fn remote_clients_can_only_read_health_and_metrics() {
 #[tokio::test]
 async fn only_loopback_clients_can_read_an_error_in_the_configuration() {
     let shared = Arc::new(SharedState::default());
-    shared.report_start_error("cannot read /hunter2".into());
     for (origin, text) in [
-        (ClientOrigin::Loopback, "cannot read /hunter2"),
+        (ClientOrigin::Loopback, "loading the configuration"),
         (
             ClientOrigin::Remote,
-            "unusable_file. For the details, run `vault-kms-proxy status` on the node",
+            "starting. For the details, run `vault-kms-proxy status` on the node",
         ),
     ] {
         let request = Request::get("/readyz").body(Body::empty()).unwrap();

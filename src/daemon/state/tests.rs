@@ -51,6 +51,7 @@ fn a_file_from_another_machine_is_renamed() {
         let stored = StoredState::read(directory.path(), machine).unwrap();
         assert_eq!(kek_names(&stored) == ["kube"], is_used, "{written}");
         assert_eq!(directory.path().join("state.json.unused").exists(), !is_used);
+        assert!(!directory.path().join(DAMAGED_FILE).exists(), "it would be reported");
     }
 }
 

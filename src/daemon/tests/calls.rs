@@ -37,8 +37,8 @@ async fn kms_v1_decrypts_what_it_encrypted() {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_status_waits_for_the_key() {
-    let mut node = Node::new(Setup::new()).await;
-    node.reloader.build_first().await;
+    let node = Node::new(Setup::new()).await;
+    node.reloader.build_first();
     let status = v2(&node).status(Request::new(StatusRequest {})).await.unwrap();
     assert!(status.get_ref().key_id.starts_with("new:v1:"));
 }

@@ -100,24 +100,23 @@ async fn a_changed_file_is_reloaded_once_and_only_if_it_is_watched() {
         node.reload().await.unwrap();
         node.setup.change_rotation();
         node.setup.write_config();
-        let _task = OwnedTask::spawn(node.reloader.run());
+        let _task = OwnedTask::spawn(node.reloader.reload_on_request());
         wait_seconds(10).await;
         assert_eq!(node.shared.status(&[]).generation, Some(generation));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_build_is_retried_until_its_files_are_usable() {
-    let mut setup = Setup::new();
-    setup.replace_ca();
-    setup.write("ca.pem", "not a certificate");
-    let mut node = Node::new(setup).await;
-    let _task = OwnedTask::spawn(node.reloader.run());
-    wait_seconds(1).await;
-    assert!(node.shared.health().status.contains("ca.pem"));
-    node.setup.replace_ca();
-    wait_seconds(5).await;
+async fn an_unusable_file_stops_a_reload_but_not_the_start() {
+    let mut node = Node::start_with(|setup| {
+        setup.replace_ca();
+        setup.write("ca.pem", "not a certificate");
+    })
+    .await;
     assert!(node.shared.health().is_ready);
+    assert_rejected(node.reload().await, "ca.pem");
+    node.setup.replace_ca();
+    node.reload().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

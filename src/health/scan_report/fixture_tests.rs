@@ -15,7 +15,7 @@ fn fixture(name: &str) -> Vec<u8> {
 fn read_report(name: &str) -> ScanReport {
     let state_dir = tempfile::tempdir().unwrap();
     std::fs::write(state_dir.path().join("scan.json"), fixture(name)).unwrap();
-    ScanReport::try_read(state_dir.path()).expect("the report is readable")
+    ScanReport::try_read(state_dir.path()).unwrap().expect("the report is readable")
 }
 
 #[test]

@@ -32,7 +32,7 @@ use crate::clock::node_time;
 use crate::keyring::KeyLoss;
 use crate::keyring::observation::{CanaryTest, Observation, RespondingVault, Response};
 use crate::keyring::rotation::KeyVersion;
-use crate::transit::{KeyMetadata, RequiredNode, VaultRefusal};
+use crate::transit::{KeyMetadata, RequiredNode, TransitError, VaultRefusal};
 
 /// The minimum time between the metadata fetch that suggests a loss and the one that confirms it.
 pub(in crate::keyring) const CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
@@ -40,6 +40,9 @@ pub(in crate::keyring) const CONFIRMATION_DELAY: Duration = Duration::from_secs(
 /// If the active node has not responded for this long, any Vault node is trusted in its place. This
 /// is needed because some load balancers make it impossible to identify the active node.
 pub(super) const TRUST_STANDBYS_AFTER: Duration = Duration::from_secs(600);
+
+/// How long a single report of a damaged key waits for its repetition while requests fail.
+const DAMAGE_PERIOD: Duration = Duration::from_secs(120);
 
 /// The part of loss detection that does not survive a restart. [`KeyRecord`] has its results.
 #[derive(Debug, Default)]
@@ -50,6 +53,8 @@ pub(super) struct Detection {
     cause: KeyLoss,
     /// When responses stopped coming from the active node.
     active_node_missing_since: Option<Instant>,
+    /// When Vault first reported that the key is damaged, if that may still be the case.
+    damaged_since: Option<Instant>,
 }
 
 /// The state of the check for lost versions.
@@ -59,8 +64,9 @@ pub(in crate::keyring) enum LossCheck {
     Complete,
     /// A trusted list has shown `loss`, and a second one must confirm it.
     Suspected { loss: Comparison, since: Instant },
-    /// A loss can be neither confirmed nor ruled out yet: there has been a sign of one, only
-    /// standbys have responded, or the recorded versions have not been compared with any list.
+    /// A loss can be neither confirmed nor ruled out yet: there has been a sign of one, the key may
+    /// be damaged, only standbys have responded, or the recorded versions have not been compared
+    /// with any list.
     #[default]
     AwaitingConfirmation,
     /// There was no usable response, and there is no sign of a loss.
@@ -152,6 +158,8 @@ impl History {
             self.record.has_unconfirmed_loss = true;
         }
 
+        self.observe_damage(observation);
+
         let has_cluster_changed = self.has_cluster_changed(vault.cluster_id.as_deref());
         let refusal = response.refusal(observation.node);
         let has_canary_failed = *canary_test == Some(CanaryTest::Failed);
@@ -199,6 +207,21 @@ impl History {
         let node = if has_canary_failed { RequiredNode::Active } else { observation.node };
         let is_accepted = self.observe_list(listed, node, *requested_at, is_due);
         if is_accepted { Reading::Accepted } else { Reading::NotAccepted }
+    }
+
+    /// Records a sign of a loss if Vault repeatedly reports that the key is damaged in its storage.
+    /// No list of versions can confirm that loss, and the first one that has the versions ends it.
+    fn observe_damage(&mut self, observation: &Observation) {
+        let Observation { response, node, requested_at, .. } = observation;
+        let is_damaged = matches!(response.refusal(*node), Some(VaultRefusal::KeyDamaged(_)));
+        if is_damaged && !self.record.versions.is_empty() {
+            let since = *self.detection.damaged_since.get_or_insert_with(Instant::now);
+            self.record.has_unconfirmed_loss |= *requested_at >= since + CONFIRMATION_DELAY;
+            return;
+        }
+        // The other requests for a damaged key fail too, and can open the circuit between two reads.
+        let is_outage = response.error().is_some_and(TransitError::is_outage);
+        self.detection.damaged_since.take_if(|since| !is_outage || since.elapsed() > DAMAGE_PERIOD);
     }
 
     /// Ends the report or the suspicion of a replaced key, because the key decrypts the canary.
@@ -282,11 +305,12 @@ impl History {
         };
     }
 
-    /// Whether there has been a sign of a loss, or only standbys have responded and are not trusted
-    /// yet.
+    /// Whether there has been a sign of a loss, the key may be damaged, or only standbys have
+    /// responded and are not trusted yet.
     pub(super) fn is_awaiting_confirmation(&self) -> bool {
         let is_recent = |since: Instant| since.elapsed() < TRUST_STANDBYS_AFTER;
         self.record.has_unconfirmed_loss
+            || self.detection.damaged_since.is_some()
             || self.detection.active_node_missing_since.is_some_and(is_recent)
     }
 

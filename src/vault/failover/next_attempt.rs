@@ -189,7 +189,9 @@ impl Chooser<'_> {
     /// Whether an attempt at `endpoint` must avoid the pooled connections.
     fn needs_new_connection(&self, endpoint: &Arc<Endpoint>, health: &State) -> bool {
         // If the endpoint accepts no new connections, its pooled ones may still work.
-        let cannot_connect = |fault: &Fault| matches!(fault, Fault::Tls(_) | Fault::Unreachable(_));
+        let cannot_connect = |fault: &Fault| {
+            matches!(fault, Fault::Tls(_) | Fault::UnusableFile(_) | Fault::Unreachable(_))
+        };
         if !self.view.log.is_busy(endpoint)
             && self.view.log.has_failed_with(endpoint, cannot_connect)
             && !health.has_pending_request()

@@ -352,3 +352,31 @@ fn a_lagging_standby_is_retried_after_100_ms() {
         assert_eq!(delay, Some(Duration::from_millis(100)), "{status} {body}");
     }
 }
+
+#[test]
+fn only_an_entry_that_cannot_be_decoded_is_a_damaged_key() {
+    let is_damaged = |verb, message: &str| {
+        let body =
+            serde_json::json!({ "errors": [format!("1 error occurred:\n\t* {message}\n\n")] });
+        let fault = fault_of(verb, 500, &body.to_string());
+        matches!(fault, Some(Fault::Stale(VaultRefusal::KeyDamaged(_))))
+    };
+    let flipped_bit = "decryption failed: cipher: message authentication failed";
+    for (verb, message, expected) in [
+        (ReadKey, flipped_bit, true),
+        (ReadKey, "decryption failed: version bytes mis-match", true),
+        (ReadKey, "no decryption key available for term 7", true),
+        (ReadKey, "invalid value", true),
+        (ReadKey, "illegal base64 data at input byte 20", true),
+        (ReadKey, r"invalid character '\x00' looking for beginning of value", true),
+        (ReadKey, "unexpected EOF", true),
+        (Encrypt, "unexpected EOF", false),
+        (Decrypt, flipped_bit, false),
+        (LookupSelf, "unexpected EOF", false),
+        (ReadKey, "read /data/logical/1/policy/_kube: input/output error", false),
+        (ReadKey, "failed to receive message: unexpected EOF", false),
+        (ReadKey, "internal error", false),
+    ] {
+        assert_eq!(is_damaged(verb, message), expected, "{verb:?} {message}");
+    }
+}

@@ -742,7 +742,7 @@ async fn a_complaint_about_plain_http_that_arrives_over_tls_is_not_a_tls_fault()
 #[tokio::test]
 async fn the_pool_is_kept_until_the_certificates_are_replaced() {
     let http = transport_for("https://vault", &TlsSettings::default());
-    let pool_in_use = || http.0.current_pool();
+    let pool_in_use = || http.0.current_pool().unwrap();
     let first = pool_in_use();
     assert!(Arc::ptr_eq(&first, &pool_in_use()));
     http.0.tls.replace(&LoadedTls::read(&TlsSettings::default()).unwrap());

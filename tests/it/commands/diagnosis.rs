@@ -13,6 +13,7 @@ mod addresses;
 mod known_keys;
 mod lost_key;
 mod mistyped_secrets;
+mod node_files;
 mod old_keys;
 mod proxies;
 mod rebuilt_node;

@@ -190,6 +190,28 @@ fn a_failed_read_leaves_a_sign_of_a_loss_only_if_vault_was_replaced() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_key_that_stays_damaged_is_a_sign_of_a_loss_until_it_can_be_read() {
+    let damaged = || refused(VaultRefusal::KeyDamaged("unexpected EOF".into()));
+    let mut state = healthy_state();
+    let (awaiting, earlier) = (LossCheck::AwaitingConfirmation, Some(LossSign::Earlier));
+    for (step, seconds_later, response, check, sign) in [
+        ("the first error keeps the keys", 0, damaged(), awaiting, None),
+        ("it was a failing database", 121, outage(), LossCheck::Failed, None),
+        ("another first error", 5, damaged(), awaiting, None),
+        ("repeated too soon", 1, damaged(), awaiting, None),
+        ("the circuit is open", 5, outage(), awaiting, None),
+        ("repeated", 5, damaged(), awaiting, earlier),
+        ("Vault is stopped", 600, outage(), awaiting, earlier),
+        ("restored", 5, versions(&[1, 2]), LossCheck::Complete, None),
+    ] {
+        advance(Duration::from_secs(seconds_later)).await;
+        state.observe(&observation(response));
+        assert_eq!(state.history.loss_check(), check, "{step}");
+        assert_eq!(state.history.loss_sign(&cluster("original")), sign, "{step}");
+    }
+}
+
 #[test]
 fn only_a_conclusive_response_from_the_active_node_needs_no_retry() {
     let healthy = || observation(versions(&[1, 2]));

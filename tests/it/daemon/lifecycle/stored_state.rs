@@ -218,7 +218,9 @@ impl Fixture {
     async fn start_daemon(&self) -> lab::Result<Daemon> {
         let daemon = Daemon::start(DAEMON, &self.config).await?;
         daemon.wait_for_log("The configuration is in effect", WAIT_TIMEOUT).await?;
-        assert!(!self.state_file().with_extension("json.unused").exists(), "{}", daemon.log());
+        for set_aside in ["json.unused", "json.damaged"] {
+            assert!(!self.state_file().with_extension(set_aside).exists(), "{}", daemon.log());
+        }
         Ok(daemon)
     }
 

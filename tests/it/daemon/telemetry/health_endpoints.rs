@@ -42,21 +42,9 @@ async fn livez_ignores_vault_and_readyz_names_the_fault() -> lab::Result {
     let config = bao.config(&["kube", "second"]).await?.addresses(&[proxy.https()]);
     let config = config.with("status", json!({ "grace": "4s" }));
 
-    // The CA file is incomplete.
-    let directory = tempfile::tempdir()?;
-    let ca = directory.path().join("ca.pem");
-    std::fs::write(&ca, "-----BEGIN CERTIFICATE-----\n")?;
-    let config = config.with("vaultCACert", ca.display().to_string());
+    // Vault does not answer. The first login fails after 10 s.
     let daemon = Daemon::start(DAEMON, config).await?;
     assert_live(&daemon).await?;
-    let body = wait_readyz(&daemon, 503, &ca.display().to_string()).await?;
-    assert!(body.starts_with("[-] configuration: "), "{body}");
-    let starting = daemon.kms().with_apiserver_deadline().v1().encrypt(&DEK).await.unwrap_err();
-    assert_eq!(starting.code(), Code::Unavailable, "{starting}");
-    assert!(starting.message().contains("is starting"), "{starting}");
-    std::fs::copy(bao.ca_file(), &ca)?;
-
-    // The CA file is complete, but Vault does not answer. The first login fails after 10 s.
     let body = wait_readyz(&daemon, 503, &proxy.https()).await?;
     println!("{body}");
     assert!(body.starts_with("[ ] status: KEK `kube` is not ready: "), "{body}");

@@ -1,13 +1,15 @@
-//! HashiCorp Vault with file storage, which responds with 403 if it may not open one of its files.
+//! HashiCorp Vault with file storage, one of whose files is unreadable or damaged. Vault responds with
+//! 403 if it may not open a file.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use lab::{Cluster, Context as _, Daemon, WAIT_TIMEOUT, eventually};
+use lab::{Cluster, Context as _, Daemon, WAIT_TIMEOUT, eventually, fail};
 
 use crate::DAEMON;
 use crate::daemon::keyring::outage::{READY, ROLE, protect, wait_stored, with_state_key};
+use crate::support::{Run as _, cli, problem_kinds};
 
 const SEED: [u8; 32] = [7; 32];
 
@@ -22,10 +24,8 @@ async fn an_unreadable_key_file_is_an_outage_and_not_a_denial() -> lab::Result {
     wait_stored(&vault.directory().join("state")).await?;
     let encrypted = daemon.kms().v2().encrypt(&SEED, "uid").await?;
 
-    let mounts = list_storage(&vault, "logical")?;
-    let key_file = mounts.iter().map(|mount| mount.join("policy/_kube")).find(|file| file.exists());
     daemon.stop().await?;
-    make_unreadable(&vault, &key_file.context("no key file")?).await?;
+    make_unreadable(&vault, &key_file(&vault)?).await?;
 
     // A denial would remove the local key from the state file, so the second start would lack it.
     for _ in 0..2 {
@@ -62,10 +62,60 @@ async fn a_token_whose_file_is_unreadable_is_replaced() -> lab::Result {
     Ok(())
 }
 
+#[tokio::test]
+#[ignore = "needs HashiCorp Vault and user namespaces"]
+async fn a_damaged_key_file_is_a_sign_of_a_loss_that_keeps_the_local_key() -> lab::Result {
+    let vault = start_vault().await?;
+    let (config, _) = protect(vault.admin(), vault.config(&["kube"]).await?, "30s").await?;
+    let directory = tempfile::tempdir_in("/var/tmp")?;
+    let daemon = Daemon::start(DAEMON, with_state_key(&config, directory.path())).await?;
+    daemon.wait_readyz(READY, WAIT_TIMEOUT).await?;
+    let encrypted = daemon.kms().v2().encrypt(&SEED, "uid").await?;
+
+    let key_file = key_file(&vault)?;
+    let intact = fs::read(&key_file)?;
+    rewrite(&vault, &key_file, &intact[..100]).await?;
+    daemon.wait_readyz("there has been a sign that Vault has lost the key", WAIT_TIMEOUT).await?;
+    daemon.wait_readyz("the key is damaged in Vault's storage", WAIT_TIMEOUT).await?;
+    let status = cli(["status", "--running", &daemon.admin_url().await?]).run().await?;
+    assert!(status.stdout.starts_with("Vault may have lost the key kube"), "{status}");
+
+    let kept = || async {
+        Ok(problem_kinds(&daemon.metrics().await?).contains("local_key_kept").then_some(()))
+    };
+    eventually("the local key has expired", 2 * WAIT_TIMEOUT, kept).await?;
+    wait_stored(&directory.path().join("state")).await?;
+    daemon.kms().with_apiserver_deadline().v2().decrypt(&encrypted, "uid").await.unwrap_err();
+
+    rewrite(&vault, &key_file, &intact).await?;
+    let is_quiet = || async {
+        if !problem_kinds(&daemon.metrics().await?).is_empty() {
+            fail!("{}", daemon.admin_get("/readyz").await?.1);
+        }
+        Ok(Some(()))
+    };
+    eventually("the report has ended", WAIT_TIMEOUT, is_quiet).await?;
+    assert_eq!(daemon.kms().v2().decrypt(&encrypted, "uid").await?, SEED);
+    Ok(())
+}
+
 async fn start_vault() -> lab::Result<Cluster> {
     let vault = Cluster::builder().hashicorp_vault().file_storage().start().await?;
     vault.create_keys(&["kube"]).await?;
     Ok(vault)
+}
+
+fn key_file(vault: &Cluster) -> lab::Result<PathBuf> {
+    let mounts = list_storage(vault, "logical")?;
+    let mut candidates = mounts.iter().map(|mount| mount.join("policy/_kube"));
+    candidates.find(|file| file.exists()).context("no key file")
+}
+
+/// Changes the contents of `file`, and restarts Vault to empty its cache.
+async fn rewrite(vault: &Cluster, file: &Path, contents: &[u8]) -> lab::Result {
+    vault.node(0).terminate().await?;
+    fs::write(file, contents)?;
+    vault.heal().await
 }
 
 /// Lists a directory of Vault's storage.
