@@ -10,6 +10,7 @@ pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
@@ -62,6 +63,11 @@ pub trait TransitKey: Send + Sync + 'static {
 
     /// Returns the token's capabilities on this key's encrypt path, from `sys/capabilities-self`.
     fn encrypt_capabilities(&self, deadline: Deadline) -> TransitFuture<'_, Vec<String>>;
+
+    /// Returns the timeout for background work that takes at most `usual` with a fast Vault.
+    fn extend_timeout(&self, usual: Duration) -> Duration {
+        usual
+    }
 
     /// Returns the current time on Vault's clock, or `None` before Vault's first response.
     fn vault_now(&self) -> Option<UnixSeconds>;

@@ -14,6 +14,7 @@
 //! | Which endpoints exist | [`endpoints`], `endpoint_name` |
 //! | Which Vault cluster receives the calls | `selection`, `marks`, `topology`, `clone_detection` |
 //! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects` |
+//! | How long background work waits for a slow Vault | [`pace`], `timing`, `login_wait`, `slowness` |
 //! | TLS certificates | `certificates`, `certificate_report` |
 //! | When a circuit breaker opens and closes | `circuit_state` |
 //! | Reaching the active node through a standby | `forwarding` |
@@ -40,15 +41,19 @@ mod forwarding;
 pub mod health;
 pub mod health_check;
 mod instrumentation;
+mod login_wait;
 mod marks;
+pub mod pace;
 mod redirects;
 pub mod request;
 pub(crate) mod response;
 pub mod role;
 mod secret_id;
 mod selection;
+pub(crate) mod slowness;
 pub mod stack;
 mod standby_reads;
+mod timing;
 pub mod token;
 mod topology;
 pub(crate) mod transport;
@@ -60,7 +65,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::ServiceExt as _;
@@ -73,6 +78,7 @@ use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
 use crate::tls::LoadedTls;
 use endpoints::Endpoints;
+use pace::ClusterPace;
 use token::{TokenManager, TokenState};
 
 pub use endpoint_name::EndpointName;
@@ -129,8 +135,19 @@ impl Cluster {
     /// Creates the client, and starts the background tasks that monitor the endpoints and maintain
     /// the token. It does not wait for Vault. Must be called within a tokio runtime.
     pub fn connect(settings: Arc<ClusterSettings>, tls: &LoadedTls) -> Arc<Self> {
+        Self::connect_with_min_timeout(settings, tls, Duration::ZERO)
+    }
+
+    /// Like [`Self::connect`], but the client waits at least `min_timeout` for each of its own
+    /// steps, such as a connection or a login.
+    pub(crate) fn connect_with_min_timeout(
+        settings: Arc<ClusterSettings>,
+        tls: &LoadedTls,
+        min_timeout: Duration,
+    ) -> Arc<Self> {
+        let pace = ClusterPace::with_min_timeout(min_timeout);
         let make_transport = stack::transport(Arc::clone(&settings), tls.clone());
-        let (endpoints, mut tasks) = Endpoints::start(&settings, make_transport);
+        let (endpoints, mut tasks) = Endpoints::start(&settings, pace, make_transport);
 
         tasks.push(OwnedTask::spawn_restartable("certificate monitor", {
             let tls = tls.clone();
@@ -208,7 +225,7 @@ impl Cluster {
     /// may have repaired them.
     pub async fn reload_credentials(&self, requests: &[Call], deadline: Deadline) {
         let started_at = Instant::now();
-        self.endpoints.check_passed_over().await;
+        let _ = timeout_at(deadline.instant(), self.endpoints.check_passed_over()).await;
         self.tokens.reload(requests, deadline).await;
         self.endpoints.update_marks(|marks| marks.end_older_than(started_at));
     }

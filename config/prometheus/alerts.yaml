@@ -65,7 +65,7 @@ groups:
         expr: |
           max by (job, instance) (
             vault_kms_proxy_problem{kind=~"vault_sealed|vault_unreachable|vault_unavailable|tls_fails"}
-            or vault_kms_proxy_problem{kind=~"no_active_node|only_standbys|rate_limited"}
+            or vault_kms_proxy_problem{kind=~"no_active_node|only_standbys|rate_limited|vault_slow"}
             or vault_kms_proxy_problem{kind=~"starting|unusable_file|login_fails|policy_denied|read_denied"}
             or vault_kms_proxy_problem{kind=~"key_not_found|key_unusable|key_lost|loss_suspected"}
             or vault_kms_proxy_problem{kind=~"mount_moved|other_vault|vault_replaced|key_mismatch|key_unidentified"}

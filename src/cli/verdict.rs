@@ -210,9 +210,15 @@ fn first_step(most_urgent: &Diagnosis, daemon: &DaemonStatus) -> Option<String> 
             let step = "A Vault node is sealed. Unseal it, so that the daemon can check the key.";
             has_sealed_node(&most_urgent.component, daemon).then(|| step.to_owned())
         }
-        // Unlike the daemon, `check` has no IP addresses from earlier lookups.
+        // Unlike the daemon, `check` waits briefly, and has no IP addresses from earlier lookups.
         ProblemKind::VaultUnreachable => {
             let mut diagnoses = daemon.problems.iter().map(|problem| &problem.diagnosis);
+            let slow = ProblemKind::VaultSlow.of(most_urgent.component.clone());
+            if diagnoses.clone().any(|diagnosis| *diagnosis == slow) {
+                let step =
+                    "The daemon has measured that it is only slow. To test it, raise --timeout.";
+                return Some(step.to_owned());
+            }
             let dns = diagnoses.find(|diagnosis| diagnosis.kind == ProblemKind::DnsFails)?;
             let (cause, step) = explanation::cause_and_next_step(dns);
             Some(format!("{cause} {step}"))
@@ -342,6 +348,9 @@ fn effect_without_primary(primary: &KekStatus, blocker: Option<ProblemKind>) -> 
         (Some(ProblemKind::Starting), _) => return NOT_TESTED.to_owned(),
         (None | Some(ProblemKind::KeyNotFound | ProblemKind::KeyUnusable), _)
         | (Some(ProblemKind::KeyMismatch | ProblemKind::KeyUnidentified), _) => "",
+        (Some(ProblemKind::VaultSlow), Some(_)) => {
+            " until outage protection has a local key, which can take a few minutes"
+        }
         (_, None) => ", because the node has no outage protection",
         (_, Some(_)) => ", because outage protection has no local key, for example after a reboot",
     };
@@ -364,6 +373,16 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
             "This node keeps encrypting and decrypting Secrets for now, but may stop in {time}, or \
              when the daemon restarts."
         ));
+    }
+
+    let is_confirmed_slowly = |kek: &&KekStatus| {
+        blocker(kek, status) == Some(ProblemKind::VaultSlow) && kek.outage.is_some()
+    };
+    if blocked.iter().all(is_confirmed_slowly) {
+        let effect = "This node keeps encrypting and decrypting Secrets with its local keys, which \
+                      Vault still confirms. After a reboot, kube-apiserver may have to wait a few \
+                      minutes for new ones.";
+        return Some(effect.to_owned());
     }
 
     let condition = match persistence {

@@ -105,9 +105,13 @@ impl DaemonHealth {
                 .with_kind(ProblemKind::Starting);
             return Self::new(status, Vec::new());
         };
-        let status = generation.keyring.status_finding();
-        let mut findings = generation.keyring.findings();
+        let mut findings = vec![generation.keyring.status_finding()];
+        findings.extend(generation.keyring.findings());
         findings.extend(generation.clusters().flat_map(|cluster| cluster.findings()));
+        for cluster in generation.clusters() {
+            cluster.explain_timeouts(&mut findings);
+        }
+        let status = findings.remove(0);
 
         findings.push(configuration_finding(generation.number, diagnostics));
         findings.extend(missing_keks_finding(&diagnostics.missing_keks));

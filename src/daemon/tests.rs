@@ -7,6 +7,7 @@ mod fake_vault;
 mod history;
 mod reload;
 mod reports;
+mod slow_vault;
 
 use std::path::PathBuf;
 

@@ -70,6 +70,8 @@ pub enum ProblemKind {
     SecretIdUsedUp,
     /// Vault rejects the credential, or the daemon cannot read it.
     LoginFails,
+    /// Vault responds, but too slowly for calls from kube-apiserver.
+    VaultSlow,
     /// Requests fail for another reason, or for different reasons at each endpoint.
     VaultUnavailable,
     /// Vault has no such key or mount, and this node has never used it.
@@ -226,6 +228,7 @@ impl ProblemKind {
                 | Self::RateLimited
                 | Self::SecretIdUsedUp
                 | Self::LoginFails
+                | Self::VaultSlow
                 | Self::VaultUnavailable
                 | Self::KeyNotFound
                 | Self::PolicyDenied

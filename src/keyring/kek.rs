@@ -69,13 +69,13 @@ mod versions;
 /// Vault node.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// The timeout for fetching the key's metadata.
+/// The usual timeout for fetching the key's metadata. See [`Kek::background_deadline`].
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between attempts to fetch the metadata while a call is waiting for it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// A self-test has as much time as a call from kube-apiserver.
+/// The usual timeout of a test, which is as much time as a call from kube-apiserver has.
 const SELF_TEST_TIMEOUT: Duration = APISERVER_TIMEOUT;
 
 /// The backoff after the first failed metadata fetch or self-test. It doubles with each further
@@ -94,6 +94,7 @@ pub struct Kek {
     pub settings: Arc<KekSettings>,
     pub rotation: RotationSettings,
     transit: Arc<dyn TransitKey>,
+    created_at: Instant,
     /// This lock is never held across an `await`.
     state: Mutex<State>,
     /// See [`Kek::refresh_task`].
@@ -150,6 +151,7 @@ impl Kek {
             settings,
             rotation,
             transit,
+            created_at: Instant::now(),
             state: Mutex::new(state),
             refresh_task: Mutex::default(),
             refresh_progress: watch::Sender::default(),
@@ -265,6 +267,12 @@ impl Kek {
     /// See [`State::detects_wrong_key`].
     pub(super) fn detects_wrong_key(&self) -> bool {
         self.state.lock().detects_wrong_key()
+    }
+
+    /// Returns the deadline for background work that takes at most `usual` with a fast Vault. A slow
+    /// Vault gets longer, because no call from kube-apiserver has to wait for that work.
+    fn background_deadline(&self, usual: Duration) -> Deadline {
+        Deadline::after(self.transit.extend_timeout(usual))
     }
 
     /// Returns the time on Vault's clock, or on this node's until Vault has responded.

@@ -1,6 +1,7 @@
 //! A [`TransitKey`] that sends its requests to a Vault [`Cluster`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -119,6 +120,10 @@ impl TransitKey for HttpTransitKey {
             wire::capabilities(&response.body["data"], &path)
                 .map_err(|defect| key.invalid_response(&response, defect))
         })
+    }
+
+    fn extend_timeout(&self, usual: Duration) -> Duration {
+        self.key.cluster.endpoints.pace.extend(usual)
     }
 
     fn vault_now(&self) -> Option<UnixSeconds> {

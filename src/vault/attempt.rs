@@ -9,6 +9,7 @@ use super::error::Fault;
 use super::health::Permit;
 use super::request::Call;
 use super::response::Response;
+use crate::clock::Deadline;
 
 /// Performs one attempt at one endpoint.
 pub(super) type AttemptService = BoxCloneSyncService<Arc<Attempt>, Response, Fault>;
@@ -17,6 +18,9 @@ pub(super) type AttemptService = BoxCloneSyncService<Arc<Attempt>, Response, Fau
 /// of the same call.
 pub(super) struct Attempt {
     pub(super) call: Call,
+    /// The deadline of the whole call. This attempt's own, in `call`, can be earlier or, for a
+    /// login, later.
+    pub(super) call_deadline: Deadline,
     /// The endpoint that receives the request.
     pub(super) endpoint: Arc<Endpoint>,
     /// All endpoints of the cluster. The meaning of a response can depend on the other endpoints.

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// handshake uses CPU time on the Vault server.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How long an endpoint may take to respond over a new connection.
+/// How long an endpoint may usually take to respond over a new connection.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A reload failure is reported once it has occurred this many times in a row. A certificate and
@@ -141,8 +141,8 @@ async fn reload_if_changed(
 
 /// Creates a client for `endpoint` that has no open connections.
 pub(crate) fn new_client(endpoint: &Endpoint, tls: &LoadedTls) -> HttpTransport {
-    let Endpoint { name, url, ip, proxy, .. } = endpoint;
-    HttpTransport::new(name.clone(), url.clone(), *ip, proxy.clone(), tls.clone())
+    let Endpoint { name, url, ip, proxy, pace, .. } = endpoint;
+    HttpTransport::new(name.clone(), url.clone(), *ip, proxy.clone(), tls.clone(), Arc::clone(pace))
 }
 
 /// Sends a health check to every endpoint over a new connection, and succeeds if any endpoint
@@ -155,7 +155,8 @@ async fn test_connections(endpoints: &Endpoints, tls: &LoadedTls) -> Result<(), 
     let current = endpoints.current();
     let send_health_check = |endpoint: &Arc<Endpoint>| {
         let client = new_client(endpoint, tls);
-        async move { client.send(health_check::request(RESPONSE_TIMEOUT)).await }
+        let request = health_check::request(endpoints.pace.extend(RESPONSE_TIMEOUT));
+        async move { client.send(request).await }
     };
     let results = join_all(current.iter().map(send_health_check)).await;
 
@@ -208,7 +209,8 @@ async fn inspect_endpoint(
     previous: Inspection,
 ) -> Inspection {
     let client = new_client(endpoint, tls);
-    let result = client.send(health_check::request(RESPONSE_TIMEOUT)).await;
+    let timeout = endpoint.pace.cluster.extend(RESPONSE_TIMEOUT);
+    let result = client.send(health_check::request(timeout)).await;
     let name = endpoint.name.as_str();
     let health = endpoint.health.state();
     match (result, client.certificates()) {

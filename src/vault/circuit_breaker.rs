@@ -21,7 +21,8 @@ use super::redirects::ServedBy;
 use super::response::fault_of;
 use super::{Fault, Response, Verb};
 
-/// A timeout counts as a failure only if the endpoint had at least this long to respond.
+/// A timeout counts as a failure only if the endpoint had at least this long to respond, or
+/// longer if Vault is slow.
 const MIN_TIME_TO_RESPOND: Duration = Duration::from_secs(1);
 
 /// Records the outcome of each request to `S` in the endpoint's circuit.
@@ -129,7 +130,7 @@ fn record_fault(health: &Health, attempt: &Attempt, fault: &Fault, latency: Dura
             let backoff = fault.retry_after().filter(|_| call.verb.is_served_by_any_node());
             health.record_declined(fault.clone(), backoff);
         }
-        Fault::Deadline if latency < MIN_TIME_TO_RESPOND => {}
+        Fault::Deadline if latency < endpoints.pace.extend(MIN_TIME_TO_RESPOND) => {}
         Fault::Unsendable(_) => {}
         _ => health.record_failure(fault.clone(), OpenCircuit::AtThreshold),
     }

@@ -26,7 +26,7 @@ use super::endpoints::{Endpoint, Endpoints};
 use super::request::{Call, Verb};
 use super::role::Role;
 use super::selection::{ClonedCluster, is_recent_conflict};
-use crate::clock::{APISERVER_TIMEOUT, Deadline};
+use crate::clock::APISERVER_TIMEOUT;
 
 /// The interval between checks for a clone.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -148,7 +148,7 @@ async fn competing_leaders(endpoints: &Endpoints, limit: Duration) -> Vec<Leader
 /// Reads `sys/leader`. Returns `None` if the request fails, if the node is not active, or if it
 /// runs without high availability.
 async fn read_leader(endpoint: &Endpoint, limit: Duration) -> Option<Leader> {
-    let call = Call::new(Verb::Health, "/v1/sys/leader", Deadline::after(limit));
+    let call = Call::new(Verb::Health, "/v1/sys/leader", endpoint.pace.cluster.deadline(limit));
     let response = endpoint.transport.clone().oneshot(call).await.ok()?;
     (response.body["is_self"] == true).then(|| Leader {
         endpoint: endpoint.name.clone(),
@@ -176,7 +176,7 @@ mod tests {
         let addresses = addresses.map(|url| url.parse().unwrap()).collect();
         let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
         let start = Instant::now();
-        let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+        let make_transport = Box::new(move |_: &_, url: &http::Uri, _, _: &_| {
             let node: usize = url.host().unwrap().rsplit('.').next().unwrap().parse().unwrap();
             Transport::new(tower::service_fn(move |call: Call| async move {
                 let since = nodes[node](start.elapsed().as_secs());
@@ -196,7 +196,7 @@ mod tests {
                 Ok(response(call.verb, 200, &body))
             }))
         });
-        Endpoints::start(&settings, make_transport).0
+        Endpoints::start(&settings, Default::default(), make_transport).0
     }
 
     /// Runs clone detection with one endpoint for each of `nodes`. Returns whether it finds a

@@ -16,7 +16,7 @@ use tower::Service;
 use super::attempt::Attempt;
 use super::forwarding::X_VAULT_INDEX;
 use super::role::Role;
-use super::{Explanation, Fault, RequiredNode, Response, VaultRefusal, Verb, health_check};
+use super::{Explanation, Fault, RequiredNode, Response, VaultRefusal, Verb};
 
 /// Checks which node sent the responses of `S`. This service returns `Ok` only if Vault performed
 /// the request.
@@ -139,7 +139,7 @@ async fn is_from_active_node(attempt: &Attempt, was_active: bool) -> bool {
         return false;
     }
 
-    let check = health_check::check(health, attempt.endpoint.transport.clone());
+    let check = attempt.endpoint.check_health();
     let is_healthy = timeout_at(attempt.call.deadline.instant(), check).await.unwrap_or(false);
     if !is_healthy {
         // Check again soon. The next regular check may be ten seconds away.

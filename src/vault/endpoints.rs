@@ -18,6 +18,7 @@ use hyper_util::client::proxy::matcher::Intercept;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::DropGuard;
 
 use super::certificate_report::CertificateReport;
 use super::endpoint_name::EndpointName;
@@ -26,6 +27,7 @@ use super::forwarding::Forwarding;
 use super::health::{Health, State};
 use super::health_check;
 use super::marks::Marks;
+use super::pace::{ClusterPace, Pace, StepTime};
 use super::request::Call;
 use super::role::Role;
 use super::selection::{self, CloneStatus, ClonedCluster, Route, Selectable, Selection};
@@ -44,10 +46,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// a little more than the timeout of a health check, and less than the time that a call has.
 const DISCOVERY_PERIOD: Duration = Duration::from_millis(2_250);
 
-/// Creates the transport for an endpoint from its name, its URL and its IP address. The IP address
-/// is `None` if the daemon does not resolve the host itself.
+/// Creates the transport for an endpoint from its name, its URL, its IP address and its pace. The
+/// IP address is `None` if the daemon does not resolve the host itself.
 pub type MakeTransport =
-    Box<dyn Fn(&EndpointName, &Uri, Option<IpAddr>) -> Transport + Send + Sync>;
+    Box<dyn Fn(&EndpointName, &Uri, Option<IpAddr>, &Arc<Pace>) -> Transport + Send + Sync>;
 
 /// One Vault node or load balancer. Dropping it stops its health checks.
 #[derive(Debug)]
@@ -63,13 +65,16 @@ pub struct Endpoint {
     /// The bottom of the middleware stack. Health checks and token probes (periodic token lookups)
     /// use it directly, bypassing the circuit breaker.
     pub transport: Transport,
+    pub(crate) pace: Arc<Pace>,
     _health_checks: OwnedTask,
+    _late_work: DropGuard,
 }
 
 /// The endpoints of a cluster, and the state that they share.
 pub struct Endpoints {
     pub cluster: ClusterName,
     make_transport: MakeTransport,
+    pub(crate) pace: Arc<ClusterPace>,
     pub(super) forwarding: Forwarding,
     /// Notified when an endpoint is added, changes its role (such as from standby to active), or
     /// may have become usable again.
@@ -96,9 +101,17 @@ struct Address {
     ips: Vec<Option<IpAddr>>,
     /// Why the last DNS lookup failed.
     dns_error: Option<String>,
+    lookup_time: StepTime,
 }
 
 // === impl Endpoint ===
+
+impl Endpoint {
+    /// Performs a health check now, and records it. Returns whether the node can serve requests.
+    pub(super) async fn check_health(&self) -> bool {
+        health_check::check(&self.health, self.transport.clone(), &self.pace).await
+    }
+}
 
 impl Selectable for Endpoint {
     fn name(&self) -> &EndpointName {
@@ -117,7 +130,7 @@ impl Address {
         let proxy = settings.proxy(url).cloned();
         let needs_lookup = proxy.is_none() && dns::has_dns_name(url);
         let ips = if needs_lookup { Vec::new() } else { vec![None] };
-        Self { url: url.clone(), proxy, ips, dns_error: None }
+        Self { url: url.clone(), proxy, ips, dns_error: None, lookup_time: StepTime::default() }
     }
 
     fn host(&self) -> &str {
@@ -137,6 +150,7 @@ impl Endpoints {
     /// The tasks run until the caller drops them.
     pub fn start(
         settings: &ClusterSettings,
+        pace: ClusterPace,
         make_transport: MakeTransport,
     ) -> (Arc<Self>, Vec<OwnedTask>) {
         let addresses: Vec<_> =
@@ -147,6 +161,7 @@ impl Endpoints {
         let endpoints = Arc::new(Self {
             cluster: settings.name.clone(),
             make_transport,
+            pace: Arc::new(pace),
             forwarding: Forwarding::default(),
             availability_changed: Arc::default(),
             addresses: Mutex::new(addresses),
@@ -162,7 +177,7 @@ impl Endpoints {
         let spawn_resolver = |index| {
             let endpoints = Arc::clone(&endpoints);
             OwnedTask::spawn_restartable("DNS lookup", move || {
-                dns::watch(Arc::clone(&endpoints), index)
+                dns::watch(Arc::clone(&endpoints), index, dns::resolve)
             })
         };
         let resolvers = unresolved_indices.into_iter().map(spawn_resolver).collect();
@@ -228,10 +243,7 @@ impl Endpoints {
             endpoint.health.state().cluster_id.is_some_and(|id| marks.reasons(&id).next().is_some())
         };
         let current = self.current();
-        let checks = current
-            .iter()
-            .filter(is_passed_over)
-            .map(|endpoint| health_check::check(&endpoint.health, endpoint.transport.clone()));
+        let checks = current.iter().filter(is_passed_over).map(|endpoint| endpoint.check_health());
         join_all(checks).await;
     }
 
@@ -285,9 +297,22 @@ impl Endpoints {
     }
 
     /// Waits until [`Self::topology`] has every cluster that responds, so that the order of `addr`
-    /// decides between them, and not their speed. Waits only during the first two seconds or so.
+    /// decides between them, and not their speed. Waits only during the first two seconds or so,
+    /// unless every endpoint is slow.
     pub async fn wait_for_topology(&self) {
         let _ = timeout_at(self.started_at + DISCOVERY_PERIOD, self.wait_for_first_checks()).await;
+
+        // If even the fastest endpoint has missed its first check, wait for longer checks.
+        let is_unknown = |endpoint: &Arc<Endpoint>| {
+            let health = endpoint.health.state();
+            !health.passes_checks() && health.role == Role::Unknown && health.cluster_id.is_none()
+        };
+        while self.pace.expected() >= health_check::TIMEOUT
+            && self.started_at.elapsed() < self.pace.extend(DISCOVERY_PERIOD)
+            && self.current().iter().any(is_unknown)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the most recent error of each endpoint. An endpoint without an error gets `default`.
@@ -374,13 +399,15 @@ impl Endpoints {
             tracing::info!(endpoint = %name, "Vault is reached through an HTTP proxy.");
         }
 
-        let transport = (self.make_transport)(&name, &address.url, ip);
+        let pace = self.pace.add(name.clone());
+        let transport = (self.make_transport)(&name, &address.url, ip, &pace);
         let health =
             Health::new(&self.cluster, name.clone(), Arc::clone(&self.availability_changed));
         let health_checks = OwnedTask::spawn_restartable("health check", {
             let health = Arc::clone(&health);
             let transport = transport.clone();
-            move || health_check::run(Arc::clone(&health), transport.clone())
+            let pace = Arc::clone(&pace);
+            move || health_check::run(Arc::clone(&health), transport.clone(), Arc::clone(&pace))
         });
 
         Arc::new(Endpoint {
@@ -391,6 +418,8 @@ impl Endpoints {
             health,
             transport,
             _health_checks: health_checks,
+            _late_work: pace.late_work_owner(),
+            pace,
         })
     }
 }

@@ -57,6 +57,7 @@ use self::retry_policy::RETRY_DELAY;
 use super::attempt::{Attempt, AttemptService, Reason};
 use super::endpoints::Endpoints;
 use super::error::{CallError, Fault};
+use super::pace::BACKGROUND_BUDGET;
 use super::redirects::ServedBy;
 use super::request::{Call, RequiredNode, Verb};
 use super::response::Response;
@@ -210,6 +211,8 @@ impl<'a> CallState<'a> {
         match &self.pending_rejection {
             Some(rejection) => rejection.final_at,
             None if self.in_flight.is_empty() => deadline - DEADLINE_MARGIN,
+            // A login that has been sent ends on its own. See `login_wait`.
+            None if self.call.verb == Verb::Login => deadline + BACKGROUND_BUDGET,
             None => deadline,
         }
     }
@@ -219,7 +222,7 @@ impl<'a> CallState<'a> {
         // There is only one active node, so hedging a request for it would not help.
         let is_useful = self.call.verb.is_repeatable() && !self.next.needs_active;
         if !is_useful {
-            return Err(self.call.deadline.instant());
+            return Err(self.gives_up_at());
         }
         self.hedging.try_acquire()
     }
@@ -235,6 +238,7 @@ impl<'a> CallState<'a> {
         let has_new_connection = call.needs_new_connection;
         let attempt = Attempt {
             call,
+            call_deadline: self.call.deadline,
             endpoint: Arc::clone(&endpoint),
             endpoints: Arc::clone(&self.failover.endpoints),
             number: index + 1,

@@ -14,6 +14,7 @@ use tower::ServiceExt as _;
 use super::error::Fault;
 use super::forwarding;
 use super::health::Health;
+use super::pace::Pace;
 use super::request::{Call, Verb};
 use super::response::Response;
 use super::role::{HealthReport, Role};
@@ -28,13 +29,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The minimum interval between checks, no matter how many failed requests trigger one.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The usual timeout. See [`pace`](super::pace).
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks an endpoint until the task is dropped.
-pub(super) async fn run(health: Arc<Health>, transport: Transport) {
+pub(super) async fn run(health: Arc<Health>, transport: Transport, pace: Arc<Pace>) {
     let mut failures = 0;
     loop {
-        let delay = if check(&health, transport.clone()).await {
+        let delay = if check(&health, transport.clone(), &pace).await {
             failures = 0;
             HEALTH_CHECK_INTERVAL
         } else {
@@ -44,14 +46,15 @@ pub(super) async fn run(health: Arc<Health>, transport: Transport) {
         tokio::select! {
             () = sleep(jitter::around(delay)) => {}
             () = health.check_trigger.notified() => sleep(MIN_INTERVAL).await,
+            () = pace.late_success.notified() => {}
         }
     }
 }
 
 /// Performs one health check and records it. Returns whether the node can serve requests.
-pub(super) async fn check(health: &Health, transport: Transport) -> bool {
+pub(super) async fn check(health: &Health, transport: Transport, pace: &Pace) -> bool {
     let started = Instant::now();
-    let response = transport.oneshot(request(TIMEOUT)).await;
+    let response = transport.oneshot(request(pace.cluster.extend(TIMEOUT))).await;
     health.record_check(response.and_then(|response| parse(&response)), started.elapsed())
 }
 
@@ -139,7 +142,7 @@ mod tests {
     use crate::config::settings::ClusterName;
     use crate::task::OwnedTask;
     use crate::vault::EndpointName;
-    use crate::vault::testing::response;
+    use crate::vault::testing::{pace, response};
 
     impl From<Role> for HealthReport {
         fn from(role: Role) -> Self {
@@ -247,7 +250,7 @@ mod tests {
             }));
             let name = EndpointName::from_url(&http::Uri::from_static("https://vault"));
             let health = Health::new(&ClusterName::try_new("test").unwrap(), name, Arc::default());
-            let _task = OwnedTask::spawn(run(Arc::clone(&health), transport));
+            let _task = OwnedTask::spawn(run(Arc::clone(&health), transport, pace()));
 
             checks.recv().await.unwrap();
             for interval in intervals {

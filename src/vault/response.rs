@@ -137,6 +137,8 @@ pub struct Response {
     pub fault: Option<Fault>,
     /// Whether the response is confirmed to come from the active node.
     pub is_from_active: bool,
+    /// How long the request has waited for a connection.
+    pub(super) connection_wait: Duration,
 }
 
 /// Returns why a request failed, if it did: the transport's own error, or the fault that the
@@ -159,8 +161,15 @@ impl Response {
         body: Value,
         endpoint: EndpointName,
     ) -> Self {
-        let mut response =
-            Self { status, headers, body, endpoint, fault: None, is_from_active: false };
+        let mut response = Self {
+            status,
+            headers,
+            body,
+            endpoint,
+            fault: None,
+            is_from_active: false,
+            connection_wait: Duration::ZERO,
+        };
         if !response.has_result(verb) {
             let known_error = response.classify_by_message(verb);
             response.fault = Some(known_error.unwrap_or_else(|| response.classify_by_status(verb)));

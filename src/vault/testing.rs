@@ -8,14 +8,17 @@ use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
 use secrecy::ExposeSecret as _;
+use tokio::time::{sleep, timeout_at};
 
 use super::attempt::{Attempt, Reason};
 use super::endpoints::{Endpoint, Endpoints};
+use super::pace::{ClusterPace, Pace};
 use super::role::{HealthReport, Role};
 use super::selection::ClonedCluster;
+use super::timing::Timing;
 use super::{
     AttemptError, Call, CallError, CallErrorKind, Cluster, ClusterService, EndpointName, Fault,
-    RequiredNode, Response, Transport, VaultRefusal, Verb,
+    RequiredNode, Response, Transport, VaultRefusal, Verb, stack,
 };
 use crate::clock::Deadline;
 use crate::config::settings::{
@@ -170,9 +173,39 @@ pub(crate) fn cluster_with_settings(
         async move { responder.respond(call).await }
     }));
     let without_addresses = ClusterSettings { addresses: Vec::new(), ..(*settings).clone() };
-    let make_transport = Box::new(|_: &_, _: &_, _| unreachable!("there is no endpoint"));
-    let (endpoints, _) = Endpoints::start(&without_addresses, make_transport);
+    let make_transport = Box::new(|_: &_, _: &_, _, _: &_| unreachable!("there is no endpoint"));
+    let (endpoints, _) = Endpoints::start(&without_addresses, Default::default(), make_transport);
     (Cluster::with_failover(settings, failover, endpoints, Vec::new()), scripted)
+}
+
+/// Creates a client with the whole stack above the HTTP transport. `script` receives the host of an
+/// endpoint and a request, and returns the response with its delay.
+pub(crate) fn cluster_with_delays(
+    settings: Arc<ClusterSettings>,
+    script: impl Fn(&str, &ReceivedRequest) -> (Duration, Reply) + Clone + Send + Sync + 'static,
+) -> Arc<Cluster> {
+    let make_transport = Box::new(move |name: &EndpointName, url: &http::Uri, _, pace: &Arc<_>| {
+        let (name, url, script) = (name.clone(), url.clone(), script.clone());
+        let node = tower::service_fn(move |call: Call| {
+            let (delay, reply) = script(url.host().unwrap(), &ReceivedRequest::from(&call));
+            let endpoint = name.clone();
+            async move {
+                let delayed = timeout_at(call.deadline.instant(), sleep(delay)).await;
+                delayed.map_err(|_| Fault::Deadline)?;
+                match reply {
+                    Reply::Http(status, body)
+                    | Reply::HttpWithDate(status, body, _)
+                    | Reply::FromActive(status, body) => {
+                        Ok(Response { endpoint, ..response(call.verb, status, &body) })
+                    }
+                    Reply::Unreachable | Reply::Never => Err(Fault::Unreachable("refused".into())),
+                }
+            }
+        });
+        Transport::new(Timing::new(node, Arc::clone(pace)))
+    });
+    let (endpoints, tasks) = Endpoints::start(&settings, ClusterPace::default(), make_transport);
+    Cluster::with_failover(settings, stack::failover(Arc::clone(&endpoints)), endpoints, tasks)
 }
 
 /// AppRole settings with a role ID and a secret ID.
@@ -229,7 +262,7 @@ pub(crate) fn decrypt(deadline: Deadline) -> Call {
 
 /// Waits slightly longer than `seconds`, so that the timers that are due by then have fired.
 pub(crate) async fn wait_seconds(seconds: u64) {
-    tokio::time::sleep(Duration::from_secs(seconds) + Duration::from_millis(50)).await;
+    sleep(Duration::from_secs(seconds) + Duration::from_millis(50)).await;
 }
 
 /// Starts one endpoint for each of `roles`, and waits until health checks have reported the roles.
@@ -242,7 +275,7 @@ pub(super) async fn endpoints(roles: &[Role]) -> Arc<Endpoints> {
         ..(*settings(static_token("t"))).clone()
     };
     let roles = roles.to_vec();
-    let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+    let make_transport = Box::new(move |_: &_, url: &http::Uri, _, _: &_| {
         let is_standby = roles[usize::from(url.port_u16().unwrap())] == Role::Standby;
         Transport::new(tower::service_fn(move |_| async move {
             let body = format!(r#"{{"initialized":true,"sealed":false,"standby":{is_standby}}}"#);
@@ -250,7 +283,7 @@ pub(super) async fn endpoints(roles: &[Role]) -> Arc<Endpoints> {
         }))
     });
 
-    let (endpoints, _) = Endpoints::start(&settings, make_transport);
+    let (endpoints, _) = Endpoints::start(&settings, Default::default(), make_transport);
     while !endpoints.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
         tokio::task::yield_now().await;
     }
@@ -267,7 +300,11 @@ pub(super) fn silent_endpoints(urls: &[&str]) -> Arc<Endpoints> {
 pub(super) fn endpoints_with_transport(urls: &[&str], transport: Transport) -> Arc<Endpoints> {
     let addresses = urls.iter().map(|url| url.parse().unwrap()).collect();
     let settings = ClusterSettings { addresses, ..(*settings(static_token("t"))).clone() };
-    let (endpoints, _) = Endpoints::start(&settings, Box::new(move |_, _, _| transport.clone()));
+    let (endpoints, _) = Endpoints::start(
+        &settings,
+        Default::default(),
+        Box::new(move |_, _, _, _| transport.clone()),
+    );
     endpoints
 }
 
@@ -294,6 +331,7 @@ pub(super) fn attempt_of(call: Call, endpoints: &Arc<Endpoints>) -> Option<Arc<A
     let endpoint = Arc::clone(&endpoints.current()[0]);
     Some(Arc::new(Attempt {
         _permit: endpoint.health.try_acquire().ok()?,
+        call_deadline: call.deadline,
         call,
         endpoint,
         endpoints: Arc::clone(endpoints),
@@ -306,6 +344,11 @@ pub(super) fn attempt_of(call: Call, endpoints: &Arc<Endpoints>) -> Option<Arc<A
 /// Builds a call for a test in which only the verb matters.
 pub(super) fn call(verb: Verb) -> Call {
     Call::new(verb, "/v1/test", default_deadline())
+}
+
+/// Returns the pace of an endpoint that is alone in its cluster.
+pub(super) fn pace() -> Arc<Pace> {
+    Arc::<ClusterPace>::default().add(endpoint())
 }
 
 fn endpoint() -> EndpointName {
@@ -388,7 +431,7 @@ impl ScriptedVault {
         if matches!(reply, Reply::Never) {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        sleep(Duration::from_millis(1)).await;
         Self::to_result(&call, reply)
     }
 

@@ -422,7 +422,7 @@ impl TokenManager {
         endpoints: Arc<Endpoints>,
     ) -> Self {
         Self {
-            client: Client { settings, failover },
+            client: Client { settings, failover, pace: Arc::clone(&endpoints.pace) },
             endpoints,
             state: watch::Sender::default(),
             denied_request: ArcSwapOption::default(),

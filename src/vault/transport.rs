@@ -1,8 +1,10 @@
 //! The HTTP transport, which exchanges requests and responses with one Vault endpoint over pooled
 //! HTTP/1.1 connections. It neither retries nor follows redirects.
 
+mod connector;
+
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -11,37 +13,33 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
-use http::header::{CONTENT_TYPE, HOST, PROXY_AUTHORIZATION, USER_AGENT};
+use futures_util::future::{self, BoxFuture};
+use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Empty, Full, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::Error as ClientError;
-use hyper_util::client::legacy::connect::dns::Name;
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::client::proxy::matcher::Intercept;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::ClientConfig;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls_pki_types::CertificateDer;
 use secrecy::ExposeSecret as _;
 use serde_json::Value;
-use tokio::net::TcpStream;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tower::util::BoxCloneSyncService;
-use tower::{BoxError, Service, ServiceExt as _};
+use tower::{BoxError, Service};
 use tracing::Span;
 
+use self::connector::{Connector, Stream};
 use super::endpoint_name::EndpointName;
 use super::error::Fault;
 use super::forwarding::{FORWARD, X_VAULT_INCONSISTENT, X_VAULT_INDEX, X_VAULT_NO_FORWARDING};
+use super::pace::Pace;
 use super::request::{Call, Verb};
 use super::response::Response;
-use crate::config::values::port;
-use crate::error_chain::{causes, explain_io, find_cause, root_cause};
+use crate::error_chain::{explain_io, find_cause, root_cause};
 use crate::telemetry::traces;
 use crate::tls::{self, LoadedTls, TlsSnapshot};
 
@@ -57,26 +55,6 @@ const MAX_IDLE_CONNECTIONS: usize = 16;
 /// load balancers close idle connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The timeout for establishing a TCP connection, including any tunnel through an HTTP proxy.
-const TCP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The timeout for the TCP and TLS handshakes together. [`TCP_TIMEOUT`] is not enough, because the
-/// kernel accepts TCP connections even for a server that hangs.
-const CONNECT_TIMEOUT: Duration = TCP_TIMEOUT.saturating_add(Duration::from_secs(1));
-
-/// If the TLS handshake takes longer than this, a second connection is tried with classic key
-/// exchange instead of post-quantum key exchange. A post-quantum ClientHello spans two packets, and
-/// some firewalls drop the second packet or reset the connection.
-const CLASSIC_FALLBACK_DELAY: Duration = Duration::from_millis(500);
-
-/// With these TCP keepalive settings, a dead peer is detected after 30 s.
-const KEEPALIVE: Duration = Duration::from_secs(15);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_RETRIES: u32 = 3;
-
-const HANDSHAKE_TIMED_OUT: &str = "TCP connects, but the TLS handshake gets no response; the server \
-    may be hanging, or a firewall may drop its packets";
-
 const X_VAULT_REQUEST: HeaderName = HeaderName::from_static("x-vault-request");
 const X_VAULT_TOKEN: HeaderName = HeaderName::from_static("x-vault-token");
 const X_VAULT_NAMESPACE: HeaderName = HeaderName::from_static("x-vault-namespace");
@@ -85,10 +63,7 @@ const X_VAULT_NAMESPACE: HeaderName = HeaderName::from_static("x-vault-namespace
 /// status.
 pub type Transport = BoxCloneSyncService<Call, Response, Fault>;
 
-type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
-type Connecting = BoxFuture<'static, Result<Stream, BoxError>>;
-type Connector<S> = BoxCloneSyncService<Uri, S, BoxError>;
-type HttpClient = Client<Connector<Stream>, Full<Bytes>>;
+type HttpClient = Client<BoxCloneSyncService<Uri, Stream, BoxError>, Full<Bytes>>;
 
 /// Sends requests to one endpoint. Clones of this value share the connection pool.
 ///
@@ -99,13 +74,10 @@ pub(crate) struct HttpTransport(Arc<Shared>);
 struct Shared {
     endpoint: EndpointName,
     url: Uri,
-    ip: Option<IpAddr>,
-    proxy: Option<Intercept>,
+    connector: Arc<Connector>,
     tls: LoadedTls,
     /// `None` before the first request.
     pool: ArcSwapOption<Pool>,
-    /// The server's certificate chain from the last TLS handshake.
-    certificates: Arc<ArcSwapOption<Vec<CertificateDer<'static>>>>,
 }
 
 /// A connection pool, and the TLS configuration with which its connections were established.
@@ -127,21 +99,15 @@ impl HttpTransport {
         ip: Option<IpAddr>,
         proxy: Option<Intercept>,
         tls: LoadedTls,
+        pace: Arc<Pace>,
     ) -> Self {
-        Self(Arc::new(Shared {
-            endpoint,
-            url,
-            ip,
-            proxy,
-            tls,
-            pool: ArcSwapOption::empty(),
-            certificates: Arc::default(),
-        }))
+        let connector = Arc::new(Connector::new(ip, proxy, pace));
+        Self(Arc::new(Shared { endpoint, url, connector, tls, pool: ArcSwapOption::empty() }))
     }
 
     /// Returns the server's certificate chain, or `None` before the first TLS handshake.
     pub(crate) fn certificates(&self) -> Option<Arc<Vec<CertificateDer<'static>>>> {
-        self.0.certificates.load_full()
+        self.0.connector.certificates.load_full()
     }
 
     /// Sends a request and reads the complete response.
@@ -191,9 +157,16 @@ impl Shared {
 
     async fn exchange_over(&self, pool: &Pool, call: &Call) -> Result<Response, Fault> {
         let mut request = self.build_request(call)?;
-        let connection = capture_connection(&mut request);
-        let (head, body) =
-            pool.client.request(request).await.map_err(|error| client_fault(&error))?.into_parts();
+        let started_at = Instant::now();
+        let mut connection = capture_connection(&mut request);
+        let connected = async {
+            connection.wait_for_connection_metadata().await;
+            Ok(started_at.elapsed())
+        };
+        let (response, connection_wait) = future::try_join(pool.client.request(request), connected)
+            .await
+            .map_err(|error| client_fault(&error))?;
+        let (head, body) = response.into_parts();
         pool.responses.fetch_add(1, Ordering::Relaxed);
         let body = read_body(body).await?;
 
@@ -209,7 +182,7 @@ impl Shared {
         {
             connection.poison();
         }
-        Ok(response)
+        Ok(Response { connection_wait, ..response })
     }
 
     fn uses_tls(&self) -> bool {
@@ -232,38 +205,14 @@ impl Shared {
 
     /// Creates an empty connection pool.
     fn new_pool(&self, tls: Arc<TlsSnapshot>) -> Arc<Pool> {
-        let uses_tls = self.uses_tls();
-        let tcp = tcp_connector(self.ip, self.proxy.clone());
-        let with_tls = |config: &Arc<ClientConfig>| {
-            let server_name = Arc::clone(&tls.server_name);
-            HttpsConnector::new(tcp.clone(), Arc::clone(config), uses_tls, server_name)
-        };
-        let post_quantum = with_tls(&tls.config);
-        let classic = with_tls(&tls.classic);
-
-        let certificates = Arc::clone(&self.certificates);
-        let connector = Connector::new(tower::service_fn(move |uri: Uri| {
-            let preferred = post_quantum.clone().oneshot(uri.clone()).boxed();
-            let fallback = uses_tls.then(|| classic.clone().oneshot(uri).boxed());
-            let certificates = Arc::clone(&certificates);
-            async move {
-                let stream = timeout(CONNECT_TIMEOUT, connect_with_fallback(preferred, fallback))
-                    .await
-                    .map_err(|_| io::Error::other(HANDSHAKE_TIMED_OUT))??;
-                if let MaybeHttpsStream::Https(stream) = &stream {
-                    let (_, session) = stream.inner().get_ref();
-                    let chain = session.peer_certificates().unwrap_or_default();
-                    certificates.store(Some(Arc::new(chain.to_vec())));
-                }
-                Ok::<_, BoxError>(stream)
-            }
-        }));
-
+        let connector = Arc::clone(&self.connector);
+        let pool_tls = Arc::clone(&tls);
+        let connect = move |uri| Arc::clone(&connector).connect(uri, Arc::clone(&pool_tls)).boxed();
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-            .build(connector);
+            .build(BoxCloneSyncService::new(tower::service_fn(connect)));
         Arc::new(Pool { tls, client, responses: AtomicU64::new(0) })
     }
 
@@ -338,96 +287,6 @@ fn should_reconnect(verb: Verb, response: &Response) -> bool {
     // Keep the connection after a blocked health check, because a proxy in front of Vault may block
     // only health checks and forward everything else.
     (was_not_served && verb != Verb::Health) || response.status.is_server_error()
-}
-
-// === connecting ===
-
-/// Builds the connector that opens TCP connections to `ip`, through `proxy`, or to the URL's host.
-fn tcp_connector(ip: Option<IpAddr>, proxy: Option<Intercept>) -> Connector<TokioIo<TcpStream>> {
-    let resolver = tower::service_fn(move |name: Name| async move {
-        let addresses: Vec<SocketAddr> = match ip {
-            Some(ip) => vec![SocketAddr::new(ip, 0)], // the connector fills in the port
-            None => tokio::net::lookup_host((name.as_str(), 0)).await?.collect(),
-        };
-        Ok::<_, io::Error>(addresses.into_iter())
-    });
-
-    let mut tcp = HttpConnector::new_with_resolver(resolver);
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(TCP_TIMEOUT)); // hyper splits this among a proxy's IPs
-    tcp.set_nodelay(true);
-    tcp.set_keepalive(Some(KEEPALIVE));
-    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    tcp.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
-
-    Connector::new(tower::service_fn(move |uri| {
-        let timed_out = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
-        timeout(TCP_TIMEOUT, connect_tcp(tcp.clone(), proxy.clone(), uri))
-            .map(move |result| result.unwrap_or_else(timed_out))
-            .boxed() as BoxFuture<'static, _>
-    }))
-}
-
-/// Waits for the `preferred` connection. Also tries `fallback` if the peer closes that connection
-/// during the handshake, or if it takes longer than [`CLASSIC_FALLBACK_DELAY`].
-async fn connect_with_fallback(
-    mut preferred: Connecting,
-    fallback: Option<Connecting>,
-) -> Result<Stream, BoxError> {
-    let Some(fallback) = fallback else { return preferred.await };
-    match timeout(CLASSIC_FALLBACK_DELAY, &mut preferred).await {
-        Ok(Err(error)) if was_closed_by_peer(&*error) => fallback.await,
-        Ok(result) => result,
-        Err(_) => tokio::select! {
-            result = preferred => result,
-            Ok(stream) = fallback => Ok(stream),
-        },
-    }
-}
-
-/// Connects to the host of `uri`. If there is a `proxy`, opens a CONNECT tunnel through it.
-async fn connect_tcp(
-    tcp: impl Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>>,
-    proxy: Option<Intercept>,
-    uri: Uri,
-) -> Result<TokioIo<TcpStream>, BoxError> {
-    let Some(proxy) = proxy else { return tcp.oneshot(uri).await.map_err(Into::into) };
-    let stream = tcp.oneshot(proxy.uri().clone()).await.map_err(Into::into)?;
-    let (mut sender, connection) = http1::handshake(stream).await?;
-    tokio::spawn(connection.with_upgrades());
-
-    let target = format!("{}:{}", uri.host().unwrap_or_default(), port(&uri));
-    let mut request =
-        http::Request::connect(&target).header(HOST, &target).header(USER_AGENT, crate::USER_AGENT);
-    if let Some(authorization) = proxy.basic_auth() {
-        request = request.header(PROXY_AUTHORIZATION, authorization);
-    }
-
-    let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
-    if !response.status().is_success() {
-        let advice = match response.status() {
-            StatusCode::PROXY_AUTHENTICATION_REQUIRED => "add USER:PASSWORD@ to its URL",
-            status if status.is_server_error() => {
-                "it probably cannot reach Vault. Check that Vault is running, and if this node can \
-                 reach Vault directly, add the address to NO_PROXY"
-            }
-            _ => "allow this address in the proxy, or add it to NO_PROXY",
-        };
-        return Err(format!("the proxy responded with {}; {advice}", response.status()).into());
-    }
-
-    let tunnel = hyper::upgrade::on(response).await?.downcast::<TokioIo<TcpStream>>();
-    Ok(tunnel.map_err(|_| "the proxy's tunnel is not a TCP stream")?.io)
-}
-
-// === errors ===
-
-/// Whether the peer reset or closed the connection during the TLS handshake.
-fn was_closed_by_peer(error: &(dyn std::error::Error + 'static)) -> bool {
-    causes(error)
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .map(io::Error::kind)
-        .any(|kind| matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof))
 }
 
 /// Classifies a failed request by whether it may have reached Vault.

@@ -9,6 +9,7 @@ mod progress;
 mod reencrypt;
 mod robustness;
 mod rollout;
+mod slow_vault;
 mod troubleshooting;
 mod verdicts;
 mod versions;

@@ -116,6 +116,11 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             format!("The login to {component} fails."),
             "Follow \"Repair the login\" in docs/incidents/troubleshooting.md.",
         ),
+        ProblemKind::VaultSlow => (
+            format!("{component} responds, but is too slow for calls from kube-apiserver."),
+            "Check Vault's load, storage and audit devices, and the network to it. The details \
+             have the measured times.",
+        ),
         ProblemKind::VaultUnavailable => (
             format!("The latest requests to {component} have failed."),
             "Check Vault, and any proxy in front of it, for the errors in the details.",

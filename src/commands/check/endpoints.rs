@@ -30,6 +30,9 @@ const STANDBY_LAG: Duration = Duration::from_secs(3);
 /// The delay before retrying a request whose token was rejected.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Lets a connection time out before its request does, because that error names the step.
+const CONNECTION_MARGIN: Duration = Duration::from_millis(100);
+
 /// The working endpoints that report the same Vault cluster ID.
 struct ClusterMembers<'a> {
     cluster_id: &'a str,
@@ -187,7 +190,16 @@ fn report_several_clusters(
 /// Sends `sys/health` to `endpoint`, to find its Vault node's role, such as active or standby.
 async fn request_health(endpoint: &Arc<Endpoint>, timeout: Duration) -> HealthCheck {
     let start = Instant::now();
-    let sent = endpoint.transport.clone().oneshot(health_check::request(timeout)).await;
+    let request = health_check::request(2 * timeout + CONNECTION_MARGIN);
+    // The connection and the response each have `timeout`.
+    let response_timeout = async {
+        sleep(timeout + CONNECTION_MARGIN).await;
+        sleep(endpoint.pace.connection_time()).await;
+    };
+    let sent = tokio::select! {
+        sent = endpoint.transport.clone().oneshot(request) => sent,
+        () = response_timeout => Err(Fault::Deadline),
+    };
     let result = sent.and_then(|response| Ok((health_check::parse(&response)?, response)));
     HealthCheck { endpoint: Arc::clone(endpoint), result, latency: start.elapsed() }
 }
@@ -245,7 +257,10 @@ async fn probe(
     let lag_deadline = Deadline::after(STANDBY_LAG);
     let mut results = Vec::new();
     while results.len() < PROBE_COUNT {
-        let call = Call { deadline: Deadline::after(timeout), ..lookup.clone() };
+        let call = Call {
+            deadline: Deadline::after(timeout + endpoint.pace.connection_time()),
+            ..lookup.clone()
+        };
         let fault =
             new_client(endpoint, tls).send(call).await.map_or_else(Some, |response| response.fault);
         match fault {

@@ -28,9 +28,6 @@ use crate::vault::{Call, CallError, CallErrorKind, Cluster, RequiredNode, Verb, 
 /// outage.
 const MIN_RECOMMENDED_TTL: Duration = Duration::from_secs(3600);
 
-/// How long to wait for the result of the AppRole secret ID lookup.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// How often to check whether the secret ID lookup has finished.
 const LOOKUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -65,10 +62,11 @@ pub(super) async fn check_cluster(
             return report.fail(ProblemKind::UnusableFile.of(Component::Configuration), error);
         }
     };
-    let cluster = Cluster::connect(Arc::clone(cluster_settings), &tls);
+    let cluster = Cluster::connect_with_min_timeout(Arc::clone(cluster_settings), &tls, timeout);
 
     let endpoints = Arc::clone(&cluster.endpoints);
     let _ = tokio::time::timeout(timeout, endpoints.wait_for_dns()).await;
+    endpoints.slow_lookups().iter().for_each(|warning| report.warn(warning));
     let healthy = check_health(report, &endpoints, timeout).await;
 
     let mut checker = ClusterChecker { report, cluster, timeout, role: None };
@@ -110,6 +108,8 @@ pub(super) async fn check_cluster(
             .await;
     }
 
+    checker.check_speed();
+
     for kek in settings.keyring.keks.iter().filter(|kek| kek.cluster == cluster_settings.name) {
         checker.check_kek(kek, &settings.keyring).await;
     }
@@ -118,9 +118,23 @@ pub(super) async fn check_cluster(
 // === impl ClusterChecker ===
 
 impl ClusterChecker<'_> {
-    /// Returns the deadline for a step that starts now.
+    /// Returns the deadline for a step that starts now, and may need a new connection first.
     fn deadline(&self) -> Deadline {
-        Deadline::after(self.timeout)
+        let endpoints = self.cluster.endpoints.current();
+        let connection_times = endpoints.iter().map(|endpoint| endpoint.pace.connection_time());
+        Deadline::after(self.timeout + connection_times.max().unwrap_or_default())
+    }
+
+    /// Reports if the requests so far, or their connections, were too slow for a call from
+    /// kube-apiserver.
+    fn check_speed(&mut self) {
+        let Some(slowness) = self.cluster.endpoints.pace.slowness() else { return };
+        if slowness.fails_calls() {
+            let diagnosis = self.vault_problem(ProblemKind::VaultSlow);
+            self.report.fail_once(diagnosis, slowness.describe_cluster());
+        } else if let Some(warning) = slowness.connection_warning() {
+            self.report.warn(format_args!("{}: {warning}", slowness.endpoint));
+        }
     }
 
     fn vault_problem(&self, kind: ProblemKind) -> Diagnosis {
@@ -140,7 +154,7 @@ impl ClusterChecker<'_> {
                 tokio::time::sleep(LOOKUP_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, lookup_finished).await;
+        let _ = tokio::time::timeout_at(self.deadline().instant(), lookup_finished).await;
 
         let state = self.cluster.token_state();
         if let Some(name) = state.credential_name() {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +14,8 @@ use sha2::{Digest as _, Sha256};
 use crate::config::settings::ClusterSettings;
 use crate::transit::VaultCiphertext;
 use crate::vault::testing::{
-    POLICY_403, ReceivedRequest, Reply, cluster_with_settings, error, login, lookup,
+    POLICY_403, ReceivedRequest, Reply, cluster_with_delays, cluster_with_settings, error, login,
+    lookup,
 };
 use crate::vault::{Cluster, Verb};
 
@@ -24,17 +26,29 @@ const DATE: &str = "Fri, 15 Jan 2027 08:00:00 GMT";
 /// Selects requests by their host name and their contents.
 type Filter = Box<dyn Fn(&str, &ReceivedRequest) -> bool + Send>;
 
+/// Returns how long a host takes to respond to a request.
+type Delays = Box<dyn Fn(&str, Verb) -> Duration + Send>;
+
 #[derive(Default)]
 pub(in crate::daemon) struct FakeVault {
     /// The creation times of each key's versions. They also stand in for the key material.
     keys: Mutex<BTreeMap<String, Vec<i64>>>,
     overrides: Mutex<Vec<(Filter, Reply)>>,
+    delays: Mutex<Option<Delays>>,
     pub(super) requests: Mutex<Vec<ReceivedRequest>>,
 }
 
 /// The reply to a request that the token's policy denies.
 pub(super) fn denied() -> Reply {
     Reply::FromActive(403, POLICY_403.to_owned())
+}
+
+/// The reply to a health check at an active node of Vault Community Edition.
+pub(super) fn health(cluster_id: &str) -> Reply {
+    let health = json!({
+        "initialized": true, "sealed": false, "performance_standby": false, "cluster_id": cluster_id,
+    });
+    Reply::Http(200, health.to_string())
 }
 
 impl FakeVault {
@@ -48,10 +62,22 @@ impl FakeVault {
 
     pub(super) fn connect(self: &Arc<Self>, settings: Arc<ClusterSettings>) -> Arc<Cluster> {
         let vault = Arc::clone(self);
+        if self.delays.lock().is_some() {
+            return cluster_with_delays(settings, move |host, request| {
+                let delay = vault.delays.lock().as_ref().unwrap()(host, request.verb);
+                (delay, vault.respond(host, request))
+            });
+        }
         let host = settings.addresses[0].host().unwrap().to_owned();
         let (cluster, _) =
             cluster_with_settings(settings, move |request| vault.respond(&host, request));
         cluster
+    }
+
+    /// Delays the responses from now on. A client that connects afterward has real endpoints, with
+    /// health checks and failover, so its hosts must be IP addresses.
+    pub(super) fn delay(&self, delays: impl Fn(&str, Verb) -> Duration + Send + 'static) {
+        *self.delays.lock() = Some(Box::new(delays));
     }
 
     pub(super) fn set_versions(&self, key: &str, creation_times: &[i64]) {
@@ -85,6 +111,7 @@ impl FakeVault {
         }
         let input: Value = serde_json::from_str(&request.body).unwrap_or_default();
         match request.verb {
+            Verb::Health => health("cluster"),
             Verb::LookupSelf => lookup(86_400, false),
             Verb::Login => login(input["role_id"].as_str().unwrap(), 86_400, false),
             Verb::ReadKey | Verb::Encrypt | Verb::Decrypt | Verb::Hmac => {

@@ -86,7 +86,7 @@ impl Kek {
         let mut moves = 0;
         loop {
             let routing = self.transit.routing();
-            let read = self.read_key(Deadline::after(METADATA_TIMEOUT)).await;
+            let read = self.read_key().await;
             if self.may_be_wrong_cluster(&read) {
                 self.transit.wait_for_topology().await;
             }
@@ -144,12 +144,17 @@ impl Kek {
 
     /// Fetches the metadata from the active node, or from any Vault node if the active node is
     /// unavailable.
-    async fn read_key(&self, deadline: Deadline) -> Read {
+    async fn read_key(&self) -> Read {
         let has_metadata = self.state.lock().history.metadata.is_some();
         let active_node_timeout = if has_metadata { METADATA_TIMEOUT / 2 } else { MIN_HEDGE_DELAY };
 
         let mut node = RequiredNode::Active;
-        let mut result = self.transit.read(node, Deadline::after(active_node_timeout)).await;
+        let started_at = Instant::now();
+        let mut result =
+            self.transit.read(node, self.background_deadline(active_node_timeout)).await;
+        // With a slow Vault, each of the two reads gets the additional time.
+        let used = started_at.elapsed().min(active_node_timeout);
+        let deadline = self.background_deadline(METADATA_TIMEOUT - used);
         // Without metadata, the timeout is so short that a healthy node may miss it.
         let active_node_error = result.as_ref().err().filter(|_| has_metadata).cloned();
         if result.as_ref().is_err_and(TransitError::is_outage) {
@@ -186,6 +191,10 @@ impl Kek {
         listed: KeyMetadata,
         deadline: Deadline,
     ) -> (Response, Option<KeyMetadata>) {
+        // Vault may have turned out to be slow during the read, so that it is worth waiting longer.
+        if self.state.lock().needs_topology() {
+            self.transit.wait_for_topology().await;
+        }
         let topology = self.transit.topology();
         let (mut unidentified, has_no_record) = {
             let mut state = self.state.lock();
@@ -254,8 +263,8 @@ impl Kek {
     /// Returns what the Vault token may do on the key's encrypt path, or `None` if the token's
     /// capabilities cannot be queried.
     async fn query_access_without_read(&self) -> Option<AccessWithoutRead> {
-        let capabilities =
-            self.transit.encrypt_capabilities(Deadline::after(METADATA_TIMEOUT)).await.ok()?;
+        let deadline = self.background_deadline(METADATA_TIMEOUT);
+        let capabilities = self.transit.encrypt_capabilities(deadline).await.ok()?;
         Some(AccessWithoutRead::from_capabilities(&capabilities))
     }
 

@@ -7,11 +7,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tracing::Span;
 
 use super::{Kek, METADATA_TIMEOUT, SELF_TEST_TIMEOUT, VersionCheck, messages};
 use crate::clock::Deadline;
+use crate::keyring::history::LossCheck;
 use crate::keyring::local_key::{LocalCiphertext, LocalKey, hmac_input};
 use crate::keyring::outage::{LocalKeyEntry, TestOutcome};
 use crate::keyring::rotation::KeyVersion;
@@ -20,9 +22,12 @@ use crate::secret::Plaintext;
 use crate::telemetry::traces::{self, ServedBy};
 use crate::transit::RequiredNode;
 
-/// The timeout for wrapping a new local key and verifying the result. Those are two consecutive
-/// requests, and kube-apiserver cannot start after a reboot until both have succeeded.
+/// The usual timeout for wrapping a new local key and verifying the result. Those are two
+/// consecutive requests, and kube-apiserver cannot start after a reboot until both have succeeded.
 const WRAP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many local keys are derived at the same time. Usually, at most three versions need one.
+const MAX_DERIVATIONS: usize = 4;
 
 // === impl Kek: Encrypt and Decrypt ===
 
@@ -162,8 +167,8 @@ impl Kek {
         let version = entry.version;
         // The result identifies the local key, so a denied read does not make the test fail.
         let check = version.map_or(VersionCheck::None, VersionCheck::IfReadable);
-        let hedge_delay = SELF_TEST_TIMEOUT / 2;
-        let deadline = Deadline::after(SELF_TEST_TIMEOUT);
+        let deadline = self.background_deadline(SELF_TEST_TIMEOUT);
+        let hedge_delay = deadline.remaining() / 2;
         let span = traces::child_span("test local key");
         traces::record_key_version(&span, entry.wrapped.version());
         let test = self.decrypt_on_active_node(&entry.wrapped, check, hedge_delay, deadline);
@@ -194,8 +199,11 @@ impl Kek {
         let mut is_settled = true;
         let now = self.vault_now();
         let versions = self.state.lock().versions_needing_local_key(now);
-        for version in versions {
-            match self.derive_if_missing(version).await {
+        let mut derivations = stream::iter(versions)
+            .map(|version| self.derive_if_missing(version).map(move |result| (version, result)))
+            .buffered(MAX_DERIVATIONS);
+        while let Some((version, result)) = derivations.next().await {
+            match result {
                 Ok(()) => {}
                 // If Vault rejects the request, for example because of a policy, fall back to
                 // encrypting through Vault.
@@ -231,8 +239,19 @@ impl Kek {
         // Many objects will depend on the local key, so first check that the Transit key has not
         // been replaced. If Vault's active node is unavailable, `encrypt_and_verify` checks with
         // another Vault node.
-        let read_deadline = Deadline::after(METADATA_TIMEOUT / 2);
-        let can_derive = match self.transit.read(RequiredNode::Active, read_deadline).await {
+        let read_deadline = self.background_deadline(METADATA_TIMEOUT / 2);
+        let read = self.transit.read(RequiredNode::Active, read_deadline);
+        let input = hmac_input(version.created);
+        let hmac = || {
+            self.transit.hmac(&input, version.number, self.background_deadline(METADATA_TIMEOUT))
+        };
+        // A start need not wait for one request after the other if this round's fetch has just
+        // confirmed the version. Otherwise, the read usually shows that no HMAC is needed.
+        let is_expected =
+            outcome.is_none() && self.state.lock().history.loss_check() == LossCheck::Complete;
+        let early_hmac = OptionFuture::from(is_expected.then(hmac));
+        let (read, early_hmac) = join(read, early_hmac).await;
+        let can_derive = match read {
             Ok(metadata) => version.is_listed_in(&metadata),
             Err(error) if error.is_outage() => outcome.is_none(),
             Err(error) => return Err(self.transit_error(error)),
@@ -241,12 +260,13 @@ impl Kek {
             return Ok(());
         }
 
-        let hmac_deadline = Deadline::after(METADATA_TIMEOUT);
-        let hmac =
-            self.transit.hmac(&hmac_input(version.created), version.number, hmac_deadline).await;
+        let hmac = match early_hmac {
+            Some(result) => result,
+            None => hmac().await,
+        };
         let key = LocalKey::derive(&hmac.map_err(|error| self.transit_error(error))?);
         let is_read_required = true;
-        let wrap_deadline = Deadline::after(WRAP_TIMEOUT);
+        let wrap_deadline = self.background_deadline(WRAP_TIMEOUT);
         let (wrapped, _) = self
             .encrypt_and_verify(Some(version), is_read_required, &key.to_plaintext(), wrap_deadline)
             .await?;

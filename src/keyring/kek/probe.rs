@@ -24,8 +24,8 @@ use crate::transit::{
 /// random, all reads miss the wrong one once in 65,536 times.
 const SAMPLE_COUNT: usize = 16;
 
-/// The timeout for reading the key on the active node and on a standby. At a start, a call may be
-/// waiting for the result, so a frozen node must not use up that call's time.
+/// The usual timeout for reading the key on the active node and on a standby. At a start, a call may
+/// be waiting for the result, so a frozen node must not use up that call's time.
 const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay before a missing version is looked for again. The active node can list a version a
@@ -75,7 +75,7 @@ impl Probe<'_> {
             // Try the canary again, because the rejection may instead have come from a faulty
             // endpoint while the others were briefly down. A slow HSM may have used most of the
             // time.
-            let deadline = Deadline::after(METADATA_TIMEOUT);
+            let deadline = Deadline::after(self.transit.extend_timeout(METADATA_TIMEOUT));
             return match self.transit.decrypt(canary, RequiredNode::Any, deadline).await {
                 Ok(plaintext) => Ok(plaintext.expose() == TEST_VALUE),
                 Err(error) => match error.refusal() {
@@ -108,7 +108,7 @@ impl Probe<'_> {
     /// not stored only if two comparisons agree. Returns `None` if no standby can tell.
     pub(super) async fn check_storage(&self, newest: KeyVersion) -> Option<Storage> {
         let compare = async || {
-            let deadline = Deadline::after(STORAGE_CHECK_TIMEOUT);
+            let deadline = Deadline::after(self.transit.extend_timeout(STORAGE_CHECK_TIMEOUT));
             let (active, standby) = self.transit.read_on_active_and_standby(deadline).await?;
             Storage::of(newest, &active, &standby)
         };

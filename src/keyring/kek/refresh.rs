@@ -4,6 +4,7 @@
 //! Each round fetches the Transit key's metadata from Vault. It also tests and derives the local
 //! keys (see [`crate::keyring::outage`]).
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument as _;
 
 use super::{
-    INITIAL_BACKOFF, Kek, MAX_BACKOFF_WITHOUT_METADATA, RETRY_DELAY, RefreshProgress,
-    has_time_to_retry,
+    INITIAL_BACKOFF, Kek, MAX_BACKOFF_WITHOUT_METADATA, METADATA_TIMEOUT, RETRY_DELAY,
+    RefreshProgress, has_time_to_retry,
 };
 use crate::clock::{Deadline, backoff, jitter};
 use crate::keyring::KeyringError;
@@ -53,7 +54,11 @@ impl Kek {
         loop {
             let span = self.latest_refresh.start("refresh key");
             traces::record_key_name(&span, self.name().as_str());
-            let has_succeeded = self.refresh_once().instrument(span).await;
+            let has_succeeded = tokio::select! {
+                biased;
+                has_succeeded = self.refresh_once().instrument(span) => has_succeeded,
+                never = self.keep_erasing_expired_keys() => match never {},
+            };
 
             failures = if has_succeeded { 0 } else { failures + 1 };
             let next_test_delay = self.state.lock().local_keys.next_test_delay();
@@ -63,6 +68,14 @@ impl Kek {
                 () = sleep(delay) => {}
                 () = self.wake_refresh.notified() => sleep(MIN_REFRESH_INTERVAL).await,
             }
+        }
+    }
+
+    /// Erases expired local keys while a round is waiting for a slow Vault.
+    async fn keep_erasing_expired_keys(&self) -> Infallible {
+        loop {
+            sleep(METADATA_TIMEOUT).await;
+            self.state.lock().erase_expired_local_keys();
         }
     }
 
@@ -143,8 +156,19 @@ impl Kek {
         self.refresh_metadata(deadline).await
     }
 
-    /// Waits for the first attempt to test the local keys and derive any missing ones.
+    /// Waits for the first attempt to test the local keys and derive any missing ones. If there
+    /// are saved keys to fall back on, calls wait only during the first five seconds.
     pub async fn wait_for_local_keys(&self, deadline: Deadline) {
+        if self.refresh_progress.borrow().local_keys_initialized {
+            return;
+        }
+        let has_saved_keys = self.state.lock().local_keys.usable_for_decrypt().next().is_some();
+        let deadline = if has_saved_keys {
+            deadline
+                .min(Deadline::after(METADATA_TIMEOUT.saturating_sub(self.created_at.elapsed())))
+        } else {
+            deadline
+        };
         self.wait_for_progress(|progress| progress.local_keys_initialized, deadline).await;
     }
 

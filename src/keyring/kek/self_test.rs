@@ -84,7 +84,7 @@ impl Kek {
         loop {
             let span = traces::work_span("self-test");
             traces::record_key_name(&span, self.name().as_str());
-            let test = self.self_test(Deadline::after(SELF_TEST_TIMEOUT));
+            let test = self.self_test(self.self_test_deadline());
             let passed = traces::traced(span, test).await.is_ok();
             failures = if passed { 0 } else { failures + 1 };
             self.wait_for_next_self_test(period, failures).await;
@@ -94,6 +94,19 @@ impl Kek {
             if self.state.lock().is_awaiting_creation() {
                 self.refresh_metadata(Deadline::after(METADATA_TIMEOUT)).await;
             }
+        }
+    }
+
+    /// Returns the deadline of a periodic self-test. Unless a local key serves the calls, the test
+    /// predicts whether they work, so a slow Vault gets no more time than a call has.
+    fn self_test_deadline(&self) -> Deadline {
+        let is_protected = self
+            .status_version()
+            .is_ok_and(|version| self.state.lock().local_keys.can_encrypt(version));
+        if is_protected {
+            self.background_deadline(SELF_TEST_TIMEOUT)
+        } else {
+            Deadline::after(SELF_TEST_TIMEOUT)
         }
     }
 

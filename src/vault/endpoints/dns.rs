@@ -2,15 +2,17 @@
 //! cluster.
 
 use std::net::{IpAddr, UdpSocket};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
 use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Endpoints;
 use crate::clock::{backoff, jitter};
+use crate::vault::pace::BACKGROUND_BUDGET;
 
 /// The interval between lookups of a host name.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -18,6 +20,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after the first failed lookup. It doubles up to [`LOOKUP_INTERVAL`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
+/// A lookup is reported as failing once it has taken this much longer than the previous one. It
+/// continues nevertheless, and its result is used.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the host of `url` must be resolved. `localhost` does not count, because it always refers
@@ -30,11 +34,14 @@ pub(super) fn has_dns_name(url: &Uri) -> bool {
 
 /// Periodically resolves the host of the configured URL at `index`, and keeps one endpoint per IP
 /// address. Runs until the task is dropped.
-pub(super) async fn watch(endpoints: Arc<Endpoints>, index: usize) {
-    let host = endpoints.addresses.lock()[index].host().to_owned();
+pub(super) async fn watch<F>(endpoints: Arc<Endpoints>, index: usize, resolve: impl Fn(String) -> F)
+where
+    F: Future<Output = Result<Vec<IpAddr>, String>>,
+{
+    let host = host(&endpoints, index);
     let mut failures = 0;
     loop {
-        let delay = match resolve(&host).await {
+        let delay = match wait_for_lookup(&endpoints, index, resolve(host.clone())).await {
             Ok(ips) => {
                 failures = 0;
                 store_ips(&endpoints, index, &ips);
@@ -49,6 +56,36 @@ pub(super) async fn watch(endpoints: Arc<Endpoints>, index: usize) {
         };
         sleep(jitter::around(delay)).await;
     }
+}
+
+/// Waits for the `lookup` of the configured URL at `index`, and records how long it has taken.
+async fn wait_for_lookup(
+    endpoints: &Endpoints,
+    index: usize,
+    lookup: impl Future<Output = Result<Vec<IpAddr>, String>>,
+) -> Result<Vec<IpAddr>, String> {
+    let no_response = |waited: Duration| format!("no response within {} s", waited.as_secs());
+    let started_at = Instant::now();
+    let late_after = LOOKUP_TIMEOUT + endpoints.addresses.lock()[index].lookup_time.latest();
+    let late_after = late_after.max(endpoints.pace.min_timeout);
+    let budget = endpoints.pace.extend(BACKGROUND_BUDGET);
+
+    let mut lookup = pin!(timeout(budget, lookup));
+    let result = match timeout(late_after, &mut lookup).await {
+        Ok(result) => result,
+        Err(_) => {
+            let error = add_service_name_hint(no_response(late_after), &host(endpoints, index));
+            endpoints.addresses.lock()[index].dns_error.get_or_insert(error);
+            lookup.await
+        }
+    };
+    let ips = result.map_err(|_| no_response(budget))??;
+    endpoints.addresses.lock()[index].lookup_time.record(started_at);
+    Ok(ips)
+}
+
+fn host(endpoints: &Endpoints, index: usize) -> String {
+    endpoints.addresses.lock()[index].host().to_owned()
 }
 
 /// Stores the IP addresses from a successful lookup, and rebuilds the endpoints if the list has
@@ -83,16 +120,11 @@ fn add_service_name_hint(mut error: String, host: &str) -> String {
 
 /// Resolves `host` with the system resolver, which respects `/etc/hosts` and any local cache.
 /// Returns at least one IP address, or a message for the operator.
-async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
-    let socket_addresses = match timeout(LOOKUP_TIMEOUT, lookup_host((host, 0))).await {
-        Ok(Ok(socket_addresses)) => socket_addresses,
-        Ok(Err(error)) => {
-            // Keep only the message of `getaddrinfo`, without the standard library's prefix.
-            let text = error.to_string();
-            return Err(text.rsplit("address information: ").next().unwrap_or_default().to_owned());
-        }
-        Err(_) => return Err(format!("no response within {} s", LOOKUP_TIMEOUT.as_secs())),
-    };
+pub(super) async fn resolve(host: String) -> Result<Vec<IpAddr>, String> {
+    let socket_addresses = lookup_host((host, 0)).await.map_err(|error| {
+        // Keep only the message of `getaddrinfo`, without the standard library's prefix.
+        error.to_string().rsplit("address information: ").next().unwrap_or_default().to_owned()
+    })?;
 
     let mut ips: Vec<_> = socket_addresses.map(|address| address.ip()).collect();
     ips.sort(); // DNS servers rotate the order of their records
@@ -132,6 +164,6 @@ mod tests {
 
     #[tokio::test]
     async fn a_lookup_returns_the_ip_address() {
-        assert_eq!(resolve("127.0.0.1").await, Ok(vec![Ipv4Addr::LOCALHOST.into()]));
+        assert_eq!(resolve("127.0.0.1".to_owned()).await, Ok(vec![Ipv4Addr::LOCALHOST.into()]));
     }
 }

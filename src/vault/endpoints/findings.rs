@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use super::{Address, Endpoint, Endpoints};
+use crate::clock::APISERVER_TIMEOUT;
 use crate::health::component::Component;
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
 use crate::vault::marks::Reason;
 use crate::vault::role::Role;
+use crate::vault::slowness::seconds;
 
 /// The advice if the endpoints have different Vault cluster IDs. It names no endpoint to remove,
 /// because the original cluster also rejects a wrong credential, and lacks a key that this control
@@ -55,6 +57,15 @@ impl Endpoints {
             findings.push(finding.with_kind(ProblemKind::VaultCopy));
         }
         findings
+    }
+
+    /// Returns a warning for each host name whose last DNS lookup was slow.
+    pub(crate) fn slow_lookups(&self) -> Vec<String> {
+        let describe = |address: &Address| {
+            let text = describe_slow_lookup(address.lookup_time.latest())?;
+            Some(format!("{}: {text}", address.host()))
+        };
+        self.addresses.lock().iter().filter_map(describe).collect()
     }
 
     /// Names the endpoints that get no calls because they belong to another Vault cluster. Returns
@@ -115,8 +126,8 @@ impl Endpoints {
         ))
     }
 
-    /// Returns a finding if `endpoint` is failing, belongs to a different Vault cluster, or keeps
-    /// redirecting requests.
+    /// Returns a finding if `endpoint` is failing, belongs to a different Vault cluster, keeps
+    /// redirecting requests, or is slow to connect to.
     fn endpoint_finding(&self, endpoint: &Endpoint) -> Option<Finding> {
         let health = endpoint.health.state();
         let selection = self.selection();
@@ -127,10 +138,11 @@ impl Endpoints {
             && selection.excludes(&health)
         {
             return Some(self.other_cluster_finding(subject, health.cluster_id.as_deref()?, first));
-        } else {
-            let redirect = health.redirects.persistent_redirect()?;
+        } else if let Some(redirect) = health.redirects.persistent_redirect() {
             let text = format!("serves only some requests, so calls need retries. It {redirect}");
             (Level::Notice, text)
+        } else {
+            (Level::Notice, endpoint.pace.slowness()?.connection_warning()?)
         };
         Some(Finding::new(subject, level, text).with_kind(ProblemKind::EndpointDown))
     }
@@ -180,6 +192,9 @@ impl Endpoints {
         if !error.is_no_response() {
             return (Level::Warning, failure);
         }
+        if let Some(slowness) = endpoint.pace.slowness() {
+            return (Level::Warning, format!("{slowness}. It {failure}"));
+        }
 
         let responds = |other: &Endpoint| {
             let health = other.health.state();
@@ -228,11 +243,25 @@ const fn problem_kind(error: &Fault, role: Role) -> ProblemKind {
 }
 
 fn dns_finding(address: &Address, kind: ProblemKind) -> Option<Finding> {
-    let error = address.dns_error.as_ref()?;
+    let subject = Component::Host(address.host().to_owned());
+    let Some(error) = &address.dns_error else {
+        let text = describe_slow_lookup(address.lookup_time.confirmed())?;
+        return Some(Finding::new(subject, Level::Notice, text));
+    };
     let text = format!(
         "cannot be resolved ({error}). Correct DNS or `addr`. Any IP addresses that were resolved \
          earlier stay in use until the daemon restarts"
     );
-    let subject = Component::Host(address.host().to_owned());
     Some(Finding::new(subject, Level::Warning, text).with_kind(kind))
+}
+
+/// Returns a warning if a DNS lookup that takes `time` delays a start noticeably.
+fn describe_slow_lookup(time: Duration) -> Option<String> {
+    (time >= APISERVER_TIMEOUT).then(|| {
+        format!(
+            "DNS is slow: a lookup takes {}, which delays each start of the daemon. Check the name \
+             servers and the search domains in /etc/resolv.conf",
+            seconds(time)
+        )
+    })
 }

@@ -224,3 +224,26 @@ async fn a_cluster_is_uninitialized_only_if_no_node_is_known_to_be_initialized()
         assert_eq!(endpoints.is_uninitialized(), expected, "{roles:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_late_lookup_is_reported_and_then_used() {
+    let endpoints = silent_endpoints(&["https://vault.example"]);
+    let resolve = |_| async {
+        sleep(Duration::from_secs(15)).await;
+        Ok(vec![IpAddr::from([192, 0, 2, 1])])
+    };
+    let _task = OwnedTask::spawn(dns::watch(Arc::clone(&endpoints), 0, resolve));
+    let texts = || -> Vec<_> { endpoints.findings().iter().map(ToString::to_string).collect() };
+
+    sleep(Duration::from_secs(11)).await;
+    assert!(texts()[0].contains("cannot be resolved (no response within 10 s)"), "{:?}", texts());
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(endpoints.current().len(), 1);
+
+    // Further lookups that take as long are slow, and never count as failing.
+    for _ in 0..60 {
+        sleep(Duration::from_secs(1)).await;
+        assert!(texts().iter().all(|text| text.starts_with("[!]")), "{:?}", texts());
+    }
+    assert!(texts()[0].contains("DNS is slow: a lookup takes 15.0 s"), "{:?}", texts());
+}

@@ -13,6 +13,7 @@ use super::{CallView, logins};
 use crate::clock::Deadline;
 use crate::vault::endpoints::Endpoint;
 use crate::vault::health::{Permit, State};
+use crate::vault::pace::BACKGROUND_BUDGET;
 use crate::vault::role::Role;
 use crate::vault::{Call, Fault, RequiredNode, Verb};
 
@@ -177,13 +178,24 @@ impl Chooser<'_> {
         if self.next.needs_active {
             call.forwarding_index = self.view.endpoints.forwarding.header();
             if call.node == RequiredNode::Any {
-                call.deadline = call.deadline.min(Deadline::after(CONFIRMATION_TIMEOUT));
+                call.deadline = call.deadline.min(self.confirmation_deadline());
             }
+        }
+        if call.verb == Verb::Login {
+            call.deadline = call.deadline.max(Deadline::after(BACKGROUND_BUDGET));
         }
         if call.forwarding_index.is_none() {
             call.forwarding_index = logins::forwarding_index(self.view, endpoint, health);
         }
         call
+    }
+
+    /// Returns when to give up on the confirmation of a rejection. A slow Vault gets more time, but
+    /// half of what the call has left remains for another node.
+    fn confirmation_deadline(&self) -> Deadline {
+        let CallView { call, endpoints, .. } = self.view;
+        let extended = endpoints.pace.extend(CONFIRMATION_TIMEOUT);
+        Deadline::after(extended.min(call.deadline.remaining() / 2).max(CONFIRMATION_TIMEOUT))
     }
 
     /// Whether an attempt at `endpoint` must avoid the pooled connections.

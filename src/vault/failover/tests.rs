@@ -177,7 +177,7 @@ impl ScriptedCluster {
         let script: Script = Arc::new(script);
         let shared_requested = Arc::clone(&requested);
         let shared_roles = Arc::clone(&roles);
-        let make_transport = Box::new(move |_: &EndpointName, url: &Uri, _| {
+        let make_transport = Box::new(move |_: &EndpointName, url: &Uri, _, _: &_| {
             let index = url.host().unwrap().rsplit('.').next().unwrap().parse().unwrap();
             transport(
                 index,
@@ -186,7 +186,7 @@ impl ScriptedCluster {
                 Arc::clone(&shared_roles),
             )
         });
-        let (endpoints, _) = Endpoints::start(&settings, make_transport);
+        let (endpoints, _) = Endpoints::start(&settings, Default::default(), make_transport);
         Self { failover: stack::failover(Arc::clone(&endpoints)), endpoints, requested, roles }
     }
 

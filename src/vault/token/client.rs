@@ -9,19 +9,19 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::Lease;
-use crate::clock::Deadline;
 use crate::config::settings::ClusterSettings;
 use crate::telemetry::traces;
 use crate::vault::auth_method::AuthError;
+use crate::vault::pace::ClusterPace;
 use crate::vault::{
     Call, CallError, CallErrorKind, ClusterService, EndpointName, RequiredNode, Response,
     VaultRefusal, Verb,
 };
 
-/// How long a login, lookup or renewal may take.
+/// The usual timeout of a login, lookup or renewal. See [`pace`](crate::vault::pace).
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a revocation, a secret ID lookup or a policy check may take.
+/// The usual timeout of a revocation, a secret ID lookup or a policy check.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The path at which a token looks itself up.
@@ -36,6 +36,7 @@ pub(in crate::vault) struct Client {
     pub(super) settings: Arc<ClusterSettings>,
     /// Sends a request to the Vault cluster with failover, but without adding a token.
     pub(super) failover: ClusterService,
+    pub(super) pace: Arc<ClusterPace>,
 }
 
 /// Vault's response to a successful login.
@@ -149,7 +150,7 @@ impl Client {
     /// so that rejection also counts as allowed.
     pub(super) async fn is_allowed(&self, token: &TokenValue, call: &Call) -> Option<bool> {
         let token = Some(Arc::clone(token));
-        let deadline = Deadline::after(SHORT_TIMEOUT);
+        let deadline = self.pace.deadline(SHORT_TIMEOUT);
         match self.send(Call { token, deadline, ..call.clone() }).await {
             Err(error) if error.is_denial() => Some(false),
             Ok(_) | Err(CallError { kind: CallErrorKind::Refused { .. }, .. }) => Some(true),
@@ -165,8 +166,8 @@ impl Client {
         token: Option<&TokenValue>,
     ) -> Call {
         let deadline = match verb {
-            Verb::RevokeSelf | Verb::LookupSecretId => Deadline::after(SHORT_TIMEOUT),
-            _ => Deadline::after(TIMEOUT),
+            Verb::RevokeSelf | Verb::LookupSecretId => self.pace.deadline(SHORT_TIMEOUT),
+            _ => self.pace.deadline(TIMEOUT),
         };
         let namespace = self.settings.auth_namespace.clone();
         Call { namespace, body, token: token.cloned(), ..Call::new(verb, path, deadline) }

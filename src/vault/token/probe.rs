@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tower::ServiceExt as _;
 
 use super::{REPLICATION_LAG, Token, TokenManager, TokenState};
-use crate::clock::{Deadline, backoff, jitter};
+use crate::clock::{backoff, jitter};
 use crate::vault::RECOVERY_INTERVAL;
 use crate::vault::circuit_state::OpenCircuit;
 use crate::vault::endpoints::Endpoint;
@@ -31,7 +31,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// node may only be restarting. It doubles for as long as the results stay the same.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An endpoint that takes longer than this to respond is reported as unresponsive.
+/// An endpoint that takes longer than this to respond is reported as unresponsive, unless all
+/// endpoints are slow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a probe found wrong with an endpoint.
@@ -158,7 +159,7 @@ impl TokenManager {
     /// Looks up `token` at one endpoint. A policy denial counts as success, because it shows that
     /// the endpoint accepts the token.
     async fn probe(&self, endpoint: &Endpoint, token: &Token) -> Result<(), Fault> {
-        let deadline = Deadline::after(PROBE_TIMEOUT);
+        let deadline = self.endpoints.pace.deadline(PROBE_TIMEOUT);
         let call = Call { deadline, ..self.client.lookup_request(&token.value) };
         match endpoint.transport.clone().oneshot(call).await?.fault {
             None | Some(Fault::Refused(_)) => Ok(()),

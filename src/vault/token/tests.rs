@@ -101,7 +101,7 @@ fn token_in_use(cluster: &Cluster) -> String {
 /// Creates a token manager without background tasks. Vault responds to every request with `reply`.
 fn idle_manager(reply: Reply) -> (TokenManager, Arc<ScriptedVault>) {
     let (cluster, scripted) = testing::cluster(app_role(), move |_| reply.clone());
-    let Client { settings, failover } = cluster.tokens.client.clone();
+    let Client { settings, failover, .. } = cluster.tokens.client.clone();
     (TokenManager::new(settings, failover, Arc::clone(&cluster.endpoints)), scripted)
 }
 

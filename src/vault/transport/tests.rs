@@ -7,6 +7,7 @@ use rustls::server::WebPkiClientVerifier;
 use secrecy::SecretString;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
 use super::*;
@@ -15,7 +16,7 @@ use crate::config::settings::{ClientIdentity, TlsSettings};
 use crate::task::OwnedTask;
 use crate::tls::testing::{Authority, Identity, ValidityPeriod};
 use crate::vault::request::Verb;
-use crate::vault::testing::{BARE_403, response};
+use crate::vault::testing::{BARE_403, pace, response};
 
 const USER_AGENT_LINE: &str =
     concat!("user-agent: vault-kms-proxy/", env!("CARGO_PKG_VERSION"), "\r\n");
@@ -83,7 +84,14 @@ fn plain_transport(port: u16) -> HttpTransport {
 
 fn transport_for(url: &str, tls: &TlsSettings) -> HttpTransport {
     let url = url.parse().unwrap();
-    HttpTransport::new(EndpointName::from_url(&url), url, None, None, LoadedTls::read(tls).unwrap())
+    HttpTransport::new(
+        EndpointName::from_url(&url),
+        url,
+        None,
+        None,
+        LoadedTls::read(tls).unwrap(),
+        pace(),
+    )
 }
 
 async fn send(http: &HttpTransport) -> Result<Response, Fault> {
@@ -335,7 +343,9 @@ async fn an_endpoint_connects_to_its_own_ip_address() {
     let url = format!("http://vault.invalid:{port}").parse().unwrap();
     let ip = Some(IpAddr::from([127, 0, 0, 1]));
     let tls = LoadedTls::read(&TlsSettings::default()).unwrap();
-    send(&HttpTransport::new(EndpointName::from_url(&url), url, ip, None, tls)).await.unwrap();
+    send(&HttpTransport::new(EndpointName::from_url(&url), url, ip, None, tls, pace()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -649,6 +659,7 @@ async fn a_failed_proxy_tunnel_makes_the_endpoint_unreachable() {
             None,
             proxy.intercept(&url),
             tls,
+            pace(),
         );
         let fault = send(&http).await.unwrap_err();
         assert!(matches!(fault, Fault::Unreachable(_)), "{fault:?}");
@@ -747,18 +758,4 @@ async fn the_pool_is_kept_until_the_certificates_are_replaced() {
     assert!(Arc::ptr_eq(&first, &pool_in_use()));
     http.0.tls.replace(&LoadedTls::read(&TlsSettings::default()).unwrap());
     assert!(!Arc::ptr_eq(&first, &pool_in_use()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_failed_handshake_falls_back_only_if_the_peer_closed_the_connection() {
-    for (kind, last_tried) in [
-        (io::ErrorKind::ConnectionReset, "fallback"),
-        (io::ErrorKind::UnexpectedEof, "fallback"),
-        (io::ErrorKind::InvalidData, "preferred"),
-    ] {
-        let preferred = async move { Err(io::Error::new(kind, "preferred").into()) }.boxed();
-        let fallback = async { Err("fallback".into()) }.boxed();
-        let error = connect_with_fallback(preferred, Some(fallback)).await.unwrap_err();
-        assert_eq!(error.to_string(), last_tried, "{kind}");
-    }
 }

@@ -142,6 +142,23 @@ async fn vault_is_slow_on_openbao() -> lab::Result {
 
 #[tokio::test]
 #[ignore = "needs etcd and OpenBao"]
+async fn vault_is_too_slow_for_calls_on_openbao() -> lab::Result {
+    let mut node = Node::start().await?;
+    let _proxy = node.slow_down_vault().await?;
+    node.expect_verdicts("too-slow", &["status", "check --online"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
+async fn vault_is_too_slow_for_a_node_without_protection_on_openbao() -> lab::Result {
+    let (mut node, _) = Node::start_unprotected().await?;
+    node.config = node.config.clone().without("outage");
+    let _proxy = node.slow_down_vault().await?;
+    node.expect_verdicts("too-slow-without-protection", &["status", "check --online"]).await
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and OpenBao"]
 async fn the_audit_disk_is_full_on_openbao() -> lab::Result {
     let mut node = Node::start_on(Cluster::builder().nodes(1), |config| config).await?;
     node.vault.node(0).fill_audit_disk().await?;

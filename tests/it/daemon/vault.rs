@@ -13,6 +13,7 @@ mod failover;
 mod file_storage;
 mod postgresql;
 mod response_classification;
+mod slow_vault;
 mod transit_responses;
 mod vault_down;
 mod wrong_vault;

@@ -46,6 +46,9 @@ enum Flow {
     Pass,
     /// Data is forwarded after this delay.
     Delay(Duration),
+    /// Like [`Self::Delay`], but the first data, which is Vault's part of the TLS handshake, is
+    /// forwarded at once. Vault closes a connection whose handshake takes ten seconds.
+    DelayAfterHandshake(Duration),
     /// Data is discarded, and the connection stays open.
     Blackhole,
     /// Each connection is reset after this many more bytes.
@@ -57,6 +60,8 @@ struct Plan {
     gate: Gate,
     to_node: Flow,
     to_client: Flow,
+    // How long an accepted connection waits before it is forwarded to the node.
+    connection_delay: Duration,
     // Incremented by every change, so that connections restart their byte count.
     change: u64,
     // Incremented to silence the connections that are open at that moment.
@@ -168,6 +173,12 @@ impl FaultProxy {
         self.to_client(Flow::Delay(delay));
     }
 
+    /// Makes each TLS handshake take `connection`, and each request after it take `request`.
+    pub fn slow_down(&self, connection: Duration, request: Duration) {
+        self.change(|plan| plan.connection_delay = connection);
+        self.to_client(Flow::DelayAfterHandshake(request));
+    }
+
     /// Resets each connection after this many more response bytes.
     pub fn reset_after_response_bytes(&self, bytes: usize) {
         self.to_client(Flow::CutAfter(bytes));
@@ -189,6 +200,7 @@ impl FaultProxy {
         self.change(|plan| {
             plan.to_node = Flow::Pass;
             plan.to_client = Flow::Pass;
+            plan.connection_delay = Duration::ZERO;
         });
         self.gate(Gate::Open).await
     }

@@ -449,7 +449,7 @@ fn start_client(
 ) -> Arc<Cluster> {
     let addresses = ["https://127.0.0.1:0", "https://127.0.0.1:1"].map(Uri::from_static).into();
     let settings = ClusterSettings { addresses, ..(*testing::settings(auth)).clone() };
-    let make_transport = Box::new(move |_: &EndpointName, url: &Uri, _| {
+    let make_transport = Box::new(move |_: &EndpointName, url: &Uri, _, _: &_| {
         let index = u8::try_from(url.port_u16().unwrap()).unwrap();
         let vault = Arc::clone(&vault);
         let intercept = intercept.clone();
@@ -471,7 +471,7 @@ fn start_client(
             std::future::ready(Ok(response(index, call.verb, status, &body, HeaderMap::new())))
         }))
     });
-    let (endpoints, tasks) = Endpoints::start(&settings, make_transport);
+    let (endpoints, tasks) = Endpoints::start(&settings, Default::default(), make_transport);
     let failover = stack::failover(Arc::clone(&endpoints));
     Cluster::with_failover(Arc::new(settings), failover, endpoints, tasks)
 }

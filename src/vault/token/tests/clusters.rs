@@ -49,7 +49,7 @@ fn connect(vaults: &Vaults) -> Arc<Cluster> {
     let addresses = ["https://127.0.0.1:0", "https://127.0.0.1:1"].map(Uri::from_static).into();
     let settings = Arc::new(ClusterSettings { addresses, ..(*settings(app_role())).clone() });
     let vaults = Arc::clone(vaults);
-    let make_transport = Box::new(move |name: &EndpointName, url: &Uri, _| {
+    let make_transport = Box::new(move |name: &EndpointName, url: &Uri, _, _: &_| {
         let (name, vaults, position) = (name.clone(), Arc::clone(&vaults), url.port_u16().unwrap());
         Transport::new(tower::service_fn(move |call: Call| {
             let (status, body) = vaults[usize::from(position)].respond(position, &call);
@@ -58,7 +58,7 @@ fn connect(vaults: &Vaults) -> Arc<Cluster> {
             std::future::ready(Ok(response))
         }))
     });
-    let (endpoints, _) = Endpoints::start(&settings, make_transport);
+    let (endpoints, _) = Endpoints::start(&settings, Default::default(), make_transport);
     Cluster::with_failover(settings, stack::failover(Arc::clone(&endpoints)), endpoints, Vec::new())
 }
 

@@ -27,7 +27,7 @@ impl Harness {
     ) -> Self {
         let start = Instant::now();
         let (sender, probe_times) = std::sync::mpsc::channel();
-        let make_transport = Box::new(move |_: &_, url: &http::Uri, _| {
+        let make_transport = Box::new(move |_: &_, url: &http::Uri, _, _: &_| {
             let is_first = url.port_u16() == Some(1);
             let sender = sender.clone();
             Transport::new(tower::service_fn(move |call: Call| {
@@ -44,7 +44,7 @@ impl Harness {
         let mut settings = (*testing::settings(app_role())).clone();
         let urls = ["https://127.0.0.1:1", "https://127.0.0.1:2"];
         settings.addresses = urls.map(http::Uri::from_static).into();
-        let (endpoints, _) = Endpoints::start(&settings, make_transport);
+        let (endpoints, _) = Endpoints::start(&settings, Default::default(), make_transport);
         wait_seconds(0).await; // for the first health checks
 
         let (manager, _) = idle_manager(Reply::Unreachable);

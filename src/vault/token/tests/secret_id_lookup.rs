@@ -46,7 +46,7 @@ async fn the_active_node_has_one_second_to_respond() {
         assert_eq!(call.deadline.remaining(), Duration::from_secs(1));
         Ok(testing::response(call.verb, 200, UNLIMITED))
     }));
-    let client = Client { settings: testing::settings(app_role()), failover };
+    let client = Client { settings: testing::settings(app_role()), failover, pace: Arc::default() };
     client.look_up_secret_id("/v1/path", "{}".into(), &new_token().value).await.unwrap();
 }
 

@@ -156,6 +156,8 @@ async fn saved_keys_serve_while_the_ca_file_is_unusable() -> lab::Result {
         .expect(2, &["The certificate files in the configuration could not be loaded", &ca_file])
         .expect_none_of(&["Check that Vault is running", "The changed files"]);
     assert_eq!(node.vault.count_requests(APPROLE_LOGIN), logins);
+    // A failed liveness probe would restart a static pod.
+    assert_eq!(daemon.admin_get("/livez").await?.0, 200);
 
     replace(&node.path("ca.pem"), &fs::read_to_string(node.vault.ca_file())?)?;
     wait_healthy(&daemon).await

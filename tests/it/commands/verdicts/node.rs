@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use lab::apiserver::sample;
 use lab::proto::v2::EncryptResponse;
 use lab::{
-    Admin, Cluster, ClusterBuilder, Config, Context as _, Daemon, DevNode, Etcd, RELOAD_SUCCEEDED,
-    WAIT_TIMEOUT, fail, free_port, policy_for,
+    Admin, Cluster, ClusterBuilder, Config, Context as _, Daemon, DevNode, Etcd, FaultProxy,
+    RELOAD_SUCCEEDED, WAIT_TIMEOUT, fail, free_port, policy_for,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -94,6 +95,16 @@ impl Node {
     pub(super) async fn rotate(&self) -> lab::Result {
         self.vault.admin().rotate(KEY).await?;
         self.daemon.wait_readyz("prod-1:v2:", WAIT_TIMEOUT).await
+    }
+
+    /// Puts a proxy in front of Vault, which then makes each request take 1.5 s.
+    pub(super) async fn slow_down_vault(&mut self) -> lab::Result<FaultProxy> {
+        let proxy = FaultProxy::start(self.vault.address()).await?;
+        self.restart_with("addr", json!([proxy.https()])).await?;
+        self.expect_healthy().await?;
+        proxy.slow_down(Duration::ZERO, Duration::from_millis(1_500));
+        self.daemon.wait_readyz("is slow: a request takes 1.", WAIT_TIMEOUT).await?;
+        Ok(proxy)
     }
 
     /// Removes the rules that contain `path` from the policy.

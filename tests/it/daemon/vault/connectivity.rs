@@ -2,6 +2,7 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -50,16 +51,19 @@ async fn gateway(target: &str) -> lab::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Starts an HTTP proxy whose tunnels all lead to `target`. Returns its address, and the heads of
-/// the requests that it gets.
-async fn proxy(target: &str) -> lab::Result<(SocketAddr, Arc<Mutex<Vec<String>>>)> {
+/// Starts an HTTP proxy whose tunnels all lead to `target`, and open after `delay`. Returns its
+/// address, and the heads of the requests that it gets.
+pub(super) async fn proxy(
+    target: &str,
+    delay: Duration,
+) -> lab::Result<(SocketAddr, Arc<Mutex<Vec<String>>>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let (address, target) = (listener.local_addr()?, target.to_owned());
     let heads = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&heads);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(tunnel(client, target.clone(), Arc::clone(&seen)));
+            tokio::spawn(tunnel(client, target.clone(), delay, Arc::clone(&seen)));
         }
     });
     Ok((address, heads))
@@ -68,6 +72,7 @@ async fn proxy(target: &str) -> lab::Result<(SocketAddr, Arc<Mutex<Vec<String>>>
 async fn tunnel(
     mut client: TcpStream,
     target: String,
+    delay: Duration,
     heads: Arc<Mutex<Vec<String>>>,
 ) -> std::io::Result<()> {
     let mut head = Vec::new();
@@ -75,6 +80,7 @@ async fn tunnel(
         head.push(client.read_u8().await?);
     }
     heads.lock().unwrap().push(String::from_utf8_lossy(&head).into_owned());
+    tokio::time::sleep(delay).await;
     let mut node = TcpStream::connect(target).await?;
     client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await?;
     tokio::io::copy_bidirectional(&mut client, &mut node).await?;
@@ -117,7 +123,8 @@ async fn a_request_url_is_not_a_valid_address() -> lab::Result {
 async fn vault_can_be_behind_an_http_proxy() -> lab::Result {
     let bao = DevNode::start().await?;
     bao.create_keys(&["kube"]).await?;
-    let (proxy, requests) = proxy(bao.address().trim_start_matches("https://")).await?;
+    let (proxy, requests) =
+        proxy(bao.address().trim_start_matches("https://"), Duration::ZERO).await?;
     let variable = format!("http://kms:hunter%32@{proxy}");
     // Only the proxy knows this name.
     let config = bao.config(&["kube"]).await?.addresses(&["https://vault.corp.test:8200"]);

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Flow, Gate, Plan};
 
@@ -38,6 +38,9 @@ pub(super) async fn connection(
         return;
     }
     let earlier_silences = plan.borrow().silences;
+    if !plan_at_accept.connection_delay.is_zero() {
+        sleep(plan_at_accept.connection_delay).await;
+    }
     let Ok(node) = connect(from, &target).await else {
         let _ = client.set_zero_linger();
         return;
@@ -140,6 +143,7 @@ async fn read_all(
     let mut last_change = u64::MAX;
     let mut left = 0;
     let mut lost = false;
+    let mut is_first = true;
     loop {
         let Ok(count) = read.read(&mut buffer).await else { return End::Cut };
         // Apply the plan that is in effect when the data arrives.
@@ -165,7 +169,8 @@ async fn read_all(
         let mut last = false;
         match flow {
             Flow::Pass => {}
-            Flow::Delay(delay) => at += delay,
+            Flow::DelayAfterHandshake(_) if is_first => {}
+            Flow::Delay(delay) | Flow::DelayAfterHandshake(delay) => at += delay,
             Flow::Blackhole => {
                 lost = true;
                 continue;
@@ -176,6 +181,7 @@ async fn read_all(
                 left -= bytes.len();
             }
         }
+        is_first = false;
         // After discarded data, the stream is unusable.
         if lost || queue.send((at, bytes)).await.is_err() || last {
             return End::Cut;
