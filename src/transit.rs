@@ -69,6 +69,11 @@ pub trait TransitKey: Send + Sync + 'static {
         usual
     }
 
+    /// Like [`Self::extend_timeout`], for a request that only the active node can serve.
+    fn extend_timeout_of_active_node(&self, usual: Duration) -> Duration {
+        usual
+    }
+
     /// Returns the current time on Vault's clock, or `None` before Vault's first response.
     fn vault_now(&self) -> Option<UnixSeconds>;
 

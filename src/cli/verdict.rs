@@ -215,8 +215,8 @@ fn first_step(most_urgent: &Diagnosis, daemon: &DaemonStatus) -> Option<String> 
             let mut diagnoses = daemon.problems.iter().map(|problem| &problem.diagnosis);
             let slow = ProblemKind::VaultSlow.of(most_urgent.component.clone());
             if diagnoses.clone().any(|diagnosis| *diagnosis == slow) {
-                let step =
-                    "The daemon has measured that it is only slow. To test it, raise --timeout.";
+                let step = "The daemon has measured that it is only slow. To test it, run `vault-kms-proxy \
+                            check --online` with a longer --timeout.";
                 return Some(step.to_owned());
             }
             let dns = diagnoses.find(|diagnosis| diagnosis.kind == ProblemKind::DnsFails)?;
@@ -348,9 +348,6 @@ fn effect_without_primary(primary: &KekStatus, blocker: Option<ProblemKind>) -> 
         (Some(ProblemKind::Starting), _) => return NOT_TESTED.to_owned(),
         (None | Some(ProblemKind::KeyNotFound | ProblemKind::KeyUnusable), _)
         | (Some(ProblemKind::KeyMismatch | ProblemKind::KeyUnidentified), _) => "",
-        (Some(ProblemKind::VaultSlow), Some(_)) => {
-            " until outage protection has a local key, which can take a few minutes"
-        }
         (_, None) => ", because the node has no outage protection",
         (_, Some(_)) => ", because outage protection has no local key, for example after a reboot",
     };
@@ -379,10 +376,14 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
         blocker(kek, status) == Some(ProblemKind::VaultSlow) && kek.outage.is_some()
     };
     if blocked.iter().all(is_confirmed_slowly) {
-        let effect = "This node keeps encrypting and decrypting Secrets with its local keys, which \
-                      Vault still confirms. After a reboot, kube-apiserver may have to wait a few \
-                      minutes for new ones.";
-        return Some(effect.to_owned());
+        let mut effect = "This node keeps encrypting and decrypting Secrets with its local keys, \
+                          which Vault still confirms."
+            .to_owned();
+        if persistence != Persistence::Reboot {
+            effect +=
+                " After a reboot, kube-apiserver may have to wait a few minutes for new ones.";
+        }
+        return Some(effect);
     }
 
     let condition = match persistence {

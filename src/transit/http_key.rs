@@ -126,6 +126,10 @@ impl TransitKey for HttpTransitKey {
         self.key.cluster.endpoints.pace.extend(usual)
     }
 
+    fn extend_timeout_of_active_node(&self, usual: Duration) -> Duration {
+        self.key.cluster.endpoints.extend_for_active_node(usual)
+    }
+
     fn vault_now(&self) -> Option<UnixSeconds> {
         self.key.clock.now()
     }

@@ -130,7 +130,11 @@ fn record_fault(health: &Health, attempt: &Attempt, fault: &Fault, latency: Dura
             let backoff = fault.retry_after().filter(|_| call.verb.is_served_by_any_node());
             health.record_declined(fault.clone(), backoff);
         }
-        Fault::Deadline if latency < endpoints.pace.extend(MIN_TIME_TO_RESPOND) => {}
+        Fault::Deadline if latency < MIN_TIME_TO_RESPOND => {}
+        // A slow Vault is expected to miss the deadline, but it may also have frozen since.
+        Fault::Deadline if latency < endpoints.pace.extend(MIN_TIME_TO_RESPOND) => {
+            health.check_trigger.notify_one();
+        }
         Fault::Unsendable(_) => {}
         _ => health.record_failure(fault.clone(), OpenCircuit::AtThreshold),
     }

@@ -274,6 +274,15 @@ impl Endpoints {
         }
     }
 
+    /// Like [`ClusterPace::extend`], for work that needs the active node. While that node passes its
+    /// health checks, it gets the time that it needs, however fast the standbys are.
+    pub(crate) fn extend_for_active_node(&self, usual: Duration) -> Duration {
+        let current = self.current();
+        let active = current.iter().filter(|endpoint| endpoint.health.state().role == Role::Active);
+        let needed = active.map(|endpoint| endpoint.pace.extend(usual)).min();
+        self.pace.extend(usual).max(needed.unwrap_or_default())
+    }
+
     /// Makes logins prefer the active node again. After a rejection, the endpoints take turns.
     pub(super) fn forget_rejected_logins(&self) {
         for endpoint in self.current().iter() {

@@ -67,29 +67,61 @@ async fn wait_for_better_endpoint(attempt: &Attempt) {
     let Attempt { endpoint, endpoints, call_deadline, .. } = attempt;
     let started_at = Instant::now();
     let usual_timeout = call_deadline.remaining();
-    let active_at_start = active_nodes(endpoints);
+    let roles_at_start = roles(endpoints);
     loop {
         endpoints.pace.wait_until_late(started_at, usual_timeout).await;
-        let is_new =
-            |name: &EndpointName| *name != endpoint.name && !active_at_start.contains(name);
-        let has_election_ended =
-            !active_at_start.is_empty() && active_nodes(endpoints).iter().any(is_new);
         let has_only_other_passed = !passes_checks(endpoint)
             && endpoints.current().iter().any(|other| passes_checks(other));
-        if has_election_ended || has_only_other_passed {
+        if has_only_other_passed || has_new_active_node(&roles_at_start, &roles(endpoints)) {
             return;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn active_nodes(endpoints: &Endpoints) -> Vec<EndpointName> {
+fn roles(endpoints: &Endpoints) -> Vec<(EndpointName, Role)> {
     let current = endpoints.current();
-    let active = current.iter().filter(|endpoint| endpoint.health.state().role == Role::Active);
-    active.map(|endpoint| endpoint.name.clone()).collect()
+    current.iter().map(|endpoint| (endpoint.name.clone(), endpoint.health.state().role)).collect()
+}
+
+/// Whether an election has ended between the two lists of roles. A first health check that finds
+/// the active node shows none, and neither does the changing role of a single load balancer.
+fn has_new_active_node(before: &[(EndpointName, Role)], now: &[(EndpointName, Role)]) -> bool {
+    let had_active_node = before.iter().any(|(_, role)| *role == Role::Active);
+    let is_new = |name: &EndpointName| match before.iter().find(|(known, _)| known == name) {
+        Some((_, Role::Active)) => false,
+        Some((_, Role::Unknown)) | None => had_active_node,
+        Some(_) => true,
+    };
+    now.len() > 1 && now.iter().any(|(name, role)| *role == Role::Active && is_new(name))
 }
 
 fn passes_checks(endpoint: &Endpoint) -> bool {
     let health = endpoint.health.state();
     health.is_checked && health.passes_checks()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::role::Role::{Active, Standby, Unknown};
+
+    #[test]
+    fn only_an_election_counts_as_a_new_active_node() {
+        let named = |roles: &[Role]| -> Vec<_> {
+            let name = |port| EndpointName::from_url(&format!("https://v:{port}").parse().unwrap());
+            (1..).map(name).zip(roles.iter().copied()).collect()
+        };
+        let cases: [(&[Role], &[Role], bool); 6] = [
+            (&[Active, Standby], &[Active, Standby], false),
+            (&[Standby, Unknown], &[Standby, Active], false),
+            (&[Standby], &[Active], false),
+            (&[Active, Standby], &[Unknown, Active], true),
+            (&[Active, Unknown], &[Standby, Active], true),
+            (&[Unknown, Standby], &[Unknown, Active], true),
+        ];
+        for (before, now, expected) in cases {
+            assert_eq!(has_new_active_node(&named(before), &named(now)), expected, "{before:?}");
+        }
+    }
 }

@@ -35,6 +35,10 @@ use crate::clock::Deadline;
 pub(crate) const BACKGROUND_BUDGET: Duration = Duration::from_secs(60);
 
 /// The usual timeouts suffice for an endpoint that responds faster than this over a new connection.
+/// A distant Vault stays below it, so that a frozen node there uses up no more of a call's time.
+const EXTENSION_THRESHOLD: Duration = Duration::from_millis(1_250);
+
+/// A step that takes less than this is not worth mentioning.
 pub(super) const NOTICEABLE_DELAY: Duration = Duration::from_millis(500);
 
 /// How many requests in a row an extended timeout allows for. The longest step has three: it
@@ -92,6 +96,14 @@ struct Times {
     responded_at: Option<Instant>,
 }
 
+/// Returns the timeout for a step, if a request over a new connection is `expected` to take so long.
+fn extend(usual: Duration, expected: Duration) -> Duration {
+    if expected < EXTENSION_THRESHOLD {
+        return usual;
+    }
+    usual.max(expected * REQUESTS_PER_STEP).min(BACKGROUND_BUDGET)
+}
+
 // === impl ClusterPace ===
 
 impl ClusterPace {
@@ -118,7 +130,7 @@ impl ClusterPace {
 
     /// Returns the timeout for background work that takes at most `usual` with a fast Vault.
     pub(crate) fn extend(&self, usual: Duration) -> Duration {
-        usual.max(self.time_for_step()).min(BACKGROUND_BUDGET).max(self.min_timeout)
+        extend(usual, self.expected()).max(self.min_timeout)
     }
 
     /// Returns the deadline for such work if it starts now.
@@ -138,7 +150,7 @@ impl ClusterPace {
 
     /// Whether the usual timeouts may be too short.
     pub(super) fn is_extended(&self) -> bool {
-        !self.time_for_step().is_zero()
+        self.expected() >= EXTENSION_THRESHOLD
     }
 
     /// Describes the fastest endpoint that responds, if even that one is slow.
@@ -155,12 +167,6 @@ impl ClusterPace {
         responding.map(|pace| pace.times.lock().expected()).min().unwrap_or_default()
     }
 
-    /// The time that one step may need, or zero unless Vault is noticeably slow.
-    fn time_for_step(&self) -> Duration {
-        let expected = self.expected();
-        if expected < NOTICEABLE_DELAY { Duration::ZERO } else { expected * REQUESTS_PER_STEP }
-    }
-
     fn responding(&self) -> Vec<Arc<Pace>> {
         let endpoints = self.endpoints.lock();
         let existing = endpoints.iter().filter_map(Weak::upgrade);
@@ -174,7 +180,13 @@ impl Pace {
     /// Records that a `step` that began at `started_at` has just succeeded.
     pub(super) fn record(&self, step: Step, started_at: Instant) {
         let mut times = self.times.lock();
+        let was_slow = times.health_check.confirmed() >= NOTICEABLE_DELAY;
         times.of(step).record(started_at);
+        if was_slow && times.health_check.latest() < NOTICEABLE_DELAY {
+            // The slowness has ended, and an idle endpoint would not measure the rest again soon.
+            times.connection = StepTime::default();
+            times.request = StepTime::default();
+        }
         // A load balancer, or the kernel of a frozen node, accepts connections too.
         if step != Step::Connection {
             times.responded_at = Some(Instant::now());
@@ -218,6 +230,11 @@ impl Pace {
         self.cancellation.clone().drop_guard()
     }
 
+    /// Like [`ClusterPace::extend`], for work that only this endpoint can do.
+    pub(super) fn extend(&self, usual: Duration) -> Duration {
+        extend(usual, self.times.lock().expected())
+    }
+
     /// Returns the measurements of new connections.
     pub(super) fn connection(&self) -> StepTime {
         self.times.lock().connection
@@ -259,9 +276,10 @@ impl Times {
         }
     }
 
-    /// How long a request over a new connection probably takes.
+    /// How long a request over a new connection probably takes. A single health check counts,
+    /// because the next one soon corrects it. The other steps may not be repeated for minutes.
     fn expected(&self) -> Duration {
-        self.connection.latest() + self.health_check.latest().max(self.request.latest())
+        self.connection.confirmed() + self.health_check.latest().max(self.request.confirmed())
     }
 
     fn is_responding(&self) -> bool {

@@ -37,6 +37,11 @@ impl Slowness {
         self.request >= TOO_SLOW
     }
 
+    /// Whether a timeout needs no other explanation. A call takes up to three responses in a row.
+    pub(super) fn explains_timeouts(&self) -> bool {
+        self.connection + 3 * self.request.max(self.health_check) >= 2 * TOO_SLOW
+    }
+
     /// Describes connections that are too slow for a call, if the requests themselves are not.
     pub(crate) fn connection_warning(&self) -> Option<String> {
         (self.connection >= TOO_SLOW && !self.fails_calls()).then(|| {
@@ -79,7 +84,7 @@ impl Cluster {
     /// If this Vault is slow, makes that the cause of the timeouts in `findings`, which must include
     /// [`Self::findings`]. A caller that has given up cannot tell a slow Vault from a frozen one.
     pub(crate) fn explain_timeouts(&self, findings: &mut [Finding]) {
-        if let Some(slowness) = self.endpoints.pace.slowness() {
+        if let Some(slowness) = self.endpoints.pace.slowness().filter(Slowness::explains_timeouts) {
             explain_timeouts(&Component::Vault(self.name().to_string()), &slowness, findings);
         }
     }

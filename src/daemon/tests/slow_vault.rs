@@ -181,6 +181,27 @@ async fn a_slow_or_frozen_address_beside_a_healthy_one_is_avoided() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_active_node_beside_a_fast_standby_is_still_read() {
+    let delays = |host: &str, verb| {
+        if host == FIRST && verb != Verb::Health { seconds(4) } else { FAST }
+    };
+    let setup = setup(&[FIRST, SECOND], delays);
+    for (node, is_standby) in [(FIRST, false), (SECOND, true)] {
+        // The standbys of Vault Enterprise serve reads themselves.
+        let health = json!({
+            "initialized": true, "sealed": false, "performance_standby": is_standby,
+            "enterprise": true, "cluster_id": "cluster",
+        });
+        setup.vault.reply_with(Reply::Http(200, health.to_string()), move |host, request| {
+            host == node && request.verb == Verb::Health
+        });
+    }
+    let node = Node::boot(setup).await;
+    wait_seconds(300).await;
+    assert!(!node.problems().contains(&ProblemKind::OnlyStandbys), "{}", node.report());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rejected_login_is_more_urgent_than_the_slowness() {
     let setup = setup(&[FIRST], |_, _| seconds(3));
     let rejection = Reply::FromActive(400, WRONG_SECRET.to_owned());

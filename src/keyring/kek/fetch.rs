@@ -146,14 +146,19 @@ impl Kek {
     /// unavailable.
     async fn read_key(&self) -> Read {
         let has_metadata = self.state.lock().history.metadata.is_some();
-        let active_node_timeout = if has_metadata { METADATA_TIMEOUT / 2 } else { MIN_HEDGE_DELAY };
+        let (usual_timeout, timeout) = if has_metadata {
+            let usual = METADATA_TIMEOUT / 2;
+            (usual, self.transit.extend_timeout_of_active_node(usual))
+        } else {
+            // Calls may be waiting, so a fast standby is better than a slow active node.
+            (MIN_HEDGE_DELAY, self.transit.extend_timeout(MIN_HEDGE_DELAY))
+        };
 
         let mut node = RequiredNode::Active;
         let started_at = Instant::now();
-        let mut result =
-            self.transit.read(node, self.background_deadline(active_node_timeout)).await;
+        let mut result = self.transit.read(node, Deadline::after(timeout)).await;
         // With a slow Vault, each of the two reads gets the additional time.
-        let used = started_at.elapsed().min(active_node_timeout);
+        let used = started_at.elapsed().min(usual_timeout);
         let deadline = self.background_deadline(METADATA_TIMEOUT - used);
         // Without metadata, the timeout is so short that a healthy node may miss it.
         let active_node_error = result.as_ref().err().filter(|_| has_metadata).cloned();

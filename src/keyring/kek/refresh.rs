@@ -75,7 +75,7 @@ impl Kek {
     async fn keep_erasing_expired_keys(&self) -> Infallible {
         loop {
             sleep(METADATA_TIMEOUT).await;
-            self.state.lock().erase_expired_local_keys();
+            self.state.lock().erase_expired_local_keys_during_fetch();
         }
     }
 

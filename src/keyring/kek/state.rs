@@ -13,7 +13,7 @@ use super::active_node::ActiveNode;
 use crate::clock::node_time;
 use crate::config::settings::KekSettings;
 use crate::keyring::envelope::Ciphertext;
-use crate::keyring::history::{History, Reading};
+use crate::keyring::history::{History, LossCheck, Reading};
 use crate::keyring::observation::{AccessWithoutRead, Observation};
 use crate::keyring::outage::LocalKeys;
 use crate::keyring::rotation::KeyVersion;
@@ -172,6 +172,16 @@ impl State {
     pub(super) fn erase_expired_local_keys(&mut self) {
         self.update_last_copies();
         self.local_keys.erase_expired(self.history.loss_check());
+    }
+
+    /// Like [`Self::erase_expired_local_keys`], while a fetch that may show a loss is pending. The
+    /// previous fetch then rules out nothing, so a key whose own test has failed is kept.
+    pub(super) fn erase_expired_local_keys_during_fetch(&mut self) {
+        self.update_last_copies();
+        self.local_keys.erase_expired(match self.history.loss_check() {
+            LossCheck::Complete => LossCheck::Failed,
+            check => check,
+        });
     }
 
     /// See [`super::Kek::retire`].

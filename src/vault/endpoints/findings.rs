@@ -11,7 +11,7 @@ use crate::health::findings::{Finding, Level};
 use crate::vault::Fault;
 use crate::vault::marks::Reason;
 use crate::vault::role::Role;
-use crate::vault::slowness::seconds;
+use crate::vault::slowness::{Slowness, seconds};
 
 /// The advice if the endpoints have different Vault cluster IDs. It names no endpoint to remove,
 /// because the original cluster also rejects a wrong credential, and lacks a key that this control
@@ -192,7 +192,7 @@ impl Endpoints {
         if !error.is_no_response() {
             return (Level::Warning, failure);
         }
-        if let Some(slowness) = endpoint.pace.slowness() {
+        if let Some(slowness) = endpoint.pace.slowness().filter(Slowness::explains_timeouts) {
             return (Level::Warning, format!("{slowness}. It {failure}"));
         }
 

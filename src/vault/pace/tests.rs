@@ -37,11 +37,35 @@ async fn timeouts_follow_the_fastest_endpoint_that_responds() {
 #[tokio::test(start_paused = true)]
 async fn no_timeout_exceeds_the_budget_unless_the_minimum_does() {
     let (cluster, [endpoint]) = cluster();
-    measure(&endpoint, Step::Request, Duration::from_secs(20)).await;
+    measure(&endpoint, Step::HealthCheck, Duration::from_secs(20)).await;
     assert_eq!(cluster.extend(USUAL), BACKGROUND_BUDGET);
 
     let minimum = 2 * BACKGROUND_BUDGET;
     assert_eq!(ClusterPace::with_min_timeout(minimum).extend(USUAL), minimum);
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_distant_vault_nor_a_single_stall_extends_a_timeout() {
+    let (cluster, [endpoint]) = cluster();
+    let round_trip = Duration::from_millis(250);
+    for _ in 0..2 {
+        measure(&endpoint, Step::Connection, 3 * round_trip).await;
+        measure(&endpoint, Step::HealthCheck, round_trip).await;
+    }
+    measure(&endpoint, Step::Connection, SLOW).await;
+    measure(&endpoint, Step::Request, SLOW).await;
+    assert_eq!(cluster.extend(round_trip), round_trip);
+    assert!(!cluster.slowness().unwrap().explains_timeouts());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fast_health_check_ends_the_slowness_of_an_idle_endpoint() {
+    let (cluster, [endpoint]) = cluster();
+    for step in [Step::Request, Step::HealthCheck].repeat(2) {
+        measure(&endpoint, step, SLOW).await;
+    }
+    measure(&endpoint, Step::HealthCheck, FAST).await;
+    assert_eq!((cluster.slowness(), cluster.is_extended()), (None, false));
 }
 
 #[tokio::test(start_paused = true)]

@@ -76,7 +76,7 @@ async fn a_start_succeeds_with_slow_requests() -> lab::Result {
 
     let (code, text) = check(&daemon, "1s").await?;
     assert_eq!(code, 2, "{text}");
-    assert!(text.contains("it is only slow. To test it, raise --timeout."), "{text}");
+    assert!(text.contains("The daemon has measured that it is only slow."), "{text}");
     Ok(())
 }
 
