@@ -14,7 +14,7 @@
 //! | Which endpoints exist | [`endpoints`], `endpoint_name` |
 //! | Which Vault cluster receives the calls | `selection`, `marks`, `topology`, `clone_detection` |
 //! | Endpoint health | [`health`], [`health_check`], [`role`], `redirects` |
-//! | How long background work waits for a slow Vault | [`pace`], `timing`, `login_wait`, `slowness` |
+//! | How long background work waits for a slow Vault | `pace`, `timing`, `login_wait`, `slowness` |
 //! | TLS certificates | `certificates`, `certificate_report` |
 //! | When a circuit breaker opens and closes | `circuit_state` |
 //! | Reaching the active node through a standby | `forwarding` |
@@ -43,7 +43,7 @@ pub mod health_check;
 mod instrumentation;
 mod login_wait;
 mod marks;
-pub mod pace;
+pub(crate) mod pace;
 mod redirects;
 pub mod request;
 pub(crate) mod response;

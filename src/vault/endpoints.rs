@@ -312,10 +312,7 @@ impl Endpoints {
         let _ = timeout_at(self.started_at + DISCOVERY_PERIOD, self.wait_for_first_checks()).await;
 
         // If even the fastest endpoint has missed its first check, wait for longer checks.
-        let is_unknown = |endpoint: &Arc<Endpoint>| {
-            let health = endpoint.health.state();
-            !health.passes_checks() && health.role == Role::Unknown && health.cluster_id.is_none()
-        };
+        let is_unknown = |endpoint: &Arc<Endpoint>| !endpoint.health.state().has_reported;
         while self.pace.expected() >= health_check::TIMEOUT
             && self.started_at.elapsed() < self.pace.extend(DISCOVERY_PERIOD)
             && self.current().iter().any(is_unknown)

@@ -60,6 +60,8 @@ pub struct State {
     pub proxy_rejects_client: bool,
     /// Whether the first health check has completed, successfully or not.
     pub is_checked: bool,
+    /// Whether any health check has had a response.
+    pub(super) has_reported: bool,
     /// Why the last request or health check failed. `None` after a success.
     pub last_error: Option<Fault>,
     /// The estimated latency of the next request. `None` until there is a first measurement.
@@ -410,6 +412,7 @@ impl State {
     }
 
     fn update_node_details(&mut self, report: HealthReport) {
+        self.has_reported = true;
         self.standbys_forward = report.standbys_forward;
         self.forwards_on_request = report.forwards_on_request;
         self.proxy_rejects_client = report.proxy_rejects_client;

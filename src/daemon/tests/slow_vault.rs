@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::fake_vault::health;
+use super::fake_vault::{NOW, health};
 use super::{Node, Setup};
 use crate::health::diagnosis::ProblemKind;
 use crate::health::findings::problems;
@@ -222,12 +222,19 @@ async fn a_late_login_is_not_repeated_while_its_endpoint_is_healthy() {
 #[tokio::test(start_paused = true)]
 async fn a_late_login_is_abandoned_if_only_its_endpoint_has_frozen() {
     let freezes_at = Instant::now() + FAST;
-    let node = Node::boot(setup(&[FIRST, SECOND], move |host, _| match host {
+    let setup = setup(&[FIRST, SECOND], move |host, _| match host {
         FIRST if Instant::now() >= freezes_at => FROZEN,
         FIRST => FAST,
         _ => 2 * FAST,
-    }))
-    .await;
+    });
+    let standby = json!({
+        "initialized": true, "sealed": false, "standby": true, "performance_standby": false,
+        "cluster_id": "cluster",
+    });
+    setup.vault.reply_with(Reply::Http(429, standby.to_string()), |host, request| {
+        host == SECOND && request.verb == Verb::Health
+    });
+    let node = Node::boot(setup).await;
     // The login is late after 10 s, and the second health check has failed after 12 s.
     node.time_until(seconds(20), Node::has_local_key).await;
     assert_eq!(node.count(Verb::Login), 2);
@@ -235,7 +242,11 @@ async fn a_late_login_is_abandoned_if_only_its_endpoint_has_frozen() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_node_waits_for_the_slower_of_two_slow_clusters() {
-    let setup = setup(&[FIRST, SECOND], |host, _| seconds(if host == FIRST { 7 } else { 3 }));
+    let setup = setup(&[FIRST, SECOND], |host, verb| match (host, verb) {
+        (_, Verb::Login) => FAST,
+        (FIRST, _) => Duration::from_millis(4_500),
+        _ => Duration::from_millis(2_400),
+    });
     setup.vault.reply_with(health("other"), |host, request| {
         host == SECOND && request.verb == Verb::Health
     });
@@ -250,7 +261,9 @@ async fn calls_with_saved_keys_stop_waiting_for_the_first_refresh() {
     let node = Node::boot(setup(&[FIRST], |_, _| FAST)).await;
     node.time_until(TARGET, Node::has_local_key).await;
 
-    node.setup.vault.delay(|_, verb| seconds(if verb == Verb::Health { 1 } else { 8 }));
+    // The first refresh includes the derivation of the new version's local key.
+    node.setup.vault.set_versions("old", &[200, 201, NOW]);
+    node.setup.vault.delay(|_, verb| if verb == Verb::Encrypt { seconds(8) } else { FAST });
     let node = node.restart().await;
     let started_at = Instant::now();
     assert!(node.can_encrypt().await);
