@@ -31,6 +31,10 @@ Commands:
         --except                 Keep the credential with this name
         --max-request-duration   The longest max_request_duration of Vault's listeners (default: 90)
 
+  allow-key CLUSTER NAME [--create]
+      Add the existing Transit key NAME to the cluster's policy, and print its entry for knownKeys.
+        --create   Create the key first. Fails if a key with this name exists.
+
   policy CLUSTER
       Print the rules that the daemon needs, for use with another auth method or key. Does not contact Vault.
 
@@ -113,13 +117,24 @@ on_exit() {
 
 # ---- Arguments
 
-# Validates the Kubernetes cluster name $1, and derives the names of its objects and files. The name
-# must be lower case, because Vault stores policy names in lower case.
+# Checks that $2 is a valid name for a $1. It must be lower case, because Vault stores policy names
+# in lower case.
+validate_name() {
+    [[ $2 =~ ^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$ ]] ||
+        fail_usage "'$2' is not a valid $1 name. Use lower-case letters, digits, '-' and '_'."
+}
+
+select_key() {
+    validate_name key "$1"
+    key_name=$1
+    key=$TRANSIT_MOUNT/keys/$key_name
+}
+
+# Validates the Kubernetes cluster name $1, and derives the names of its objects and files.
 select_cluster() {
-    [[ $1 =~ ^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$ ]] ||
-        fail_usage "'$1' is not a valid cluster name. Use lower-case letters, digits, '-' and '_'."
+    validate_name cluster "$1"
     cluster=$1
-    key=$TRANSIT_MOUNT/keys/$cluster
+    select_key "$cluster"
     policy=kms-$cluster
     auth_mount=kms-$cluster
     role=auth/$auth_mount/role/$ROLE_NAME
@@ -243,15 +258,20 @@ cluster_exists() {
 #
 # Treat access to `hmac` like access to `decrypt`. The daemon uses `hmac` to derive the local key,
 # which can encrypt and decrypt data while Vault is down.
-#
+key_rules() {
+    cat <<END
+path "$TRANSIT_MOUNT/encrypt/$key_name" { capabilities = ["update"] }
+path "$TRANSIT_MOUNT/decrypt/$key_name" { capabilities = ["update"] }
+path "$TRANSIT_MOUNT/hmac/$key_name" { capabilities = ["update"] }
+path "$key" { capabilities = ["read"] }
+END
+}
+
 # The last four rules replace Vault's `default` policy. That policy also grants a cubbyhole, which an
 # attacker can fill until revoking the tokens times out.
 daemon_rules() {
+    key_rules
     cat <<END
-path "$TRANSIT_MOUNT/encrypt/$cluster" { capabilities = ["update"] }
-path "$TRANSIT_MOUNT/decrypt/$cluster" { capabilities = ["update"] }
-path "$TRANSIT_MOUNT/hmac/$cluster" { capabilities = ["update"] }
-path "$key" { capabilities = ["read"] }
 path "auth/token/lookup-self" { capabilities = ["read"] }
 path "auth/token/renew-self" { capabilities = ["update"] }
 path "auth/token/revoke-self" { capabilities = ["update"] }
@@ -275,8 +295,20 @@ verify_policy() {
     while read -r rule; do
         has_line "$rule" "$text" ||
             fail "the policy $policy lacks the line '$rule'." \
-                'If the cluster has moved to another key, use only the commands issue and revoke.'
+                'If the cluster has moved to another key, use only the commands allow-key, issue and revoke.'
     done <<<"$(policy_rules)"
+}
+
+# Prints the rules for the key that the policy text $1 lacks. Fails if the policy has another rule for
+# one of their paths, because Vault merges such rules, and a `deny` would win.
+missing_key_rules() {
+    local rule path others
+    while read -r rule; do
+        path=$(cut -d' ' -f2 <<<"$rule")
+        others=$(grep -F "$path" <<<"$1" | grep -v '^[[:space:]]*#' | grep -vxF "$rule") || true
+        [ -z "$others" ] || fail "the policy $policy has another rule for $path. Remove that rule first."
+        has_line "$rule" "$1" || echo "$rule"
+    done <<<"$(key_rules)"
 }
 
 # Checks that every login at the cluster's auth mount needs a secret ID of the role, and gets a
@@ -408,7 +440,7 @@ print_known_key() {
     versions=$(read_field "$key" keys) || exit
     oldest=$(tr '[] ' '\n' <<<"$versions" | sed -n '/^[1-9][0-9]*:[1-9][0-9]*$/p' | sort -n | sed -n 1p)
     [ -n "$oldest" ] || fail "$key lists no version with a creation time. Is it a symmetric key?"
-    echo "$cluster:v${oldest/:/@}"
+    echo "$key_name:v${oldest/:/@}"
 }
 
 # Prints vault-plugin.yaml. $1 is the key's rotation period in seconds, or 0. $2 contains the CA
@@ -719,6 +751,47 @@ command_revoke() {
     note 'Back up Vault now, because restoring an earlier snapshot brings the revoked credentials back.'
 }
 
+command_allow_key() {
+    local creates=false text missing entry
+    select_key "${1:-}"
+    case ${*:2} in
+        '') ;;
+        --create) creates=true ;;
+        *) fail_usage 'allow-key takes a cluster, the name of a key, and optionally --create.' ;;
+    esac
+
+    has_policy || fail "there is no cluster named $cluster."
+    text=$(cli policy read "$policy") || fail "cannot read the policy $policy."
+    [[ ! $text =~ ^[[:space:]]*[{] ]] || fail "the policy $policy is in JSON, so add the key's rules yourself."
+    ! grep -q '^[^"#]*/\*' <<<"$text" || fail "the policy $policy has a /* comment, which may hide rules. Remove it first."
+    missing=$(missing_key_rules "$text")
+    if has_key; then
+        ! $creates || fail "the key $key already exists. Choose another name, or allow it without --create."
+    elif ! $creates; then
+        fail "there is no key $key. To create a new one, add --create." \
+            'Do not create a key that you want to import or restore, because that needs its name to be free.'
+    fi
+
+    failure_state="The key $key may exist, but the policy $policy may not allow it."
+    failure_advice='Fix the cause, and run the command again, without --create if the key exists.'
+    ! $creates || cli write -f "$key" >/dev/null
+    expect_field "$key" supports_decryption true
+    entry=$(print_known_key)
+    [ -z "$missing" ] || printf '%s\n%s\n' "$text" "$missing" | cli policy write "$policy" - >/dev/null
+    text=$(cli policy read "$policy") || fail "cannot read the policy $policy."
+    missing=$(missing_key_rules "$text")
+    [ -z "$missing" ] || fail "the policy $policy still lacks rules for $key."
+
+    note "The policy $policy allows the key $key."
+    ! has_line '# managed-by: terraform' "$text" ||
+        warn "Terraform manages this policy, and its next run removes the rules. Add the key to additional_keys."
+    ! $creates || note 'Back up Vault before the key encrypts anything.'
+    if [ -n "$entry" ]; then
+        note 'This is its entry for knownKeys:'
+        echo "$entry"
+    fi
+}
+
 command_policy() {
     [ $# = 0 ] || fail_usage 'policy takes only a cluster.'
     daemon_rules
@@ -733,7 +806,7 @@ main() {
         fi
     done
     case ${1:-} in
-        setup | issue | revoke | policy) ;;
+        setup | issue | revoke | allow-key | policy) ;;
         '') fail_usage 'a command is missing.' ;;
         *) fail_usage "'$1' is not a command." ;;
     esac
@@ -741,7 +814,7 @@ main() {
     cli_errors=$(mktemp)
     trap on_exit EXIT
     trap 'exit 1' HUP INT TERM
-    "command_$1" "${@:3}"
+    "command_${1//-/_}" "${@:3}"
 }
 
 main "$@"

@@ -5,6 +5,7 @@
 //! [`connection`] tests what the script does with the CLI's environment variables, and
 //! [`known_keys`] tests how both tools identify the key.
 
+mod allow_key;
 mod connection;
 mod credentials;
 mod known_keys;
