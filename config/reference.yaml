@@ -4,7 +4,7 @@
 # several-clusters.yaml. docs/reference/configuration.md describes every setting.
 #
 # Check the file:    vault-kms-proxy check --config vault-plugin.yaml
-# Apply a change:    systemctl reload vault-kms-proxy   (SIGHUP)
+# Apply a change:    vault-kms-proxy reload   (SIGHUP)
 
 # The Transit keys. The first key is used to encrypt, and any of them can decrypt. To switch to
 # another key, add it to the end of the list on every control plane node, then move it to the front

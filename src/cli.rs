@@ -26,6 +26,7 @@ pub mod package;
 mod persist_state_key;
 pub mod probe;
 mod reencrypt;
+mod reload;
 mod results;
 mod rollout;
 mod scan;
@@ -76,6 +77,7 @@ struct Arguments {
 enum Command {
     Serve(serve::Serve),
     Check(check::Check),
+    Reload(reload::Reload),
     Status(status::Status),
     #[command(hide = true)]
     Probe(probe::Probe),
@@ -128,6 +130,7 @@ fn run_command(command: Command) -> Result<ExitCode, ExitCode> {
     match command {
         Command::Serve(serve) => serve::run(serve.into_sources()?),
         Command::Check(check) => check::run(check),
+        Command::Reload(reload) => reload::run(reload),
         Command::Status(status) => status::run(status),
         Command::Probe(probe) => probe::run(&probe),
         Command::Enable(enable) => rollout::enable(&enable),

@@ -20,5 +20,6 @@ pub mod etcd;
 pub(crate) mod kubernetes_yaml;
 pub(crate) mod package;
 pub(crate) mod reencrypt;
+pub(crate) mod reload;
 pub(crate) mod rollout;
 pub(crate) mod scan;

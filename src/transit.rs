@@ -159,6 +159,15 @@ pub struct KeyMetadata {
     /// Whether the key is soft-deleted. Such a key can be restored.
     #[serde(default)]
     pub soft_deleted: bool,
+    /// Whether a policy can allow reading the key material.
+    #[serde(default)]
+    pub exportable: bool,
+    /// Whether a policy can allow an unencrypted backup of the whole key.
+    #[serde(default)]
+    pub allow_plaintext_backup: bool,
+    /// Whether a policy can allow deleting the key.
+    #[serde(default)]
+    pub deletion_allowed: bool,
 }
 
 /// A failed request for a Transit key.

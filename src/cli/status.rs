@@ -24,6 +24,7 @@ use crate::daemon::statusz::{
 use crate::file::{self, is_same_file};
 use crate::health::component::Component;
 use crate::health::diagnosis::ProblemKind;
+use crate::keyring::kek::KeySettings;
 use crate::text::{capitalize, human_duration};
 
 /// The URL of a daemon with the default `admin.listen`.
@@ -54,7 +55,7 @@ const MAX_WIDTH: usize = 100;
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
     vault-kms-proxy status\n  \
-    systemctl reload vault-kms-proxy; vault-kms-proxy status --wait\n  \
+    vault-kms-proxy reload && vault-kms-proxy status --wait\n  \
     vault-kms-proxy status --output json\n  \
     watch vault-kms-proxy status\n\n\
     Exit codes: 0 no problem was found (possibly with warnings); 1 the daemon is unreachable;\n\
@@ -263,11 +264,33 @@ fn write_keks(out: &mut String, keks: &[KekStatus]) {
     out.push('\n');
     out.push_str(&format_table(header, &[], &rows));
 
-    for KekStatus { name, outage, .. } in keks {
+    for KekStatus { name, cluster, path_in_vault, key_settings, outage, .. } in keks {
+        let settings = key_settings.map_or_else(|| "not read yet".to_owned(), describe_settings);
+        let vault = vault_label(cluster);
+        out.push_str(&wrap("- ", &format!("key {name} is {path_in_vault} in {vault}: {settings}")));
         if let Some(text) = outage {
             out.push_str(&wrap("- ", &format!("outage protection {name}: {text}")));
         }
     }
+}
+
+fn describe_settings(key: KeySettings) -> String {
+    let rotation = match key.auto_rotate_period_seconds {
+        0 => "no automatic rotation".to_owned(),
+        period => format!("rotates every {}", human_duration(Duration::from_secs(period))),
+    };
+    let operations = [
+        key.exportable.then_some("exported"),
+        key.allow_plaintext_backup.then_some("backed up in plaintext"),
+        key.deletion_allowed.then_some("deleted"),
+    ];
+    let allowed: Vec<_> = operations.into_iter().flatten().collect();
+    let risks = match allowed.as_slice() {
+        [] => "cannot be exported or deleted".to_owned(),
+        [only] => format!("can be {only}"),
+        [others @ .., last] => format!("can be {} and {last}", others.join(", ")),
+    };
+    format!("decrypts v{} and later; {rotation}; {risks}", key.min_decryption_version)
 }
 
 fn write_cluster(out: &mut String, cluster: &ClusterStatus) {

@@ -9,6 +9,7 @@ use crate::config::settings::Settings;
 use crate::vault;
 
 mod endpoints;
+mod key_settings;
 mod known_keys;
 mod online;
 mod policy;

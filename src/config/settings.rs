@@ -64,9 +64,20 @@ pub struct ReloadSettings {
     pub retired: Vec<String>,
 }
 
+/// Returns the longest time that one reload takes with this `reloadTimeout`.
+pub fn max_reload_duration(timeout: Duration) -> Duration {
+    // The login, the new keys, the local keys and the new clients' access each have the timeout. A
+    // reload that removes a key logs in a second time.
+    const STAGES: u32 = 5;
+    // This covers reading files, and the comparison of a lost key.
+    const OTHER_WORK: Duration = Duration::from_secs(15);
+    timeout.min(MAX_RELOAD_TIMEOUT) * STAGES + OTHER_WORK
+}
+
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
+const MAX_RELOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The value of `stateDir` if neither the configuration nor systemd sets it.
 const DEFAULT_STATE_DIR: &str = "/var/lib/vault-kms-proxy";
@@ -90,7 +101,7 @@ pub(super) fn read(
         traces: traces::read_traces(report, root, environment),
         shutdown_grace: report.read_duration(root, "shutdownGrace", SECOND..=10 * MINUTE),
         reload: ReloadSettings {
-            timeout: report.read_duration(root, "reloadTimeout", SECOND..=10 * MINUTE),
+            timeout: report.read_duration(root, "reloadTimeout", SECOND..=MAX_RELOAD_TIMEOUT),
             watch: report.read_boolean(root, "watchConfig"),
             retired,
         },

@@ -26,6 +26,13 @@ pub(super) fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
+/// Makes systemd wait for at least `duration` from now for `systemctl reload`, whatever the unit's
+/// `TimeoutStartSec` is.
+pub(super) fn extend_systemd_timeout(duration: Duration) {
+    // `NotifyState::ExtendTimeoutUsec` has only 32 bits.
+    notify(&[NotifyState::Custom(&format!("EXTEND_TIMEOUT_USEC={}", duration.as_micros()))]);
+}
+
 /// Periodically sends the status line and a watchdog ping. If the async runtime hangs, the pings
 /// stop and systemd restarts the daemon.
 pub(super) async fn report_status(shared: Arc<SharedState>) {

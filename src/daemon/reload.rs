@@ -11,6 +11,7 @@
 
 use std::future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use sd_notify::NotifyState;
@@ -18,7 +19,7 @@ use tokio::signal::unix::Signal;
 use tracing::Instrument as _;
 
 use super::generation::{Connect, Generation, ReadinessError};
-use super::notify::notify;
+use super::notify::{extend_systemd_timeout, notify};
 use super::shared::{LastReload, SharedState};
 use super::state::StateFile;
 use super::watch::FileWatch;
@@ -26,7 +27,7 @@ use crate::clock::node_time;
 use crate::config::change::{self, Rejection, RejectionReason};
 use crate::config::diagnostics::{Problem, Problems};
 use crate::config::load::{self, LoadedConfig, Sources};
-use crate::config::settings::{ClusterName, Settings};
+use crate::config::settings::{ClusterName, Settings, max_reload_duration};
 use crate::keyring::kek::LastCopyError;
 use crate::keyring::outage::OutageProtection;
 use crate::keyring::{KeyLoss, KeyringError};
@@ -34,6 +35,9 @@ use crate::task::{catch_panic, report_panic};
 use crate::telemetry::logs::LogControl;
 use crate::telemetry::metrics::{self, Metric};
 use crate::telemetry::traces;
+
+/// systemd waits this much longer for a reload than the `reload` command does, whose error says more.
+const SYSTEMD_MARGIN: Duration = Duration::from_secs(10);
 
 /// Builds generations and replaces the running one.
 pub(super) struct Reloader {
@@ -95,7 +99,7 @@ impl Reloader {
 
     /// Performs one reload, and reports the result to systemd, the admin endpoints and the log.
     pub(super) async fn reload(&mut self) {
-        self.shared.diagnostics.lock().is_reloading = true;
+        self.record_start();
         // systemd requires a timestamp with this notification.
         if let Ok(now) = NotifyState::monotonic_usec_now() {
             notify(&[NotifyState::Reloading, now]);
@@ -119,6 +123,12 @@ impl Reloader {
         notify(&[NotifyState::Ready]);
     }
 
+    fn record_start(&self) {
+        let mut diagnostics = self.shared.diagnostics.lock();
+        diagnostics.is_reloading = true;
+        diagnostics.reloads_started += 1;
+    }
+
     /// Records the result of a reload for `/readyz` and the metrics. Call this before logging the
     /// result, so that `/readyz` and the metrics are up to date when the log line appears.
     fn record_result(&self, error: Option<(String, RejectionReason)>) {
@@ -127,8 +137,12 @@ impl Reloader {
         let mut diagnostics = self.shared.diagnostics.lock();
         diagnostics.is_reloading = false;
         let (rejection, rejection_reason) = error.unzip();
-        diagnostics.last_reload =
-            Some(LastReload { time: node_time().0, rejection, rejection_reason });
+        diagnostics.last_reload = Some(LastReload {
+            number: diagnostics.reloads_started,
+            time: node_time().0,
+            rejection,
+            rejection_reason,
+        });
     }
 
     /// Replaces the running generation, or returns why the new configuration is rejected.
@@ -141,6 +155,8 @@ impl Reloader {
         for warning in &new.warnings {
             tracing::warn!("{}", warning.one_line());
         }
+
+        extend_systemd_timeout(max_reload_duration(settings.reload.timeout) + SYSTEMD_MARGIN);
 
         // There is no generation only if the daemon is about to exit.
         let Some(running) = self.shared.generation() else { return Ok(()) };

@@ -48,6 +48,8 @@ pub(super) struct SharedState {
 pub(super) struct Diagnostics {
     /// Whether a reload is in progress.
     pub(super) is_reloading: bool,
+    /// How many reloads have begun, including one that is in progress.
+    pub(super) reloads_started: u64,
     pub(super) last_reload: Option<LastReload>,
     /// KEKs that this control plane node has used but that are no longer configured.
     pub(super) missing_keks: Vec<String>,
@@ -61,6 +63,9 @@ pub(super) struct Diagnostics {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LastReload {
+    /// How many reloads had begun with this one.
+    #[serde(default)]
+    pub number: u64,
     /// The Unix time at which the reload finished, according to this node's clock.
     pub time: i64,
     /// Why the new configuration was rejected. `None` if the reload succeeded.
@@ -86,6 +91,7 @@ impl SharedState {
             started_with,
             diagnostics: Mutex::new(Diagnostics {
                 is_reloading: false,
+                reloads_started: 0,
                 last_reload: None,
                 missing_keks: Vec::new(),
                 state_dir: None,

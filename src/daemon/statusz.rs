@@ -16,7 +16,7 @@ use crate::config::settings::KekName;
 use crate::health::component::Subject;
 use crate::health::diagnosis::Diagnosis;
 use crate::health::findings::{Finding, Level, problems};
-use crate::keyring::kek::{KekSnapshot, Protection};
+use crate::keyring::kek::{KekSnapshot, KeySettings, Protection};
 use crate::vault::role::Role;
 use crate::vault::token::Lease;
 use crate::vault::{EndpointName, health};
@@ -48,6 +48,9 @@ pub struct RunningConfig {
     /// kube-apiserver needs them. Versions that the operator has listed in the `retired` setting
     /// are omitted.
     pub lost: Vec<String>,
+    /// How many reloads have begun, including one that is in progress. A daemon that is still running
+    /// an earlier release omits this field.
+    pub reloads_started: Option<u64>,
     /// The result of the last reload. `None` if there has not been one.
     pub last_reload: Option<LastReload>,
     /// The key ID that KMS v2 Status reports. `None` if Status returns an error.
@@ -107,6 +110,11 @@ pub struct KekStatus {
     pub name: String,
     /// The Vault cluster that holds the Transit key.
     pub cluster: String,
+    /// The path of the Transit key in that cluster, including any namespace.
+    #[serde(default)]
+    pub path_in_vault: String,
+    /// `None` until the daemon has read the Transit key.
+    pub key_settings: Option<KeySettings>,
     /// The key version used for encryption. `None` if no version is usable.
     pub version: Option<u32>,
     /// The time since Vault created `version`. `None` for a key in an HSM.
@@ -211,7 +219,7 @@ impl DaemonStatus {
 impl SharedState {
     /// Builds the `/configz` response.
     pub(super) fn running_config(&self) -> RunningConfig {
-        let generation = self.generation();
+        let (generation, diagnostics) = self.generation_and_diagnostics();
         RunningConfig {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
@@ -229,7 +237,8 @@ impl SharedState {
                 .flat_map(|generation| &generation.keyring.keks)
                 .flat_map(|kek| kek.lost_key_ids())
                 .collect(),
-            last_reload: self.diagnostics.lock().last_reload.clone(),
+            reloads_started: Some(diagnostics.reloads_started),
+            last_reload: diagnostics.last_reload,
             key_id: generation
                 .and_then(|generation| generation.keyring.peek_status().ok())
                 .map(|status| status.key_id.as_str().to_owned()),
@@ -307,6 +316,8 @@ fn kek_status(kek: KekSnapshot, findings: &[Finding], untested: &[KekName]) -> K
     KekStatus {
         name,
         cluster: kek.settings.cluster.to_string(),
+        path_in_vault: kek.settings.path_in_vault(),
+        key_settings: kek.key_settings,
         version,
         version_age_seconds: kek.version_age.map(|age| age.as_secs()),
         key_id: key_id.map(|key_id| key_id.as_str().to_owned()),

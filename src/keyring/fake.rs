@@ -120,6 +120,9 @@ pub(super) fn key_with_versions(
         key_type: "aes256-gcm96".into(),
         derived: false,
         soft_deleted: false,
+        exportable: false,
+        allow_plaintext_backup: false,
+        deletion_allowed: false,
     }
 }
 

@@ -44,7 +44,7 @@ use state::State;
 use versions::NoVersion;
 
 pub use last_copy::LastCopyError;
-pub use report::{KekSnapshot, Persistence, Protection};
+pub use report::{KekSnapshot, KeySettings, Persistence, Protection};
 pub use stored::StoredKek;
 pub(super) use stored::record_associated_data;
 

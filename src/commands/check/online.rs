@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::endpoints::{check_authenticated_requests, check_health, in_selected_cluster};
-use super::known_keys;
 use super::policy::{self, Operation, Rule};
 use super::report::Report;
+use super::{key_settings, known_keys};
 use crate::clock::Deadline;
 use crate::config::settings::{
     AuthSettings, ClusterSettings, KekSettings, KeyringSettings, Settings,
@@ -326,6 +326,9 @@ impl ClusterChecker<'_> {
             // make Vault create the key.
             Err(error) => return fail(self.report, Operation::Read, error),
         };
+        for warning in key_settings::warnings(&metadata, kek, keyring) {
+            self.report.warn(warning);
+        }
         if !known_keys::check_identity(self.report, kek, &metadata, key.topology())
             || !self.check_metadata(kek, is_primary, &metadata)
             || !may_encrypt

@@ -110,7 +110,7 @@ pub(crate) async fn check_status(
             report.ok("no problems reported");
         }
         for problem in &status.problems {
-            if should_end_with_reload(&problem.diagnosis, reload, report, settings) {
+            if should_end_with_reload(&problem.diagnosis, reload, report, settings, &status) {
                 report.defer_to_reload(problem.diagnosis.clone());
                 report.warn(format_args!("before the reload: {}", one_line(&problem.message)));
             } else if allows_reload(problem.diagnosis.kind, reload) {
@@ -152,8 +152,10 @@ fn should_end_with_reload(
     reload: Reload,
     report: &Report,
     settings: &Settings,
+    daemon: &DaemonStatus,
 ) -> bool {
     use ProblemKind as Kind;
+    let is_in_file = |name: &str| settings.keyring.keks.iter().any(|kek| kek.name.as_str() == name);
     if reload == Reload::Unknown || problem.kind.is_loss() || report.has_found(problem) {
         return false;
     }
@@ -166,8 +168,10 @@ fn should_end_with_reload(
         (Kind::CredentialAtRisk, _) => !report.is_credential_at_risk,
         _ if reload == Reload::KeepsSettings => false,
         (Kind::KeyNotConfigured, Component::Key(name)) => {
-            settings.keyring.keks.iter().any(|kek| kek.name.as_str() == name)
-                || settings.reload.retired.contains(name)
+            is_in_file(name) || settings.reload.retired.contains(name)
+        }
+        (Kind::Undecryptable, Component::Key(name)) => {
+            is_in_file(name) && daemon.keks.iter().all(|kek| kek.name != *name)
         }
         (
             Kind::VaultCopy

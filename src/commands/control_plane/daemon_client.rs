@@ -1,5 +1,6 @@
 //! Clients for the KMS socket and the admin endpoints of the daemon on this node.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -284,15 +285,20 @@ pub(crate) async fn status(settings: &Settings) -> Option<DaemonStatus> {
     fetch(&admin_url(settings)?, "/statusz", TIMEOUT).await.ok()
 }
 
-/// The URL of the first loopback address in `admin.listen` that has a nonzero port. `0.0.0.0` and
-/// `[::]` are reached through 127.0.0.1.
+/// The URL of the first address in `admin.listen` that has a [`loopback_url`].
 pub(crate) fn admin_url(settings: &Settings) -> Option<String> {
-    let mut addresses = settings.admin.iter().filter(|address| address.port() != 0);
-    addresses.find_map(|address| match address.ip() {
+    settings.admin.iter().copied().find_map(loopback_url)
+}
+
+/// The URL of a listener, if it has a nonzero port and a loopback address. `0.0.0.0` and `[::]` are
+/// reached through 127.0.0.1.
+pub(crate) fn loopback_url(address: SocketAddr) -> Option<String> {
+    match address.ip() {
+        _ if address.port() == 0 => None,
         ip if ip.is_loopback() => Some(format!("http://{address}")),
         ip if ip.is_unspecified() => Some(format!("http://127.0.0.1:{}", address.port())),
         _ => None,
-    })
+    }
 }
 
 /// Fetches the JSON document at `path`, such as `/configz`, from the admin address `url`. The

@@ -33,6 +33,30 @@ impl ConfiguredKeys {
         self.find(name).is_some() || self.settings.reload.retired.iter().any(|known| known == name)
     }
 
+    /// Says which key the `name` in an argument refers to, if that is not obvious: its Transit key
+    /// has another name, or another KEK's Transit key has this one.
+    pub(super) fn explain_name(&self, name: &str) -> Option<String> {
+        let location =
+            |kek: &KekSettings| format!("{} in {}", kek.path_in_vault(), kek.cluster.label());
+        let keks = self.settings.keyring.keks.iter();
+        let namesakes: Vec<_> = keks
+            .filter(|other| other.transit_key == name && other.name.as_str() != name)
+            .filter(|other| !self.may_share_transit_key(name, other.name.as_str()))
+            .map(|other| format!("{} ({})", other.name, location(other)))
+            .collect();
+        let kek = self.find(name);
+        if namesakes.is_empty() && kek.is_none_or(|kek| kek.transit_key == name) {
+            return None;
+        }
+
+        let path = kek.map_or_else(|| "no longer in keyNames".to_owned(), location);
+        let mut text = format!("this checks the key {name} ({path})");
+        if !namesakes.is_empty() {
+            text += &format!(". It does not check {}", namesakes.join(" or "));
+        }
+        Some(text)
+    }
+
     /// Whether two KEKs may refer to the same Transit key. Two configured Vault clusters count as
     /// the same cluster if their first URLs are equal.
     pub(super) fn may_share_transit_key(&self, name: &str, other: &str) -> bool {

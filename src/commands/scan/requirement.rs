@@ -153,7 +153,12 @@ impl Target {
         let target = self.text.clone();
         let is_met = problems.is_empty();
         let result = if is_met { "passed" } else { "failed" };
-        let message = format!("--require-none-on {target}: {result}{problems}");
+        let mut message = format!("--require-none-on {target}: {result}{problems}");
+        if let TargetKind::Kek { name, .. } = &self.kind
+            && let Some(explanation) = configured.and_then(|keys| keys.explain_name(name))
+        {
+            let _ = write!(message, "\n  {explanation}");
+        }
         Requirement { target, is_met, objects, message }
     }
 }
@@ -245,6 +250,23 @@ mod tests {
         for ciphertext in ["vault:v2:AA", "again:v2:AA", "lost:v2:AA", "new:v1:AA"] {
             assert!(check("kube:v1", &[ciphertext]).is_ok(), "{ciphertext}");
         }
+    }
+
+    #[test]
+    fn says_which_key_was_checked_if_a_name_is_ambiguous() {
+        let configured = keys("[{ name: new, transitKey: kube, mount: other }, kube, plain]");
+        let explanation = |target: &str| {
+            let target = target.parse::<Target>().unwrap();
+            let message = target.check(&inventory(&[]), None, Some(&configured)).message;
+            message.split_once("passed").unwrap().1.trim().to_owned()
+        };
+        assert_eq!(
+            explanation("kube:v1"),
+            "this checks the key kube (transit/keys/kube in Vault). It does not check new \
+             (other/keys/kube in Vault)"
+        );
+        assert_eq!(explanation("new:v1"), "this checks the key new (other/keys/kube in Vault)");
+        assert_eq!(explanation("plain:v1"), "");
     }
 
     #[test]

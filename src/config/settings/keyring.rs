@@ -51,6 +51,14 @@ pub struct KekSettings {
     pub known_version: Option<KnownVersion>,
 }
 
+impl KekSettings {
+    /// Returns the path of the Transit key, such as `kms/keys/prod-1`, after any namespace.
+    pub fn path_in_vault(&self) -> String {
+        let namespace = self.namespace.as_ref().map(|name| format!("{name}/")).unwrap_or_default();
+        format!("{namespace}{}/keys/{}", self.mount, self.transit_key)
+    }
+}
+
 /// The key version that an entry of `knownKeys` names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KnownVersion {

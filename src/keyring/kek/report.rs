@@ -22,7 +22,7 @@ use crate::keyring::StatusReport;
 use crate::keyring::observation::RespondingVault;
 use crate::keyring::rotation::KeyVersion;
 
-pub use snapshot::{KekSnapshot, Persistence, Protection};
+pub use snapshot::{KekSnapshot, KeySettings, Persistence, Protection};
 
 mod key;
 mod protection;

@@ -10,6 +10,7 @@ use crate::{DAEMON, replace, write_private};
 
 mod access;
 mod addresses;
+mod key_settings;
 mod known_keys;
 mod lost_key;
 mod mistyped_secrets;
@@ -17,6 +18,7 @@ mod node_files;
 mod old_keys;
 mod proxies;
 mod rebuilt_node;
+mod reload;
 mod responses;
 mod running_daemon;
 mod sealed_nodes;

@@ -327,7 +327,7 @@ async fn the_mount_is_moved_on_openbao() -> lab::Result {
 #[ignore = "needs etcd and OpenBao"]
 async fn a_restore_loses_the_active_version_on_openbao() -> lab::Result {
     let (mut node, _) = Node::start_unprotected().await?;
-    let backup = node.vault.admin().backup(KEY).await?;
+    let backup = node.back_up_key().await?;
     node.rotate().await?;
     node.store_secret("cache").await?;
     node.vault.admin().restore(KEY, &backup).await?;
@@ -339,7 +339,7 @@ async fn a_restore_loses_the_active_version_on_openbao() -> lab::Result {
 async fn a_restore_loses_a_pending_version_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     node.restart_with("rotation", json!({ "refresh": "1s", "activationDelay": "72h" })).await?;
-    let backup = node.vault.admin().backup(KEY).await?;
+    let backup = node.back_up_key().await?;
     node.vault.admin().rotate(KEY).await?;
     node.daemon.wait_readyz("the local keys of v1, v2", WAIT_TIMEOUT).await?;
     node.vault.admin().restore(KEY, &backup).await?;

@@ -10,6 +10,7 @@ mod lifecycle;
 mod migration;
 mod rebuilt_vault;
 mod release;
+mod reload;
 mod restore;
 mod tpm;
 mod upgrade;

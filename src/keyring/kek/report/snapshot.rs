@@ -46,6 +46,21 @@ pub struct KekSnapshot {
     /// Whether the state key, which encrypts the local keys in `state.json`, can be replaced
     /// without losing a local key.
     pub can_replace_state_key: bool,
+    /// `None` until the key has been read.
+    pub key_settings: Option<KeySettings>,
+}
+
+/// The settings of a Transit key that matter in an audit, as of the last read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KeySettings {
+    pub exportable: bool,
+    pub allow_plaintext_backup: bool,
+    pub deletion_allowed: bool,
+    /// 0 if Vault does not rotate the key automatically.
+    pub auto_rotate_period_seconds: u64,
+    /// The oldest version that Vault decrypts.
+    pub min_decryption_version: u32,
 }
 
 /// How well a KEK works without Vault.
@@ -88,6 +103,13 @@ pub(super) fn without_creation_times(state: &State, now: UnixSeconds) -> KekSnap
         since_last_success: state.last_success.map(|time| time.elapsed()),
         protection: protection(state, status_version),
         can_replace_state_key: can_replace_state_key(state, now),
+        key_settings: state.history.metadata.as_ref().map(|key| KeySettings {
+            exportable: key.exportable,
+            allow_plaintext_backup: key.allow_plaintext_backup,
+            deletion_allowed: key.deletion_allowed,
+            auto_rotate_period_seconds: key.auto_rotate_period,
+            min_decryption_version: key.min_decryption_version,
+        }),
     }
 }
 

@@ -107,6 +107,13 @@ impl Node {
         Ok(proxy)
     }
 
+    /// Backs up the key, which makes it exportable for good.
+    pub(super) async fn back_up_key(&self) -> lab::Result<String> {
+        let settings = json!({ "exportable": true, "allow_plaintext_backup": true });
+        self.vault.admin().configure_key(KEY, settings).await?;
+        self.vault.admin().backup(KEY).await
+    }
+
     /// Removes the rules that contain `path` from the policy.
     pub(super) async fn deny(&self, path: &str) -> lab::Result {
         let policy = full_policy();
@@ -169,7 +176,7 @@ impl<V> Node<V> {
         let etcd = Etcd::start().await?;
         admin.mount_transit().await?;
         admin.create_key(OLD_KEY).await?;
-        admin.create_key_with_backup(KEY).await?;
+        admin.create_key(KEY).await?;
         admin.write_policy(KEY, &full_policy()).await?;
         let options =
             json!({ "token_policies": [KEY], "token_no_default_policy": true, "token_ttl": "24h" });

@@ -161,7 +161,7 @@ async fn restore_on_new_machines() -> lab::Result {
     let (code, output) = node.exit_code(&verify).await?;
     assert!(code == 2 && output.contains("which is not configured"), "{output}");
     let heading = "### The key was retired";
-    site.administer(&block(BACKUP, heading, "vault policy")?).await?;
+    site.administer(&block(BACKUP, heading, "./vault.sh allow-key")?).await?;
     write_config(&site, &node, CONFIG, &block(BACKUP, heading, "keyNames")?).await?;
     node.run(&block(BACKUP, heading, "systemctl")?).await?;
     let (code, output) = node.exit_code(&verify).await?;
@@ -327,7 +327,7 @@ async fn set_key_names(
     write_config(site, node, CONFIG, &key_names).await?;
     let reloads = "journalctl -u vault-kms-proxy | grep -c 'Reloaded; the new' || true";
     let before = node.run(reloads).await?;
-    node.run(&block(LOST_KEY, "## Find the cause", "systemctl")?).await?;
+    node.run(&block(LOST_KEY, "## Find the cause", "vault-kms-proxy reload")?).await?;
     wait_for(node, &format!("[ $({reloads}) -gt {} ]", before.trim())).await
 }
 
