@@ -763,7 +763,8 @@ command_allow_key() {
     has_policy || fail "there is no cluster named $cluster."
     text=$(cli policy read "$policy") || fail "cannot read the policy $policy."
     [[ ! $text =~ ^[[:space:]]*[{] ]] || fail "the policy $policy is in JSON, so add the key's rules yourself."
-    ! grep -q '^[^"#]*/\*' <<<"$text" || fail "the policy $policy has a /* comment, which may hide rules. Remove it first."
+    ! grep -q '^[^"#]*/\*' <<<"$text" ||
+        fail "the policy $policy has a /* comment, which may hide rules. Remove it first."
     missing=$(missing_key_rules "$text")
     if has_key; then
         ! $creates || fail "the key $key already exists. Choose another name, or allow it without --create."

@@ -63,6 +63,7 @@ const WORKER_THREADS: usize = 4;
     version = env!("VERSION_AND_COMMIT"),
     // A `help` subcommand would duplicate --help, and the top-level help must fit in 24 lines.
     disable_help_subcommand = true,
+    help_template = "{about}\n{usage-heading} {usage}\n\n{all-args}{after-help}",
     after_help = "Example: vault-kms-proxy check --online\n\n\
         Also accepts the flags of Oracle's plugin: -socketFile PATH -vaultConfig FILE\n\
         Exit codes: 0 success, 1 error, 2 problem found, 3 nothing done, 64 bad usage.\n\
