@@ -52,8 +52,8 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 3;
 
-const HANDSHAKE_TIMED_OUT: &str = "TCP connects, but the TLS handshake gets no response; the server \
-    may be hanging, or a firewall may drop its packets";
+const HANDSHAKE_TIMED_OUT: &str = "TCP connects, but the TLS handshake gets no response, and has \
+    timed out; the server may be hanging, or a firewall may drop its packets";
 
 /// How long a late connection waits for a request. Vault closes it after ten seconds without one.
 const SPARE_LIFETIME: Duration = Duration::from_secs(5);
