@@ -26,6 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(super) use self::step_time::StepTime;
 use super::endpoint_name::EndpointName;
+use super::role::Role;
 use super::slowness::Slowness;
 use super::{HEALTH_CHECK_INTERVAL, MAX_SELF_TEST_PERIOD};
 use crate::clock::Deadline;
@@ -94,6 +95,13 @@ struct Times {
     request: StepTime,
     /// When the endpoint last served anything. `None` if it has failed a health check since.
     responded_at: Option<Instant>,
+    /// Whether a health check is late, and nothing has had a response since.
+    is_silent: bool,
+    /// The role in the last response to a health check.
+    role: Role,
+    /// Whether any health check has found a standby, which may be one of several behind a load
+    /// balancer.
+    has_been_standby: bool,
 }
 
 /// Returns the timeout for a step, if a request over a new connection is `expected` to take so long.
@@ -190,12 +198,36 @@ impl Pace {
         // A load balancer, or the kernel of a frozen node, accepts connections too.
         if step != Step::Connection {
             times.responded_at = Some(Instant::now());
+            times.is_silent = false;
         }
     }
 
     /// Records that a health check has failed for another reason than a timeout.
     pub(super) fn record_failed_check(&self) {
-        self.times.lock().responded_at = None;
+        let mut times = self.times.lock();
+        times.responded_at = None;
+        times.is_silent = false;
+    }
+
+    /// Records the role that a health check has found.
+    pub(super) fn record_role(&self, role: Role) {
+        let mut times = self.times.lock();
+        times.role = role;
+        times.has_been_standby |= matches!(role, Role::Standby | Role::PerformanceStandby);
+    }
+
+    /// Whether a request to this endpoint may have been forwarded to a frozen active node. While
+    /// such a request is open, a standby of Vault does not switch to the next active node.
+    pub(super) fn may_wait_for_frozen_node(&self) -> bool {
+        let endpoints = self.cluster.endpoints.lock();
+        let existing = endpoints.iter().filter_map(Weak::upgrade);
+        let all: Vec<_> = existing.map(|pace| *pace.times.lock()).collect();
+        drop(endpoints);
+
+        let is_active = |times: &Times| times.role == Role::Active && times.is_responding();
+        let is_active_node_watched = all.len() > 1 && all.iter().any(is_active);
+        all.iter().any(|times| times.is_silent)
+            || (self.times.lock().has_been_standby && !is_active_node_watched)
     }
 
     /// Records that a health check is late after `waited`. That is no sign of a failure if the
@@ -204,6 +236,7 @@ impl Pace {
         let mut times = self.times.lock();
         if waited > times.expected() {
             times.responded_at = None;
+            times.is_silent = true;
         }
     }
 

@@ -1,22 +1,27 @@
 //! Middleware that measures the requests to one endpoint for its [`Pace`].
 //!
 //! The caller still gets [`Fault::Deadline`] at the deadline of its call. The request then continues
-//! in the background, so that it is measured, and its connection returns to the pool.
+//! in the background, so that it is measured, and its connection returns to the pool. It is ended
+//! after all if a standby may have forwarded it to a frozen node.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tower::Service;
 
 use super::pace::{BACKGROUND_BUDGET, Pace, Step};
+use super::role::Role;
 use super::{Call, Fault, Response, Verb, health_check};
 use crate::clock::Deadline;
 
 /// A request that is abandoned sooner than this is not late. Usually, a hedge has overtaken it.
 const MIN_LATENESS: Duration = Duration::from_secs(1);
+
+/// How often a late request checks whether it must end.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Exchange = BoxFuture<'static, Result<Response, Fault>>;
 
@@ -86,6 +91,13 @@ fn record(pace: &Pace, step: Step, started_at: Instant, result: &Result<Response
     match result {
         Ok(response) if is_served(step, response) => {
             pace.record(step, started_at + response.connection_wait);
+            // `sys/leader` reports no role.
+            if step == Step::HealthCheck
+                && let Ok(report) = health_check::parse(response)
+                && report.role != Role::Unknown
+            {
+                pace.record_role(report.role);
+            }
         }
         Err(Fault::Deadline) => pace.record_unfinished(step, started_at),
         _ if step != Step::HealthCheck => {}
@@ -101,6 +113,13 @@ fn is_served(step: Step, response: &Response) -> bool {
         return health_check::parse(response).is_ok_and(|report| report.role.problem().is_none());
     }
     response.fault.as_ref().is_none_or(Fault::is_rejection)
+}
+
+/// Waits until an open request could keep a standby from following an election.
+async fn wait_until_harmful(pace: &Pace) {
+    while !pace.may_wait_for_frozen_node() {
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 // === impl InFlight ===
@@ -125,8 +144,14 @@ impl Drop for InFlight {
             self.pace.record_late_check(waited);
         }
         let pace = Arc::clone(&self.pace);
-        self.pace.finish_late(self.step, async move {
-            if exchange.await.is_ok() && pace.cluster.is_extended() {
+        let step = self.step;
+        self.pace.finish_late(step, async move {
+            let result = tokio::select! {
+                biased;
+                () = wait_until_harmful(&pace), if step == Step::Request => return,
+                result = exchange => result,
+            };
+            if result.is_ok() && pace.cluster.is_extended() {
                 pace.late_success.notify_one();
             }
         });

@@ -132,6 +132,28 @@ async fn slow_health_checks_or_connections_fail_no_call_while_requests_are_fast(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_stays_open_at_a_standby_only_while_the_active_node_responds() {
+    let (_, [standby, active]) = cluster();
+    measure(&standby, Step::HealthCheck, FAST).await;
+    standby.record_role(Role::Standby);
+    assert!(standby.may_wait_for_frozen_node());
+
+    measure(&active, Step::HealthCheck, FAST).await;
+    active.record_role(Role::Active);
+    assert!(!standby.may_wait_for_frozen_node());
+    active.record_late_check(USUAL);
+    assert!(standby.may_wait_for_frozen_node());
+
+    let (_, [load_balancer]) = cluster();
+    measure(&load_balancer, Step::HealthCheck, FAST).await;
+    load_balancer.record_role(Role::Active);
+    assert!(!load_balancer.may_wait_for_frozen_node());
+    load_balancer.record_role(Role::Standby);
+    load_balancer.record_role(Role::Active);
+    assert!(load_balancer.may_wait_for_frozen_node());
+}
+
+#[tokio::test(start_paused = true)]
 async fn late_work_is_bounded_and_stops_with_its_owner() {
     let (_, [endpoint]) = cluster();
     let owner = endpoint.late_work_owner();
