@@ -6,6 +6,8 @@
 //! | `rollout` | `enable` and `disable`, which change the EncryptionConfiguration on every node |
 //! | `reencrypt` | `reencrypt`, which re-encrypts objects with the current key |
 //! | `scan` | `scan`, which reports which keys are needed to decrypt etcd or a snapshot |
+//! | `reload` | `reload`, which signals the daemon and reports the result |
+//! | `promotion` | Whether every other node can decrypt with a key that is about to encrypt |
 //! | `check` | `check --online`, which tests the configuration against Vault |
 //! | `package` | Helpers that the systemd units and the deb and rpm scripts run as root |
 //! | `control_plane` | Observing this node, the kube-apiservers and etcd, and detecting drift |
@@ -19,6 +21,7 @@ pub(crate) mod encryption_config;
 pub mod etcd;
 pub(crate) mod kubernetes_yaml;
 pub(crate) mod package;
+pub(crate) mod promotion;
 pub(crate) mod reencrypt;
 pub(crate) mod reload;
 pub(crate) mod rollout;

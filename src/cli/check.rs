@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::control_plane::KubeconfigArg;
 use super::output::{Conclusion, Format, print_json};
 use super::{block_on, print, required_sources, usage_error, verdict};
 use crate::clock::parse_duration;
@@ -30,7 +31,8 @@ use crate::file::User;
 ///
 /// If a running daemon uses the same file, this command also shows what a reload would change, and
 /// whether the daemon would reject it. A problem that a reload should end is a warning. So is an
-/// unfinished re-encryption, unless the file removes or retires a key or a version.
+/// unfinished re-encryption, unless the file removes or retires a key or a version. If the file
+/// changes the encryption key, --online also checks the other control plane nodes, as `reload` does.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = super::MORE_HELP)]
 #[command(after_long_help = "Examples:\n  \
@@ -72,6 +74,8 @@ pub struct Check {
         default_value = "5s",
         value_parser = parse_duration, hide_short_help = true)]
     timeout: Duration,
+    #[command(flatten)]
+    kubeconfig: KubeconfigArg,
     /// Output format.
     #[arg(long, short, value_name = "FORMAT", default_value = "text")]
     output: Format,
@@ -183,6 +187,7 @@ impl Check {
         if self.online {
             check::check_vault(report, &loaded.settings, self.timeout).await;
             running::check_status(report, url, &sources, &loaded.settings, |_| false, reload).await;
+            check::check_promotion(report, url, &sources, &loaded, self.kubeconfig.path()).await;
             check::report_missing_entries(report, &loaded.settings);
         }
         Ok(())

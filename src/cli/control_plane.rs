@@ -2,7 +2,7 @@
 //! and `scan`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -23,11 +23,8 @@ pub(super) struct LocationArgs {
     /// /etc/kubernetes/encryption/config.yaml].
     #[arg(long, value_name = "FILE", hide_short_help = true)]
     file: Option<PathBuf>,
-    /// Path to an admin kubeconfig that uses a client certificate [default: the admin kubeconfig
-    /// created by kubeadm, k3s or RKE2].
-    #[arg(long, value_name = "FILE", env = "KUBECONFIG", value_hint = clap::ValueHint::AnyPath)]
-    #[arg(hide_short_help = true)]
-    kubeconfig: Option<OsString>, // clap rejects an empty `PathBuf`, but kubectl treats it as unset
+    #[command(flatten)]
+    kubeconfig: KubeconfigArg,
     /// Path to the daemon's configuration file [default: /etc/vault-kms-proxy/vault-plugin.yaml].
     #[arg(long, short, value_name = "FILE", env = super::CONFIG_VARIABLE, hide_short_help = true)]
     pub(super) config: Option<PathBuf>,
@@ -80,6 +77,16 @@ pub(super) struct LocationArgs {
     etcd_prefix: Option<String>,
 }
 
+/// The credentials for kube-apiserver, which `reload` and `check` use too.
+#[derive(Args, Clone, Debug)]
+pub(super) struct KubeconfigArg {
+    /// Path to an admin kubeconfig that uses a client certificate [default: the admin kubeconfig
+    /// created by kubeadm, k3s or RKE2].
+    #[arg(long, value_name = "FILE", env = "KUBECONFIG", value_hint = clap::ValueHint::AnyPath)]
+    #[arg(hide_short_help = true)]
+    kubeconfig: Option<OsString>, // clap rejects an empty `PathBuf`, but kubectl treats it as unset
+}
+
 /// The rate limit and timeouts for re-encryption.
 #[derive(Args, Clone, Debug)]
 pub(super) struct LimitArgs {
@@ -116,6 +123,12 @@ pub(super) fn parse_resource(name: &str) -> Result<String, &'static str> {
     Ok(name.to_owned())
 }
 
+impl KubeconfigArg {
+    pub(super) fn path(&self) -> Option<&Path> {
+        self.kubeconfig.as_ref().filter(|path| !path.is_empty()).map(Path::new)
+    }
+}
+
 impl LocationArgs {
     /// Converts the flags into a [`Location`]. An invalid `--endpoints` is a usage error.
     pub(super) fn location(&self) -> Result<Location, ExitCode> {
@@ -124,7 +137,7 @@ impl LocationArgs {
         let client = files.map(|(cert_file, key_file)| ClientIdentity { cert_file, key_file });
         Ok(Location {
             file: self.file.clone(),
-            kubeconfig: self.kubeconfig.as_ref().filter(|path| !path.is_empty()).map(PathBuf::from),
+            kubeconfig: self.kubeconfig.path().map(Path::to_owned),
             etcd: EtcdOptions {
                 endpoints,
                 ca_file: self.cacert.clone(),

@@ -105,7 +105,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
             }
 
             let rotation = pending_version.map(describe_pending_version).unwrap_or_default();
-            Ok(results::print_conclusion(&result, &drift, &rotation))
+            Ok(results::print_conclusion(&result, &drift, &settings, &rotation))
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::commands::reencrypt::engine::Summary;
 use crate::commands::reencrypt::{self, LOST_KEY_ADVICE, failure};
 use crate::config::settings::Settings;
 use crate::health::etcd_shortage::Shortage;
+use crate::keyring::parse_version;
 
 /// The explanation for stale objects that remain although nothing has failed.
 const STALE_OBJECTS_REAPPEAR: &str = "No update failed, but each scan found objects with an old \
@@ -76,8 +77,13 @@ pub(super) fn drift_verdict(drift: &DriftCheck) -> Option<String> {
 
 /// Prints the last line of a complete re-encryption, which ends with `remark`. Returns the exit
 /// code.
-pub(super) fn print_conclusion(result: &Summary, drift: &DriftCheck, remark: &str) -> ExitCode {
-    let coverage = format_coverage(result);
+pub(super) fn print_conclusion(
+    result: &Summary,
+    drift: &DriftCheck,
+    settings: &Settings,
+    remark: &str,
+) -> ExitCode {
+    let coverage = format_coverage(result, settings);
     let conclusion = match drift_verdict(drift) {
         Some(verdict) => format!("{coverage} {verdict}"),
         None if drift.has_passed() => format!("Done. {coverage}"),
@@ -203,12 +209,19 @@ pub(super) fn print_notes(result: &Summary) {
 
 /// Summarizes how each resource was stored at the last scan. For example: `Encrypted with key
 /// prod-1:v1:…: secrets (12).`
-fn format_coverage(result: &Summary) -> String {
+fn format_coverage(result: &Summary, settings: &Settings) -> String {
     let expected = &result.expected;
+    let mut keks = settings.keyring.keks.iter();
+    let kek = keks.find(|kek| parse_version(kek.name.as_str(), &expected.key_id).is_some());
+    let key = match kek.filter(|kek| kek.is_renamed()) {
+        Some(kek) => format!("{} ({})", expected.key_id, kek.location()),
+        None => expected.key_id.clone(),
+    };
+
     let mut groups = BTreeMap::<String, BTreeMap<String, u64>>::new();
     for (name, storage) in &expected.covered {
         let label = match storage {
-            Storage::Daemon(_) => format!("Encrypted with key {}", expected.key_id),
+            Storage::Daemon(_) => format!("Encrypted with key {key}"),
             Storage::StaticKey(_) => "Encrypted with a static key".to_owned(),
             Storage::Unencrypted => "Unencrypted".to_owned(),
             Storage::Unverifiable => continue,

@@ -252,7 +252,7 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
                 }
                 Direction::Disable => " This kube-apiserver no longer needs the daemon.",
             };
-            results::print_conclusion(&result, &drift, advice)
+            results::print_conclusion(&result, &drift, options.settings, advice)
         }
     }
 }

@@ -122,7 +122,7 @@ pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
     match args.output {
         Format::Text => {
             // The report may quote command-line arguments, so replace any control characters.
-            let text = format!("{}\n{verdict}\n", args.format_details(&report));
+            let text = format!("{}\n{verdict}\n", args.format_details(&report, options.keys));
             print(text.replace(|c: char| c.is_control() && c != '\n', "\u{fffd}"));
         }
         Format::Json => print_json("scan", conclusion, &verdict, fields)?,
@@ -176,7 +176,7 @@ impl Scan {
     }
 
     /// Formats everything that precedes the verdict.
-    fn format_details(&self, report: &Report) -> String {
+    fn format_details(&self, report: &Report, keys: Option<&ConfiguredKeys>) -> String {
         let mut paragraphs = Vec::new();
         if self.object.is_none() {
             let objects = count(report.objects.total, "object", "objects");
@@ -191,6 +191,7 @@ impl Scan {
                 .push(format!("{objects} in {source}{scope} at revision {}\n", report.revision));
         }
         paragraphs.push(format_objects_table(&report.objects));
+        paragraphs.extend(keys.map(|keys| keys.describe_renamed(&report.objects)));
         paragraphs.extend(report.comparison.as_ref().map(format_comparison));
         if let Some(verification) = &report.verification {
             let mut text = verification.details();

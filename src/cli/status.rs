@@ -85,11 +85,13 @@ struct Target {
     file: Option<PathBuf>,
     /// The daemon's KMS socket, if the configuration could be loaded.
     socket: Option<PathBuf>,
+    /// The first entry of `keyNames` in `file`.
+    primary_key: Option<String>,
 }
 
 /// Queries the daemon and prints its status.
 pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
-    let Target { url, file, socket } = args.locate_daemon()?;
+    let Target { url, file, socket, primary_key } = args.locate_daemon()?;
     let response = block_on(async {
         let mut status = fetch_status(&url, args.wait).await?;
         if let Some(socket) = &socket {
@@ -97,7 +99,7 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
         }
         Ok::<_, AdminError>(status)
     })?;
-    let status = match response {
+    let mut status = match response {
         Ok(status) => status,
         Err(error) => {
             let message = format!("cannot reach the daemon at {url}. {}", capitalize(error));
@@ -116,6 +118,10 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
         return report_unreachable(message, args.output);
     }
 
+    if let Some(warning) = primary_key.and_then(|key| describe_unapplied_key(&key, &status)) {
+        status.warnings.push(warning);
+    }
+
     let conclusion =
         if status.problems.is_empty() { Conclusion::Passed } else { Conclusion::NeedsAttention };
     match args.output {
@@ -123,6 +129,21 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
         Format::Json => print_json("status", conclusion, &verdict::of_status(&status), &status)?,
     }
     Ok(conclusion.exit_code())
+}
+
+/// Returns a warning if the file makes `key` the primary KEK, and the daemon has not loaded that file.
+/// The daemon cannot report this, because a refused `reload` does not signal it.
+fn describe_unapplied_key(key: &str, status: &DaemonStatus) -> Option<String> {
+    let is_reported =
+        status.problems.iter().any(|problem| problem.diagnosis.kind.is_rejected_reload());
+    let is_applied = status.keks.first()?.name == key;
+    (!is_applied && !is_reported && !status.is_reloading).then(|| {
+        format!(
+            "configuration: the file makes {key} the encryption key, but the daemon has not loaded \
+             it. A restart would apply it without checking that the other control plane nodes can \
+             decrypt with that key. Run `vault-kms-proxy reload`, or undo the change"
+        )
+    })
 }
 
 /// Reports that the daemon's status is unknown, for the reason in `message`.
@@ -166,14 +187,21 @@ impl Status {
     /// the daemon may still be running with an earlier, valid configuration.
     fn locate_daemon(&self) -> Result<Target, ExitCode> {
         if let Some(url) = &self.running {
-            return Ok(Target { url: url.clone(), file: None, socket: None });
+            return Ok(Target { url: url.clone(), file: None, socket: None, primary_key: None });
         }
         let sources = config_sources(self.config.clone());
         let is_missing =
             self.config.as_ref().is_some_and(|file| matches!(file.try_exists(), Ok(false)));
         let loaded = load::load_without_auth(&sources);
         let socket = loaded.as_ref().ok().map(|loaded| loaded.settings.socket.path.clone());
-        let target = |url: &str| Target { url: url.to_owned(), file: sources.file.clone(), socket };
+        let values = sources.file.as_deref().and_then(load::values_in_file);
+        let primary_key = values.and_then(|values| values.key_names.into_iter().next());
+        let target = |url: &str| Target {
+            url: url.to_owned(),
+            file: sources.file.clone(),
+            socket,
+            primary_key,
+        };
         let reason = match loaded.map(|loaded| daemon_client::admin_url(&loaded.settings)) {
             Ok(Some(url)) => return Ok(target(&url)),
             Ok(None) => "`admin.listen` contains no loopback address with a port".to_owned(),

@@ -297,10 +297,8 @@ fn effect(status: &DaemonStatus) -> Option<String> {
     let Some(primary) = status.keks.first() else {
         return Some(format!("{CANNOT_START}. {ONLY_CACHED}"));
     };
-    let primary_blocker = blocker(primary, status);
-    let can_encrypt =
-        status.status == "ok" && (primary_blocker.is_none() || seconds_left(primary).is_some());
-    let is_unknown = |kek: &KekStatus| !kek.is_tested && blocker(kek, status).is_none();
+    let can_encrypt = status.can_encrypt();
+    let is_unknown = |kek: &KekStatus| !kek.is_tested && status.blocker(kek).is_none();
     let is_socket_missing = problem_kinds(status).any(|kind| kind == ProblemKind::SocketMissing);
 
     match problem_kinds(status).next().and_then(explanation::inherent_effect) {
@@ -310,15 +308,15 @@ fn effect(status: &DaemonStatus) -> Option<String> {
         None if is_socket_missing => Some(SOCKET_MISSING.to_owned()),
         None if can_encrypt && status.keks.iter().any(is_unknown) => Some(NOT_TESTED.to_owned()),
         None if can_encrypt => effect_of_blocked_keys(status),
-        None => Some(effect_without_primary(primary, primary_blocker)),
+        None => Some(effect_without_primary(primary, status.blocker(primary))),
     }
 }
 
 /// Describes a node that can encrypt. Returns `None` if every key can be used through Vault.
 fn effect_of_blocked_keys(status: &DaemonStatus) -> Option<String> {
-    let blocked: Vec<_> = status.keks.iter().filter(|kek| blocker(kek, status).is_some()).collect();
+    let blocked: Vec<_> = status.keks.iter().filter(|kek| status.blocker(kek).is_some()).collect();
     let mut sentences = Vec::from_iter(effect_of_protection(&blocked, status));
-    let unprotected = blocked.iter().filter(|kek| seconds_left(kek).is_none());
+    let unprotected = blocked.iter().filter(|kek| !kek.has_local_key());
     let names: Vec<_> = unprotected.map(|kek| kek.name.as_str()).collect();
     if !names.is_empty() {
         sentences.push(format!(
@@ -362,7 +360,7 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
 
     // The next test of a local key may find that the denial extends to that key.
     let is_denied = blocked.iter().any(|kek| {
-        matches!(blocker(kek, status), Some(ProblemKind::PolicyDenied | ProblemKind::ReadDenied))
+        matches!(status.blocker(kek), Some(ProblemKind::PolicyDenied | ProblemKind::ReadDenied))
     });
     if is_denied {
         let time = format_time_left(seconds.min(DENIAL_GRACE_PERIOD.as_secs()));
@@ -373,7 +371,7 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
     }
 
     let is_confirmed_slowly = |kek: &&KekStatus| {
-        blocker(kek, status) == Some(ProblemKind::VaultSlow) && kek.outage.is_some()
+        status.blocker(kek) == Some(ProblemKind::VaultSlow) && kek.outage.is_some()
     };
     if blocked.iter().all(is_confirmed_slowly) {
         let mut effect = "This node keeps encrypting and decrypting Secrets with its local keys, \
@@ -399,20 +397,6 @@ fn effect_of_protection(blocked: &[&KekStatus], status: &DaemonStatus) -> Option
          {condition}.",
         format_time_left(seconds)
     ))
-}
-
-/// Returns the most urgent problem that prevents the use of `kek` through Vault.
-fn blocker(kek: &KekStatus, status: &DaemonStatus) -> Option<ProblemKind> {
-    let components = [Component::Key(kek.name.clone()), Component::Vault(kek.cluster.clone())];
-    let diagnoses = status.problems.iter().map(|problem| &problem.diagnosis);
-    diagnoses
-        .filter(|diagnosis| components.contains(&diagnosis.component))
-        .map(|diagnosis| diagnosis.kind)
-        .find(|kind| kind.blocks_vault())
-}
-
-fn seconds_left(kek: &KekStatus) -> Option<u64> {
-    kek.protection.as_ref()?.seconds_left
 }
 
 fn has_needed_vault(kek: &KekStatus) -> bool {

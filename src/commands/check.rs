@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 pub(crate) use self::known_keys::report_missing_entries;
+pub(crate) use self::other_nodes::check_promotion;
 pub(crate) use self::report::Report;
 use crate::config::settings::Settings;
 use crate::vault;
@@ -12,6 +13,7 @@ mod endpoints;
 mod key_settings;
 mod known_keys;
 mod online;
+mod other_nodes;
 mod policy;
 mod report;
 pub(crate) mod running;

@@ -28,6 +28,7 @@ pub(crate) mod expected;
 pub(crate) mod installer_detection;
 pub(crate) mod inventory;
 pub(crate) mod k3s;
+pub(crate) mod key_record;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;
 pub(crate) mod lock_status;

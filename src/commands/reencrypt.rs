@@ -1,5 +1,6 @@
 //! The `reencrypt` command, which a systemd timer runs every hour. The command re-encrypts stale
-//! objects, detects drift, and saves the results for the daemon to report.
+//! objects, detects drift, and saves the results for the daemon to report. It also publishes this
+//! node's [keys](key_record).
 //!
 //! An object is *stale* if it is not stored with the provider and key that the
 //! EncryptionConfiguration and the daemon currently select. *Drift* is any way in which the control
@@ -22,11 +23,11 @@ use crate::commands::control_plane::discovery::{Discovery, UnknownResource};
 use crate::commands::control_plane::drift::{ApiFacts, Drift, DriftCheck};
 use crate::commands::control_plane::expected::{self, ExpectationError};
 use crate::commands::control_plane::inventory::Inventory;
-use crate::commands::control_plane::kubernetes::ApiError;
+use crate::commands::control_plane::kubernetes::{ApiError, Kubernetes};
 use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{
-    self, Clients, Location, MIN_MINOR_VERSION, k3s, lock_status, scan,
+    self, Clients, Location, MIN_MINOR_VERSION, key_record, lock_status, scan,
 };
 use crate::commands::encryption_config::{hash, header};
 use crate::commands::etcd::{EtcdError, KeyPrefix};
@@ -239,6 +240,11 @@ impl Invocation<'_> {
         if !file.references_daemon(&node.socket) {
             return Ok(self.skip_if_readable(node, &file, SkipReason::NotEnabled).await?);
         }
+        // If the kubeconfig is unusable, the steps that need it report that.
+        let address = node.apiserver_address();
+        if let Ok(kubernetes) = Kubernetes::try_new(location.kubeconfig.as_deref(), address) {
+            key_record::publish_or_warn(&kubernetes, address, settings, self.progress).await;
+        }
         if uses_only_kms_v1(&file, node) {
             return Ok(self.skip_if_readable(node, &file, SkipReason::KmsV1).await?);
         }
@@ -373,13 +379,8 @@ impl Invocation<'_> {
             return Ok(Outcome::Skipped(reason));
         }
 
-        // The path of the EncryptionConfiguration comes from kube-apiserver's flags, which may be
-        // unavailable during a restart. A wrong path must not cause a false alarm.
-        let is_file_known = node.manifest.is_some()
-            || node.process.is_some()
-            || self.options.location.file.is_some()
-            || k3s::encryption_config()?.is_some();
-        if !is_file_known {
+        // A wrong path must not cause a false alarm.
+        if self.options.location.file.is_none() && !node.has_known_file()? {
             return Err(control_plane::Error::UnknownFile);
         }
         Ok(Outcome::Blocked(drift))

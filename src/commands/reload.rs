@@ -1,10 +1,12 @@
 //! Implements `reload`, which signals the daemon and waits for the result of that reload.
 //!
-//! Only the daemon judges the file. This command reads it merely to find the daemon, and sends the
-//! signal even if the file is invalid, so that the daemon reports the rejection too.
+//! Only the daemon judges the file. This command sends the signal even if the file is invalid, so
+//! that the daemon reports the rejection too. It withholds the signal only from a [`promotion`] for
+//! which another node is not ready.
 //!
 //! `systemctl reload` runs this as root, while the admin endpoint belongs to the daemon's user. Its
-//! responses are therefore only compared and displayed, and never choose a process or a file.
+//! responses are therefore only compared, displayed and published as this node's keys. They never
+//! choose a process or a file.
 
 mod daemon_process;
 
@@ -16,12 +18,13 @@ use tokio::time::{Instant, sleep};
 use self::daemon_process::{DaemonProcess, ProcessError};
 use super::control_plane::daemon_client;
 use super::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET};
+use super::promotion::{self, Exemption, Permission, Refusal};
 use super::rollout::systemd;
 use crate::clock::parse_duration;
 use crate::config::change::differences;
 use crate::config::load::{self, Sources};
 use crate::config::settings::{Settings, max_reload_duration};
-use crate::daemon::statusz::RunningConfig;
+use crate::daemon::statusz::{LastReload, RunningConfig};
 use crate::file::is_same_file;
 use crate::text::human_duration;
 
@@ -34,11 +37,35 @@ const MAX_LISTENERS: usize = 4;
 /// How often the daemon is asked for the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// What the daemon has done with the signal.
+/// The options of `reload`.
+pub(crate) struct Options<'a> {
+    pub(crate) sources: &'a Sources,
+    /// The daemon's process. By default, it is the one that uses `sources`.
+    pub(crate) pid: Option<u32>,
+    pub(crate) kubeconfig: Option<&'a Path>,
+    pub(crate) skips_node_check: bool,
+}
+
+/// The result of the command.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) outcome: Outcome,
+    /// Why not all of this node's keys were published.
+    pub(crate) warning: Option<String>,
+}
+
+/// What has become of the file.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// Contains one line for each change.
-    Accepted { changes: Vec<String>, has_inline_secrets: bool },
+    Accepted {
+        /// One line for each change.
+        changes: Vec<String>,
+        has_inline_secrets: bool,
+        /// The key that has started to encrypt, if any.
+        promoted: Option<(String, Permission)>,
+    },
+    /// The daemon was not signaled, because it would have started to encrypt with `key`.
+    Refused { key: String, refusal: Refusal },
     /// Contains the daemon's reasons.
     Rejected(String),
     /// The configuration has no admin address at which this command could ask.
@@ -75,34 +102,71 @@ pub(crate) enum UnknownResult {
     TimedOut(Duration),
 }
 
-/// Reloads the daemon that uses `sources`, or the process `pid`.
+/// Reloads the daemon, and publishes its keys.
 ///
 /// # Errors
 /// Fails if the daemon cannot be found or signaled, or if it does not report the result.
-pub(crate) async fn run(sources: &Sources, pid: Option<u32>) -> Result<Outcome, Error> {
+pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
+    let sources = options.sources;
     let settings = load::load_without_auth(sources).ok().map(|loaded| loaded.settings);
-    let process = match pid {
+    let process = match options.pid {
         Some(pid) => DaemonProcess::with_pid(pid)?,
         None => find_process(sources, settings.as_ref()).await?,
     };
 
     let configured_url = settings.as_ref().and_then(daemon_client::admin_url);
-    let admin = find_admin(&process, configured_url.clone()).await;
-    process.signal_reload()?;
-    let Some((url, before)) = admin else {
+    let Some((url, running)) = find_admin(&process, configured_url.clone()).await else {
+        process.signal_reload()?;
         return match (settings, configured_url) {
-            (Some(_), None) => Ok(Outcome::NoAdminAddress),
+            (Some(_), None) => Ok(Report { outcome: Outcome::NoAdminAddress, warning: None }),
             (Some(_), Some(_)) => Err(Error::Unknown(UnknownResult::NoResponse)),
             (None, _) => Err(Error::Unknown(UnknownResult::InvalidFile)),
         };
     };
 
+    let file = sources.file.as_deref().and_then(load::values_in_file).unwrap_or_default();
+    let change = promotion::Change {
+        admin_url: &url,
+        running: running.current(),
+        file: &file,
+        kubeconfig: options.kubeconfig,
+    };
+    let decision = match change.promoted_key() {
+        None => Ok(None),
+        Some(key) if options.skips_node_check => {
+            Ok(Some((key, Permission::Unchecked(Exemption::Overridden))))
+        }
+        Some(key) => match change.decide(key).await {
+            Ok(permission) => Ok(Some((key, permission))),
+            Err(refusal) => Err(Outcome::Refused { key: key.to_owned(), refusal }),
+        },
+    };
+    let outcome = match decision {
+        Ok(permitted) => signal_and_wait(&process, &url, settings.as_ref(), permitted).await?,
+        Err(refused) => refused,
+    };
+
+    // A refused reload publishes too. Otherwise, two nodes without a record would wait for each other.
+    Ok(Report { outcome, warning: change.publish_keys().await })
+}
+
+/// Reloads the daemon at `url`. `permitted` is the key that it may promote.
+async fn signal_and_wait(
+    process: &DaemonProcess,
+    url: &str,
+    settings: Option<&Settings>,
+    permitted: Option<(&str, Permission)>,
+) -> Result<Outcome, Error> {
+    let before = fetch(process, url).await;
+    process.signal_reload()?;
+    let before = before.ok_or(Error::Unknown(UnknownResult::NoResponse))?;
     if before.reloads_started.is_none() {
         return Err(Error::Unknown(UnknownResult::EarlierRelease));
     }
 
-    let limit = time_limit(&before, settings.as_ref());
-    wait_for_outcome(&process, &url, &before, limit).await.map_err(Error::Unknown)
+    let limit = time_limit(&before, settings);
+    let after = wait_for_reload(process, url, &before, limit).await.map_err(Error::Unknown)?;
+    Ok(outcome(&before, &after, permitted))
 }
 
 /// Asks systemd for the daemon that uses the package's file, and the socket for any other.
@@ -150,7 +214,7 @@ async fn fetch(process: &DaemonProcess, url: &str) -> Option<RunningConfig> {
 
 /// Returns how long the new reload can take, including any that is in progress `before` it.
 fn time_limit(before: &RunningConfig, settings: Option<&Settings>) -> Duration {
-    let values = &before.configuration.as_ref().unwrap_or(&before.started_with).values;
+    let values = &before.current().values;
     let running = values.get("reloadTimeout").and_then(|text| parse_duration(text).ok());
     let timeout = running.max(settings.map(|settings| settings.reload.timeout));
     let finished = before.last_reload.as_ref().map_or(0, |reload| reload.number);
@@ -158,37 +222,44 @@ fn time_limit(before: &RunningConfig, settings: Option<&Settings>) -> Duration {
     reloads * max_reload_duration(timeout.unwrap_or_default())
 }
 
-/// Waits for the result of a reload that has begun after the daemon has responded with `before`.
-async fn wait_for_outcome(
+/// Waits until a reload has both begun and finished since the daemon has responded with `before`.
+async fn wait_for_reload(
     process: &DaemonProcess,
     url: &str,
     before: &RunningConfig,
     limit: Duration,
-) -> Result<Outcome, UnknownResult> {
+) -> Result<RunningConfig, UnknownResult> {
+    let is_newer = |reload: &LastReload| Some(reload.number) > before.reloads_started;
     let started_at = Instant::now();
     while started_at.elapsed() < limit {
         sleep(POLL_INTERVAL).await;
         match fetch(process, url).await {
-            Some(after) => {
-                if let Some(outcome) = outcome(before, after) {
-                    return Ok(outcome);
-                }
-            }
+            Some(after) if after.last_reload.as_ref().is_some_and(is_newer) => return Ok(after),
             None if !process.is_running() => return Err(UnknownResult::Exited),
-            None => {}
+            Some(_) | None => {}
         }
     }
     Err(UnknownResult::TimedOut(limit))
 }
 
-/// Returns `None` unless a reload has both begun and finished between the two responses.
-fn outcome(before: &RunningConfig, after: RunningConfig) -> Option<Outcome> {
-    let reload = after.last_reload.filter(|reload| Some(reload.number) > before.reloads_started)?;
-    if let Some(reasons) = reload.rejection {
-        return Some(Outcome::Rejected(reasons));
+fn outcome(
+    before: &RunningConfig,
+    after: &RunningConfig,
+    permitted: Option<(&str, Permission)>,
+) -> Outcome {
+    if let Some(reasons) = after.last_reload.as_ref().and_then(|reload| reload.rejection.clone()) {
+        return Outcome::Rejected(reasons);
     }
-    let previous = before.configuration.as_ref().unwrap_or(&before.started_with);
-    let current = after.configuration?;
-    let changes = differences(previous, &current);
-    Some(Outcome::Accepted { changes, has_inline_secrets: current.has_secrets() })
+    let (previous, current) = (before.current(), after.current());
+    let new_primary =
+        current.key_names.first().filter(|key| previous.key_names.first() != Some(key));
+    let promoted = new_primary.map(|key| match permitted {
+        Some((checked, permission)) if checked == key => (key.clone(), permission),
+        _ => (key.clone(), Permission::Unchecked(Exemption::OtherFile)),
+    });
+    Outcome::Accepted {
+        changes: differences(previous, current),
+        has_inline_secrets: current.has_secrets(),
+        promoted,
+    }
 }

@@ -100,6 +100,14 @@ pub(crate) fn load_without_auth(sources: &Sources) -> Result<LoadedConfig, Probl
     load_with(sources, None, None, AuthRequirement::Optional)
 }
 
+/// Returns the values in `file`, and the defaults. The daemon's environment and flags may complete
+/// the file, so this fails only if it cannot be parsed.
+pub(crate) fn values_in_file(file: &Path) -> Option<RedactedConfig> {
+    let sources = Sources { file: Some(file.to_owned()), ..Sources::default() };
+    let mut report = new_report(&sources, None, None, AuthRequirement::Optional);
+    Some(RedactedConfig::new(&Field::root(&merge(&sources, &mut report)?)))
+}
+
 /// Loads a configuration. See [`Report`] for the meaning of `inspect` and `user`.
 pub(super) fn load_with(
     sources: &Sources,
@@ -107,38 +115,10 @@ pub(super) fn load_with(
     user: Option<&User>,
     auth: AuthRequirement,
 ) -> Result<LoadedConfig, Problems> {
-    let mut report = Report {
-        format: sources.format,
-        inspect,
-        user,
-        auth,
-        config_mode: 0,
-        locations: Locations::default(),
-        problems: Vec::new(),
+    let mut report = new_report(sources, inspect, user, auth);
+    let Some(values) = merge(sources, &mut report) else {
+        return Err(Problems::new(report.problems));
     };
-
-    let mut merged = Figment::from(Serialized::defaults(defaults(TOP_LEVEL_KEYS)));
-    if let Some(path) = &sources.file {
-        report.locations.set("", Location::File(path.as_path().into()));
-        let Some(entries) = file::read(path, &mut report) else {
-            return Err(Problems::new(report.problems));
-        };
-        let values =
-            validate::check_mapping(&mut report, entries, ValueType::Mapping(TOP_LEVEL_KEYS), "");
-        merged = merged.merge(Serialized::defaults(values));
-    }
-
-    let variables = environment::prefixed_overrides(&sources.environment, &mut report);
-    merged = apply_overrides(merged, variables, &mut report);
-    merged = apply_overrides(merged, sources.flags.overrides(sources.format), &mut report);
-
-    // Fallback variables such as `VAULT_ADDR` come last, because they apply only to settings that
-    // are still unset.
-    let explicit = root_value(&merged);
-    let fallbacks = environment::fallbacks(&sources.environment, &Field::root(&explicit));
-    merged = apply_overrides(merged, fallbacks, &mut report);
-
-    let values = root_value(&merged);
     let root = Field::root(&values);
     let settings = settings::read(&mut report, &root, &sources.environment);
     let problems = Problems::new(report.problems);
@@ -147,6 +127,46 @@ pub(super) fn load_with(
     }
     let redacted = RedactedConfig::new(&root);
     Ok(LoadedConfig { settings, warnings: problems.0, locations: report.locations, redacted })
+}
+
+fn new_report<'a>(
+    sources: &Sources,
+    inspect: Option<&'a dyn Fn(&Path) -> FileStatus>,
+    user: Option<&'a User>,
+    auth: AuthRequirement,
+) -> Report<'a> {
+    Report {
+        format: sources.format,
+        inspect,
+        user,
+        auth,
+        config_mode: 0,
+        locations: Locations::default(),
+        problems: Vec::new(),
+    }
+}
+
+/// Returns the top-level mapping of all `sources`, or `None` if the file cannot be parsed.
+fn merge(sources: &Sources, report: &mut Report<'_>) -> Option<Value> {
+    let mut merged = Figment::from(Serialized::defaults(defaults(TOP_LEVEL_KEYS)));
+    if let Some(path) = &sources.file {
+        report.locations.set("", Location::File(path.as_path().into()));
+        let entries = file::read(path, report)?;
+        let values =
+            validate::check_mapping(report, entries, ValueType::Mapping(TOP_LEVEL_KEYS), "");
+        merged = merged.merge(Serialized::defaults(values));
+    }
+
+    let variables = environment::prefixed_overrides(&sources.environment, report);
+    merged = apply_overrides(merged, variables, report);
+    merged = apply_overrides(merged, sources.flags.overrides(sources.format), report);
+
+    // Fallback variables such as `VAULT_ADDR` come last, because they apply only to settings that
+    // are still unset.
+    let explicit = root_value(&merged);
+    let fallbacks = environment::fallbacks(&sources.environment, &Field::root(&explicit));
+    merged = apply_overrides(merged, fallbacks, report);
+    Some(root_value(&merged))
 }
 
 /// Merges `overrides` into the configuration, and records their locations.

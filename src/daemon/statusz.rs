@@ -13,8 +13,8 @@ use crate::clock::{UnixSeconds, node_time};
 use crate::config::load::Flags;
 use crate::config::redacted::RedactedConfig;
 use crate::config::settings::KekName;
-use crate::health::component::Subject;
-use crate::health::diagnosis::Diagnosis;
+use crate::health::component::{Component, Subject};
+use crate::health::diagnosis::{Diagnosis, ProblemKind};
 use crate::health::findings::{Finding, Level, problems};
 use crate::keyring::kek::{KekSnapshot, KeySettings, Protection};
 use crate::vault::role::Role;
@@ -205,12 +205,46 @@ pub struct EndpointStatus {
     pub last_error: Option<String>,
 }
 
+// === impl RunningConfig ===
+
+impl RunningConfig {
+    /// The configuration that a reload would replace.
+    pub fn current(&self) -> &RedactedConfig {
+        self.configuration.as_ref().unwrap_or(&self.started_with)
+    }
+}
+
 // === impl DaemonStatus ===
 
 impl DaemonStatus {
     /// Whether every KEK [is tested](KekStatus::is_tested).
     pub fn is_tested(&self) -> bool {
         self.keks.iter().all(|kek| kek.is_tested)
+    }
+
+    /// Returns the most urgent problem that prevents the use of `kek` through Vault.
+    pub fn blocker(&self, kek: &KekStatus) -> Option<ProblemKind> {
+        let components = [Component::Key(kek.name.clone()), Component::Vault(kek.cluster.clone())];
+        let diagnoses = self.problems.iter().map(|problem| &problem.diagnosis);
+        diagnoses
+            .filter(|diagnosis| components.contains(&diagnosis.component))
+            .map(|diagnosis| diagnosis.kind)
+            .find(|kind| kind.blocks_vault())
+    }
+
+    /// Whether the primary KEK can encrypt, through Vault or with a local key.
+    pub fn can_encrypt(&self) -> bool {
+        let works = |kek: &KekStatus| self.blocker(kek).is_none() || kek.has_local_key();
+        self.status == "ok" && self.keks.first().is_some_and(works)
+    }
+}
+
+// === impl KekStatus ===
+
+impl KekStatus {
+    /// Whether the KEK can encrypt without Vault.
+    pub fn has_local_key(&self) -> bool {
+        self.protection.is_some_and(|protection| protection.seconds_left.is_some())
     }
 }
 

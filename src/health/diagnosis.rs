@@ -112,6 +112,9 @@ pub enum ProblemKind {
     /// The endpoints belong to several Vault clusters. The daemon reports this only for a cluster
     /// that has rejected the login or lacks a key, and [`Self::EndpointDown`] for any other.
     SeveralClusters,
+    /// A check has found that the file changes the primary KEK, and that another control plane node
+    /// may be unable to decrypt with the new one.
+    KeyNotOnAllNodes,
     ReloadRejected,
     /// A reload is rejected only because it removes a key that was needed recently.
     ReloadTooEarly,

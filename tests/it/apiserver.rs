@@ -6,6 +6,7 @@ mod demo;
 mod load;
 mod migration;
 mod progress;
+mod promotion;
 mod reencrypt;
 mod robustness;
 mod rollout;

@@ -208,6 +208,14 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Reload the daemon with a corrected file. Until then, a restart would load the rejected \
              one.",
         ),
+        ProblemKind::KeyNotOnAllNodes => (
+            format!(
+                "The file moves the {component} to the front, but another control plane node may \
+                 be unable to decrypt with it."
+            ),
+            "Follow the advice for the other nodes above, and then reload the daemon. Do not \
+             restart the daemon until then, because a restart would apply the file.",
+        ),
         ProblemKind::ReloadTooEarly => (
             "The changed configuration removes a key that may have been needed in the last ten \
              minutes."

@@ -43,20 +43,18 @@ pub(crate) async fn compare(
     sources: &Sources,
     settings: &Settings,
 ) -> Reload {
-    let running = match url {
-        Some(url) => match daemon_client::fetch(url, "/configz", TIMEOUT).await {
-            Ok(running) => Some(running),
-            Err(error) => {
-                report.fail(
-                    ProblemKind::Other.of(Component::Daemon),
-                    format_args!("cannot read the running configuration from {url}: {error}"),
-                );
-                None
-            }
-        },
-        None => daemon_client::running_config(settings, sources.file.as_deref()).await,
+    let running = match fetch_config(url, sources, settings).await {
+        Ok(Some(running)) => running,
+        Ok(None) => return Reload::Unknown,
+        Err(error) => {
+            let url = url.unwrap_or_default();
+            report.fail(
+                ProblemKind::Other.of(Component::Daemon),
+                format_args!("cannot read the running configuration from {url}: {error}"),
+            );
+            return Reload::Unknown;
+        }
     };
-    let Some(running) = running else { return Reload::Unknown };
     let reload = compare_with(report, &running, sources);
 
     // Whether a restart is safe depends on the daemon's state.
@@ -67,6 +65,18 @@ pub(crate) async fn compare(
         };
     }
     reload
+}
+
+/// Fetches the configuration of the daemon that [`compare`] describes. Fails only if `url` is set.
+pub(super) async fn fetch_config(
+    url: Option<&str>,
+    sources: &Sources,
+    settings: &Settings,
+) -> Result<Option<RunningConfig>, AdminError> {
+    match url {
+        Some(url) => daemon_client::fetch(url, "/configz", TIMEOUT).await.map(Some),
+        None => Ok(daemon_client::running_config(settings, sources.file.as_deref()).await),
+    }
 }
 
 /// Reports the running daemon's problems and warnings. These include key versions that are missing
@@ -203,7 +213,7 @@ fn compare_with(report: &mut Report, running: &RunningConfig, sources: &Sources)
     };
 
     let RunningConfig { started_with, configuration, in_use, .. } = running;
-    let current = configuration.as_ref().unwrap_or(started_with);
+    let current = running.current();
     if !loaded.locations.is_explicitly_set("stateDir") {
         // systemd passes the state directory to the daemon, but not to this command. Use the
         // daemon's value, so that it is not reported as a change.

@@ -69,16 +69,15 @@ pub(crate) enum KubeconfigError {
 // === impl Kubeconfig ===
 
 impl Kubeconfig {
-    /// Whether `path` is set, or a kubeconfig exists at one of the default paths.
+    /// Whether `path` is set, or a kubeconfig may exist at one of the default paths.
     pub(crate) fn exists(path: Option<&Path>) -> bool {
-        path.is_some() || DEFAULT_PATHS.iter().map(Path::new).any(Path::exists)
+        path.is_some() || default_path().is_some()
     }
 
     /// Reads the kubeconfig at `path`, or at the first default path that exists. `path` may be a
     /// list that is separated by colons, as in `KUBECONFIG`.
     pub(crate) fn read(path: Option<&Path>) -> Result<Self, KubeconfigError> {
-        let existing = || DEFAULT_PATHS.iter().map(Path::new).find(|file| file.exists());
-        let path = path.or_else(existing).ok_or(KubeconfigError::Missing)?;
+        let path = path.or(default_path()).ok_or(KubeconfigError::Missing)?;
         let files = read_files(path)?;
         let current = files.iter().find(|file| file.is_set("current-context")).unwrap_or(&files[0]);
         let context = current.resolve("current-context", "context", &files)?;
@@ -100,6 +99,12 @@ impl Kubeconfig {
             user_file: user.file,
         })
     }
+}
+
+/// Returns the first default path that is not known to be missing. A directory that this user may
+/// not search can contain a kubeconfig.
+fn default_path() -> Option<&'static Path> {
+    DEFAULT_PATHS.iter().map(Path::new).find(|file| !matches!(file.try_exists(), Ok(false)))
 }
 
 /// Reads the files in `list`, and returns at least one. Missing files are skipped, as in kubectl.

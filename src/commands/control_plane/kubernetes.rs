@@ -28,7 +28,7 @@ mod transport;
 pub(crate) const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
 
 /// The control plane Nodes, from kube-apiserver's cache.
-pub(super) const CONTROL_PLANE_NODES: &str =
+pub(crate) const CONTROL_PLANE_NODES: &str =
     "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";
 
 const JSON: &str = "application/json";

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::command_line::CommandLine;
+use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG};
 use super::kubeconfig::Kubeconfig;
 use super::manifest::{Manifest, ManifestError};
 use super::process::Process;
@@ -125,6 +125,24 @@ impl LocalNode {
         self.manifest.is_some()
             || self.process.is_some()
             || Kubeconfig::exists(location.kubeconfig.as_deref())
+    }
+
+    /// Whether [`Self::file`] comes from kube-apiserver's flags or from k3s, and is not just the
+    /// default. The flags may be unavailable during a restart.
+    pub(crate) fn has_known_file(&self) -> Result<bool, Error> {
+        Ok(self.manifest.is_some() || self.process.is_some() || k3s::encryption_config()?.is_some())
+    }
+
+    /// Returns `false` only if kube-apiserver is known to have no provider for the daemon.
+    pub(crate) fn may_use_daemon(&self) -> Result<bool, Error> {
+        let has_flag = self.apiserver_flag(ENCRYPTION_CONFIG_FLAG).is_some();
+        // A relative path, or one in a container, does not lead to `self.file`.
+        let is_found = self.manifest.is_some()
+            || self.process.as_ref().is_some_and(|process| process.uses_file(&self.file));
+        if (has_flag && !is_found) || !self.has_known_file()? {
+            return Ok(true);
+        }
+        Ok(self.read_file()?.map_or(has_flag, |file| file.references_daemon(&self.socket)))
     }
 
     /// The IP address and port of this node's kube-apiserver. `None` if its flags do not specify an

@@ -18,7 +18,7 @@ use crate::clock::node_time;
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::kubernetes::KUBEADM_CONFIG;
-use crate::commands::control_plane::{self, daemon_client};
+use crate::commands::control_plane::{self, daemon_client, key_record};
 use crate::commands::reencrypt::engine::{self, Engine, Job, Scope};
 use crate::commands::reencrypt::failure::Denials;
 use crate::commands::reencrypt::permissions::Permissions;
@@ -81,9 +81,9 @@ impl<'a> Executor<'a> {
 
     /// Stops any re-encryption that the systemd timer has started. For `enable`, also starts the
     /// daemon and waits until it reports a key ID, because kube-apiserver cannot start while a
-    /// configured KMS plugin is down.
+    /// configured KMS plugin is down. Then publishes the daemon's keys.
     pub(super) async fn prepare_services(&self) -> Result<(), Error> {
-        let Observer { options, progress, node, plan, .. } = &self.observer;
+        let Observer { options, progress, node, plan, clients, .. } = &self.observer;
         // systemctl writes its errors to the terminal.
         let systemctl = |arguments| progress.suspend(|| systemd::systemctl(arguments));
         if options.manages_units {
@@ -104,6 +104,8 @@ impl<'a> Executor<'a> {
             }
             sleep(POLL_INTERVAL).await;
         }
+        let address = node.apiserver_address();
+        key_record::publish_or_warn(&clients.kubernetes, address, options.settings, progress).await;
         Ok(())
     }
 
@@ -233,6 +235,11 @@ impl<'a> Executor<'a> {
         let encrypted_count = result.objects.count(|category| !category.is_unencrypted()).objects;
         if self.observer.plan.writes_unencrypted && !has_kms_provider && encrypted_count == 0 {
             self.update_kubeadm(Direction::Disable).await?;
+        }
+        let Observer { node, file, clients, .. } = &self.observer;
+        if !file.references_daemon(&node.socket) {
+            // A record that remains is harmless, because `enable` would replace it.
+            let _ = key_record::publish(&clients.kubernetes, node.apiserver_address(), None).await;
         }
 
         let drift = self.save_scan_report(Some(&result)).await;

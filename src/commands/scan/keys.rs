@@ -36,25 +36,32 @@ impl ConfiguredKeys {
     /// Says which key the `name` in an argument refers to, if that is not obvious: its Transit key
     /// has another name, or another KEK's Transit key has this one.
     pub(super) fn explain_name(&self, name: &str) -> Option<String> {
-        let location =
-            |kek: &KekSettings| format!("{} in {}", kek.path_in_vault(), kek.cluster.label());
         let keks = self.settings.keyring.keks.iter();
         let namesakes: Vec<_> = keks
             .filter(|other| other.transit_key == name && other.name.as_str() != name)
             .filter(|other| !self.may_share_transit_key(name, other.name.as_str()))
-            .map(|other| format!("{} ({})", other.name, location(other)))
+            .map(|other| format!("{} ({})", other.name, other.location()))
             .collect();
         let kek = self.find(name);
-        if namesakes.is_empty() && kek.is_none_or(|kek| kek.transit_key == name) {
+        if namesakes.is_empty() && !kek.is_some_and(KekSettings::is_renamed) {
             return None;
         }
 
-        let path = kek.map_or_else(|| "no longer in keyNames".to_owned(), location);
+        let path = kek.map_or_else(|| "no longer in keyNames".to_owned(), KekSettings::location);
         let mut text = format!("this checks the key {name} ({path})");
         if !namesakes.is_empty() {
             text += &format!(". It does not check {}", namesakes.join(" or "));
         }
         Some(text)
+    }
+
+    /// Returns a line for each KEK that objects need, and whose Transit key has another name.
+    pub(crate) fn describe_renamed(&self, inventory: &Inventory) -> String {
+        let renamed = self.settings.keyring.keks.iter().filter(|kek| kek.is_renamed());
+        renamed
+            .filter(|kek| inventory.count(|category| category.needs(kek.name.as_str())).objects > 0)
+            .map(|kek| format!("The key {} is {}.\n", kek.name, kek.location()))
+            .collect()
     }
 
     /// Whether two KEKs may refer to the same Transit key. Two configured Vault clusters count as

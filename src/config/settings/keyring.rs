@@ -57,6 +57,16 @@ impl KekSettings {
         let namespace = self.namespace.as_ref().map(|name| format!("{name}/")).unwrap_or_default();
         format!("{namespace}{}/keys/{}", self.mount, self.transit_key)
     }
+
+    /// Names the path of the Transit key, and its Vault cluster.
+    pub fn location(&self) -> String {
+        format!("{} in {}", self.path_in_vault(), self.cluster.label())
+    }
+
+    /// Whether the Transit key has another name in Vault, as after a move to another Vault.
+    pub fn is_renamed(&self) -> bool {
+        self.transit_key != self.name.as_str()
+    }
 }
 
 /// The key version that an entry of `knownKeys` names.

@@ -5,6 +5,7 @@ mod cloud_init;
 mod cluster_api;
 mod compromised_node;
 mod drift;
+mod key_move;
 mod kine;
 mod lifecycle;
 mod migration;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::clock::parse_rfc3339;
 use crate::commands::control_plane::kubernetes::objects::{self, EndpointSlice, Pod};
 use crate::commands::control_plane::kubernetes::{ApiError, CONTROL_PLANE_NODES, Kubernetes};
+use crate::commands::control_plane::process::is_local_address;
 use crate::commands::encryption_config::hash;
 
 // `resourceVersion=0` makes kube-apiserver respond from its cache, so these requests succeed even
@@ -82,6 +83,51 @@ pub(crate) struct AbsentMember {
     /// Whether the server may just be frozen, in which case it could resume writing with an old
     /// key.
     pub(crate) may_be_running: bool,
+}
+
+/// The result of [`find_local_member`].
+pub(crate) enum LocalMember {
+    Node(objects::Node),
+    /// The cluster has no control plane Nodes.
+    NoNodes,
+    Unidentified,
+}
+
+/// Finds the Node of this machine, whose kube-apiserver has `local_address`.
+pub(crate) async fn find_local_member(
+    kubernetes: &Kubernetes,
+    local_address: Option<SocketAddr>,
+) -> Result<LocalMember, ApiError> {
+    let (nodes, pods) =
+        tokio::join!(kubernetes.list(CONTROL_PLANE_NODES), kubernetes.list(MIRROR_PODS));
+    let mut nodes: Vec<objects::Node> = nodes?;
+    if nodes.is_empty() {
+        return Ok(LocalMember::NoNodes);
+    }
+    let pods = pods.unwrap_or_default();
+    let members: Vec<_> = nodes.iter().map(|node| MemberNode::parse(node, &pods)).collect();
+    let is_local = |ip: IpAddr| is_local_address(&SocketAddr::new(ip, DEFAULT_PORT).to_string());
+    Ok(match local_position(&members, local_address, is_local) {
+        Some(position) => LocalMember::Node(nodes.swap_remove(position)),
+        None => LocalMember::Unidentified,
+    })
+}
+
+/// An address identifies a Node only if no other Node has it. Several kube-apiservers can advertise
+/// one virtual IP address, and several virtual machines can have the same address behind NAT.
+fn local_position(
+    nodes: &[MemberNode],
+    local_address: Option<SocketAddr>,
+    is_local: impl Fn(IpAddr) -> bool,
+) -> Option<usize> {
+    let only = |matches: &dyn Fn(&MemberNode) -> bool| {
+        let position = nodes.iter().position(matches)?;
+        (nodes.iter().rposition(matches) == Some(position)).then_some(position)
+    };
+    let by_apiserver = local_address.and_then(|address| {
+        only(&|node| node.advertised == Some(address) || node.ips.contains(&address.ip()))
+    });
+    by_apiserver.or_else(|| only(&|node| node.ips.iter().copied().any(&is_local)))
 }
 
 // === impl Membership ===
@@ -375,5 +421,23 @@ mod tests {
                 .advertised_addresses(),
             expected.into()
         );
+    }
+
+    #[test]
+    fn an_address_that_several_nodes_have_identifies_none_of_them() {
+        let node = |advertised: &str, ip: &str| MemberNode {
+            advertised: advertised.parse().ok(),
+            ips: vec![ip.parse().unwrap()],
+            ..MemberNode::default()
+        };
+        let position = |nodes: &[MemberNode], apiserver: &str, own_ip: &str| {
+            local_position(nodes, apiserver.parse().ok(), |ip| ip.to_string() == own_ip)
+        };
+        let virtual_ip = [node("10.0.0.9:6443", "10.0.0.1"), node("10.0.0.9:6443", "10.0.0.2")];
+        assert_eq!(position(&virtual_ip, "10.0.0.9:6443", "10.0.0.2"), Some(1));
+        let nat = [node("10.0.0.1:6443", "10.0.2.15"), node("10.0.0.2:6443", "10.0.2.15")];
+        assert_eq!(position(&nat, "10.0.0.2:6443", "10.0.2.15"), Some(1));
+        assert_eq!(position(&nat, "", "10.0.2.15"), None);
+        assert_eq!(position(&virtual_ip, "10.0.0.3:6443", "10.0.0.3"), None);
     }
 }

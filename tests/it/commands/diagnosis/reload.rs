@@ -40,6 +40,26 @@ async fn the_changes_or_the_reasons_for_a_rejection_are_printed() -> lab::Result
 }
 
 #[tokio::test]
+async fn without_a_cluster_a_key_is_promoted_unchecked() -> lab::Result {
+    let (vault, _) = vault().await?;
+    vault.admin().create_key("new").await?;
+    let config = with_admin_port(vault.config(&[KEY, "new"]).await?)?;
+    let daemon = Daemon::start(DAEMON, &config).await?;
+    daemon.wait_ready(WAIT_TIMEOUT).await?;
+    let status = async || Printed::by(daemon.command("status").arg("--wait")).await;
+    status().await?.expect(0, &["All keys work"]).expect_none_of(&["A restart would apply it"]);
+
+    daemon.write_config(config.keys(&["new", KEY]))?;
+    status().await?.expect(0, &["Review the warnings", "A restart would apply it"]);
+    let unchecked = "The other control plane nodes were not checked, because this node";
+    check_beside(&daemon).await?.expect(0, &["warn", unchecked]);
+    reload(&daemon).await?.expect(0, &[ACCEPTED, "new becomes the encryption key", unchecked]);
+    status().await?.expect(0, &["All keys work"]).expect_none_of(&["A restart would apply it"]);
+    reload(&daemon).await?.expect(0, &[ACCEPTED]).expect_none_of(&["other control plane"]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_file_is_accepted_during_an_outage() -> lab::Result {
     let (vault, config) = vault().await?;
     let daemon = ready_daemon(config).await?;

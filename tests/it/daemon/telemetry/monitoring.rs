@@ -33,6 +33,7 @@ const KINDS_WITHOUT_A_RULE: &[(&str, &str)] = &[
     ("pending_version_lost", "no object needs the version"),
     ("reloading", "a reload succeeds or is rejected within `reloadTimeout`"),
     ("other", "it has no known effect or repair"),
+    ("key_not_on_all_nodes", "only `check` reports it"),
     ("secret_id_used_up", "only `check` reports it"),
     ("daemon_unreachable", "only commands report it, and VaultKmsProxyDown covers it"),
 ];
@@ -127,7 +128,8 @@ fn the_rules_name_only_kinds_that_exist() -> lab::Result {
 fn one_alert_covers_each_kind_that_blocks_vault() -> lab::Result {
     let selected = kinds_of_alert(CANNOT_USE_VAULT)?;
     // Only `check` reports that it has used up the secret ID.
-    let of_the_daemon = ProblemKind::all().filter(|kind| *kind != ProblemKind::SecretIdUsedUp);
+    let of_checks = [ProblemKind::SecretIdUsedUp, ProblemKind::KeyNotOnAllNodes];
+    let of_the_daemon = ProblemKind::all().filter(|kind| !of_checks.contains(kind));
     for kind in of_the_daemon.filter(|kind| kind.blocks_vault()) {
         assert!(selected.contains(kind.as_str()), "{CANNOT_USE_VAULT} lacks {}", kind.as_str());
     }

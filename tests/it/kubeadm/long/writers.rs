@@ -5,9 +5,10 @@ use lab::Site;
 use crate::DAEMON;
 use crate::kubeadm::{SECRET, encrypt, etcdctl, install};
 
-/// Until the file `stop` exists, creates a Secret and lists all Secrets through each kube-apiserver in turn. Like a load
-/// balancer, it skips one that is not ready, and does not count a connection that fails. Prints the status codes.
-const WRITER: &str = r#"
+/// Until the file `stop` exists, creates a Secret, reads the previous one and lists Secrets through the kube-apiserver of
+/// each of `$NODES` in turn. Like a load balancer, it skips one that is not ready. Prints how often it has got each
+/// status code, and `unreachable` for a skipped server or a failed connection.
+pub(super) const WRITER: &str = r#"
 field() { awk "/$1/ { print \$2 }" /etc/kubernetes/admin.conf | base64 -d; }
 { field client-certificate-data; field client-key-data; } >admin.pem
 python3 - <<'END'
@@ -25,7 +26,8 @@ def send(node, method, path, body=None):
     return response.status
 
 secrets = "/api/v1/namespaces/default/secrets"
-for n, node in enumerate(itertools.cycle(["cp1", "cp2", "cp3"])):
+previous = "before"
+for n, node in enumerate(itertools.cycle(os.environ["NODES"].split())):
     if os.path.exists("stop"):
         break
     time.sleep(0.5)
@@ -34,6 +36,10 @@ for n, node in enumerate(itertools.cycle(["cp1", "cp2", "cp3"])):
             secret = {"metadata": {"name": f"writer-{n}"}, "stringData": {"password": "hunter2"}}
             results[send(node, "POST", secrets, json.dumps(secret))] += 1
             results[send(node, "GET", secrets + "?limit=500")] += 1
+            results[send(node, "GET", f"{secrets}/{previous}")] += 1
+            previous = f"writer-{n}"
+        else:
+            results["unreachable"] += 1
     except (OSError, http.client.HTTPException):
         results["unreachable"] += 1
 print(json.dumps(results))
@@ -59,7 +65,8 @@ async fn no_request_fails_while_three_nodes_enable_encryption() -> lab::Result {
             tokio::try_join!(one.run(&command), two.run(&command), three.run(&command))?;
             one.run("touch stop").await
         };
-        let (results, _) = tokio::try_join!(one.run(WRITER), rollout)?;
+        let writer = format!("export NODES='cp1 cp2 cp3'{WRITER}");
+        let (results, _) = tokio::try_join!(one.run(&writer), rollout)?;
         let results: std::collections::BTreeMap<String, u64> = serde_json::from_str(&results)?;
         let responses: Vec<_> = results.keys().filter(|result| *result != "unreachable").collect();
         assert_eq!(responses, ["200", "201"], "{results:?}");
