@@ -244,6 +244,11 @@ impl User {
         self.gids.first().copied()
     }
 
+    /// Whether `other` has the same user ID.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        self.uid == other.uid
+    }
+
     /// Whether this user can connect to `socket`.
     pub(crate) fn can_connect(&self, socket: &Path) -> bool {
         self.uid == 0 || (socket.exists() && self.has_permission(socket, WRITE))

@@ -18,8 +18,8 @@ use crate::text::one_line;
 /// `systemctl reload vault-kms-proxy` runs this command, and writes its output to the journal.
 ///
 /// If the file moves another key to the front of `keyNames`, the daemon is signaled only if every
-/// other control plane node can decrypt with that key. Each run publishes this node's keys for that
-/// check, in an annotation of its Node object.
+/// other control plane node has published that key. Each run publishes the keys with which this node
+/// can decrypt, in an annotation of its Node object.
 ///
 /// An accepted file does not show that Vault works. For that, run `vault-kms-proxy status`.
 #[derive(Args, Clone, Debug)]

@@ -134,10 +134,8 @@ pub fn run(args: Status) -> Result<ExitCode, ExitCode> {
 /// Returns a warning if the file makes `key` the primary KEK, and the daemon has not loaded that file.
 /// The daemon cannot report this, because a refused `reload` does not signal it.
 fn describe_unapplied_key(key: &str, status: &DaemonStatus) -> Option<String> {
-    let is_reported =
-        status.problems.iter().any(|problem| problem.diagnosis.kind.is_rejected_reload());
     let is_applied = status.keks.first()?.name == key;
-    (!is_applied && !is_reported && !status.is_reloading).then(|| {
+    (!is_applied && !status.is_reloading).then(|| {
         format!(
             "configuration: the file makes {key} the encryption key, but the daemon has not loaded \
              it. A restart would apply it without checking that the other control plane nodes can \

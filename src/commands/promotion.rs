@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::control_plane;
 use super::control_plane::apiservers::ApiServers;
+use super::control_plane::apiservers::membership::{LocalMember, find_local_member};
 use super::control_plane::daemon_client::{self, AdminError};
 use super::control_plane::key_record::{self, Gap, KeyRecord, Versions};
 use super::control_plane::kubeconfig::Kubeconfig;
@@ -22,6 +23,7 @@ use super::control_plane::node::LocalNode;
 use super::control_plane::paths::DAEMON_SOCKET;
 use crate::config::redacted::RedactedConfig;
 use crate::daemon::statusz::DaemonStatus;
+use crate::health::diagnosis::ProblemKind;
 
 /// The time limit for the decision. systemd allows 30 s until the daemon is signaled.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,7 +48,7 @@ pub(crate) struct Change<'a> {
 /// Why a promotion may go ahead.
 #[derive(Debug)]
 pub(crate) enum Permission {
-    /// Contains the names of the other nodes, all of which can decrypt with the key.
+    /// Contains the names of the other nodes, all of which have published the key.
     Confirmed(Vec<String>),
     Unchecked(Exemption),
 }
@@ -73,7 +75,7 @@ pub(crate) enum Exemption {
 pub(crate) enum Refusal {
     Nodes(Vec<UnconfirmedNode>),
     /// The records describe the key that the name had before.
-    NewEpoch,
+    ChangedEntry,
     NoStatus(AdminError),
     NoFacts(control_plane::Error),
     TimedOut,
@@ -101,7 +103,7 @@ impl<'a> Change<'a> {
     pub(crate) async fn decide(&self, key: &str) -> Result<Permission, Refusal> {
         let decision = async {
             let daemon = self.daemon_status().await.map_err(Refusal::NoStatus)?;
-            if !daemon.can_encrypt() {
+            if has_failing_primary(&daemon) {
                 return Ok(Permission::Unchecked(Exemption::CannotEncrypt));
             }
             let (kubernetes, node) = match self.cluster()? {
@@ -114,9 +116,8 @@ impl<'a> Change<'a> {
 
             let has_others =
                 matches!(&permission, Permission::Confirmed(others) if !others.is_empty());
-            let epoch = format!("keyNames.{key}.epoch");
-            if has_others && self.running.values.get(&epoch) != self.file.values.get(&epoch) {
-                return Err(Refusal::NewEpoch);
+            if has_others && entry(self.running, key).ne(entry(self.file, key)) {
+                return Err(Refusal::ChangedEntry);
             }
             Ok(permission)
         };
@@ -173,6 +174,21 @@ impl<'a> Change<'a> {
     }
 }
 
+/// Returns the settings in the entry of `key` in `keyNames`.
+fn entry<'a>(
+    config: &'a RedactedConfig,
+    key: &str,
+) -> impl Iterator<Item = (&'a String, &'a String)> {
+    let prefix = format!("keyNames.{key}.");
+    config.values.iter().filter(move |(name, _)| name.starts_with(&prefix))
+}
+
+/// Whether the current primary KEK cannot encrypt. KMS v1 works with a key that may not be read.
+fn has_failing_primary(daemon: &DaemonStatus) -> bool {
+    let blocker = daemon.keks.first().and_then(|kek| daemon.blocker(kek));
+    !daemon.can_encrypt() && blocker != Some(ProblemKind::ReadDenied)
+}
+
 /// Compares the records of all other members with the `versions` that `key` has on this node.
 async fn check_nodes(
     mut kubernetes: Kubernetes,
@@ -182,16 +198,17 @@ async fn check_nodes(
 ) -> Result<Permission, Refusal> {
     let no_facts = |error| Refusal::NoFacts(control_plane::Error::Api(error));
     let address = local.apiserver_address();
+    let own_name = match find_local_member(&kubernetes, address).await.map_err(no_facts)? {
+        LocalMember::Node(node) => Some(node.metadata.name),
+        LocalMember::Unidentified => None,
+        LocalMember::NoNodes => return Ok(Permission::Unchecked(Exemption::NoNodes)),
+    };
     let nodes: Vec<Node> = kubernetes.list(CONTROL_PLANE_NODES).await.map_err(no_facts)?;
-    if nodes.is_empty() {
-        return Ok(Permission::Unchecked(Exemption::NoNodes));
-    }
     let servers = ApiServers::observe(&mut kubernetes, address).await.map_err(no_facts)?;
-    let own_name = servers.local(address).map(|server| server.name.as_str());
-    judge(&servers, own_name, &nodes, key, versions)
+    judge(&servers, own_name.as_deref(), &nodes, key, versions)
 }
 
-/// If this node's kube-apiserver does not respond, `own_name` is unknown, and its own record counts.
+/// If `own_name` is unknown, every member counts as another node.
 fn judge(
     servers: &ApiServers,
     own_name: Option<&str>,
@@ -230,7 +247,7 @@ impl Permission {
                 "The cluster has no other control plane node.".to_owned()
             }
             Self::Confirmed(others) => format!(
-                "Every other control plane node can decrypt with {key}: {}.",
+                "Every other control plane node has published {key}: {}.",
                 others.join(", ")
             ),
             Self::Unchecked(exemption) => format!(
@@ -248,9 +265,9 @@ impl Refusal {
     pub(crate) fn reasons(&self, key: &str) -> Vec<String> {
         let reason = match self {
             Self::Nodes(nodes) => return nodes.iter().map(|node| node.describe(key)).collect(),
-            Self::NewEpoch => format!(
-                "The file also changes the `epoch` of {key}. Make that change on every node before \
-                 you move the key to the front."
+            Self::ChangedEntry => format!(
+                "The file also changes the entry of {key} in keyNames. Make that change on every \
+                 node before you move the key to the front."
             ),
             Self::NoStatus(error) => {
                 format!("The daemon's keys are unknown, because its status cannot be read: {error}")
@@ -307,6 +324,7 @@ mod tests {
     use crate::clock::UnixSeconds;
     use crate::commands::control_plane::apiservers::membership::AbsentMember;
     use crate::commands::control_plane::apiservers::tests::server;
+    use crate::daemon::statusz::{KekStatus, Problem};
 
     fn node(name: &str, record: &str) -> Node {
         let annotations = json!({ "vault-kms-proxy.io/keys": record });
@@ -331,6 +349,21 @@ mod tests {
             let change = Change { admin_url: "", running: &running, file: &file, kubeconfig: None };
             assert_eq!(change.promoted_key(), expected, "{names:?}");
         }
+    }
+
+    #[test]
+    fn a_key_that_may_not_be_read_is_not_failing() {
+        let daemon = |kind: ProblemKind| DaemonStatus {
+            keks: vec![KekStatus { name: "a".to_owned(), ..KekStatus::default() }],
+            problems: vec![Problem {
+                diagnosis: kind.of_key("a"),
+                message: String::new(),
+                details: Vec::new(),
+            }],
+            ..DaemonStatus::default()
+        };
+        assert!(!has_failing_primary(&daemon(ProblemKind::ReadDenied)));
+        assert!(has_failing_primary(&daemon(ProblemKind::KeyLost)));
     }
 
     #[test]

@@ -81,6 +81,11 @@ pub(crate) enum Error {
         "the daemon was signaled, but the result is unknown, because {0}. Check the daemon's log"
     )]
     Unknown(UnknownResult),
+    #[error(
+        "the daemon was signaled, but the result is unknown, because {0}. Check the daemon's log. \
+         The other control plane nodes were not checked"
+    )]
+    Unchecked(UnknownResult),
 }
 
 /// Why the result of a reload is unknown, although the daemon should be able to report it.
@@ -119,8 +124,8 @@ pub(crate) async fn run(options: &Options<'_>) -> Result<Report, Error> {
         process.signal_reload()?;
         return match (settings, configured_url) {
             (Some(_), None) => Ok(Report { outcome: Outcome::NoAdminAddress, warning: None }),
-            (Some(_), Some(_)) => Err(Error::Unknown(UnknownResult::NoResponse)),
-            (None, _) => Err(Error::Unknown(UnknownResult::InvalidFile)),
+            (Some(_), Some(_)) => Err(Error::Unchecked(UnknownResult::NoResponse)),
+            (None, _) => Err(Error::Unchecked(UnknownResult::InvalidFile)),
         };
     };
 

@@ -28,7 +28,6 @@
         dest: /etc/vault-kms-proxy/ca.pem
         group: vault-kms-proxy
         mode: "0640"
-      notify: Reload the daemon
 
     - name: Install the secret ID
       ansible.builtin.copy:
@@ -38,7 +37,6 @@
         mode: "0640"
       no_log: true
       diff: false
-      notify: Reload the daemon
 
     - name: Configure the daemon
       ansible.builtin.copy:
@@ -47,13 +45,11 @@
         group: vault-kms-proxy
         mode: "0640"
         validate: vault-kms-proxy check --file-only --config %s
-      notify: Reload the daemon
 
-  handlers:
+    # A handler would not run again after a refused reload. This does nothing if the daemon is not running yet.
     - name: Reload the daemon
-      # This does nothing if the daemon is not running yet.
       ansible.builtin.command: systemctl try-reload-or-restart vault-kms-proxy
-      changed_when: true
+      changed_when: false
 
 - name: Enable encryption
   hosts: control_plane

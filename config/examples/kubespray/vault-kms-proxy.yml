@@ -77,7 +77,6 @@
         dest: /etc/vault-kms-proxy/ca.pem
         group: vault-kms-proxy
         mode: "0640"
-      notify: Reload the daemon
 
     - name: Install the secret ID
       ansible.builtin.copy:
@@ -87,7 +86,6 @@
         mode: "0640"
       no_log: true
       diff: false
-      notify: Reload the daemon
 
     - name: Configure the daemon
       ansible.builtin.copy:
@@ -96,10 +94,11 @@
         group: vault-kms-proxy
         mode: "0640"
         validate: vault-kms-proxy check --file-only --config %s
-      notify: Reload the daemon
 
-    - name: Apply the configuration
-      ansible.builtin.meta: flush_handlers
+    # A handler would not run again after a refused reload. This does nothing if the daemon is not running yet.
+    - name: Reload the daemon
+      ansible.builtin.command: systemctl try-reload-or-restart vault-kms-proxy
+      changed_when: false
 
     # This also starts and enables vault-kms-proxy-reencrypt.timer.
     - name: Start the daemon
@@ -143,9 +142,3 @@
         mode: "0600"
       # Hide the diff, because the file may contain a static encryption key.
       diff: false
-
-  handlers:
-    - name: Reload the daemon
-      # This does nothing if the daemon is not running yet.
-      ansible.builtin.command: systemctl try-reload-or-restart vault-kms-proxy
-      changed_when: true

@@ -175,7 +175,12 @@ async fn a_node_without_the_key_prevents_the_promotion(cluster: &Cluster) -> lab
     }
 
     cluster.set_record("cp2", &published).await?;
-    let confirmed = "Every other control plane node can decrypt with new: cp2.";
+    let other_key = json!([{ "name": "new", "transitKey": "forbidden" }, "kube"]);
+    daemon.write_config(cluster.config.clone().with("keyNames", other_key))?;
+    cluster.expect_refusal(&mut promote, "also changes the entry of new").await?;
+
+    cluster.write_keys(&["new", "kube"])?;
+    let confirmed = "Every other control plane node has published new: cp2.";
     expect(&mut check, 0, &[confirmed]).await?;
     expect(&mut promote, 0, &[ACCEPTED, confirmed]).await.map(drop)
 }

@@ -9,10 +9,7 @@ use tokio::process::Command;
 use super::Transcript;
 use crate::dev::ROOT;
 use crate::kubernetes::encryption_config;
-use crate::{
-    Config, Context, Daemon, DaemonBuilder, Etcd, Kubernetes, RELOAD_SUCCEEDED, Result,
-    WAIT_TIMEOUT, fail,
-};
+use crate::{Config, Context, Daemon, DaemonBuilder, Etcd, Kubernetes, Result, WAIT_TIMEOUT, fail};
 
 /// The timeout for a command. It may wait until a kube-apiserver has fetched the current key_id.
 const COMMAND_LIMIT: Duration = Duration::from_secs(100);
@@ -135,7 +132,8 @@ impl MigrationCluster {
     pub(super) async fn reload(&mut self, config: &Config, online: bool) -> Result {
         self.check(config, online).await?;
         self.transcript.step("mv next.yaml vault-plugin.yaml, then reload");
-        self.daemon.reload(config, RELOAD_SUCCEEDED).await?;
+        self.daemon.write_config(config)?;
+        self.run(&["reload"], 0).await?;
         self.show_keys().await
     }
 
