@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::encryption_config::EncryptionConfig;
-use crate::commands::etcd::snapshot::search::unencrypted_keys;
+use crate::commands::etcd::snapshot::search::stored_values;
 use crate::commands::etcd::value::Value;
 use crate::config::load::{self, FileFormat, Sources};
 use crate::config::settings::{KekName, WriteFormat};
@@ -109,7 +109,7 @@ pub fn config(input: &[u8]) {
 
 /// Parses a value from etcd and searches it like a page of a snapshot, which must not panic.
 pub fn etcd_value(input: &[u8]) {
-    unencrypted_keys(input, "/");
+    stored_values(input, "/").for_each(drop);
     if let Value::Kms(kms) = Value::parse(input, &[]) {
         let _ = kms.origin();
     }

@@ -11,7 +11,7 @@
 //! | `check` | `check --online`, which tests the configuration against Vault |
 //! | `package` | Helpers that the systemd units and the deb and rpm scripts run as root |
 //! | `control_plane` | Observing this node, the kube-apiservers and etcd, and detecting drift |
-//! | [`etcd`] | A read-only etcd client, and the parsers for stored values and snapshots |
+//! | [`etcd`] | An etcd client that changes no key, and the parsers for stored values and snapshots |
 //! | `encryption_config` | Parsing and generating an EncryptionConfiguration |
 //! | `kubernetes_yaml` | Reading YAML in the way that Kubernetes does |
 

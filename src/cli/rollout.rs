@@ -19,6 +19,7 @@ use super::{
 };
 use crate::commands::check::{self, Report};
 use crate::commands::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET, DAEMON_USER};
+use crate::commands::rollout::cleanup::{self, Forecast, Obstacle, Unfinished};
 use crate::commands::rollout::desired_manifest::HOST_PATH_TYPE;
 use crate::commands::rollout::guards::Refusal;
 use crate::commands::rollout::observer::Observer;
@@ -29,6 +30,7 @@ use crate::commands::rollout::{self, Options, Outcome, Request, driver, systemd}
 use crate::config::load::{self, Sources};
 use crate::file::User;
 use crate::health::component::Component;
+use crate::text::{human_duration, one_line};
 
 /// The timeout for each step of [`check_daemon_access`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +39,8 @@ const AFTER_HELP: &str = "Run this command as root. It is safe to interrupt and 
      Requires Kubernetes 1.34 or later.\n\
      Exit codes: 0 done; 1 error, or a check could not be made; 2 not finished, or drift\n\
      remains; 3 changes were previewed but not applied; 64 invalid command line or configuration.";
+
+const CLEANUP_PAGE: &str = "\"Remove unencrypted values from etcd\" in docs/get-started/kubeadm.md";
 
 const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read unencrypted \
     objects. Before you restore an etcd snapshot that predates encryption, add `identity: {}` \
@@ -51,6 +55,9 @@ const IDENTITY_WARNING: &str = "Without `identity`, kube-apiserver cannot read u
 ///
 /// Adding the flags restarts each kube-apiserver in turn. With a single control plane node, the
 /// Kubernetes API is unavailable for about a minute.
+///
+/// If objects were unencrypted or had a static key, the command then waits for kube-apiserver to
+/// compact etcd, and defragments this node's member, so that new snapshots contain no old values.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = super::MORE_HELP)]
 #[command(after_long_help = AFTER_HELP)]
@@ -63,6 +70,10 @@ pub(super) struct Enable {
     /// the provider back to restore a snapshot that predates encryption.
     #[arg(long, hide_short_help = true)]
     remove_identity: bool,
+    /// Do not wait for a compaction, and do not defragment etcd. New snapshots then contain the old
+    /// values, until you run this command without this option.
+    #[arg(long, hide_short_help = true)]
+    skip_etcd_cleanup: bool,
     #[command(flatten)]
     shared: SharedArgs,
 }
@@ -112,15 +123,15 @@ pub(super) fn enable(args: &Enable) -> Result<ExitCode, ExitCode> {
     let mut request = args.shared.request(Direction::Enable);
     request.provider_name.clone_from(&args.name);
     request.removals.identity = args.remove_identity;
-    run(&args.shared, request)
+    run(&args.shared, request, args.skip_etcd_cleanup)
 }
 
 pub(super) fn disable(args: &Disable) -> Result<ExitCode, ExitCode> {
-    run(&args.shared, args.shared.request(Direction::Disable))
+    run(&args.shared, args.shared.request(Direction::Disable), false)
 }
 
 /// Implements both `enable` and `disable`.
-fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
+fn run(args: &SharedArgs, request: Request, skips_cleanup: bool) -> Result<ExitCode, ExitCode> {
     let location = args.location.location()?;
     if args.print {
         let sources = config_sources(args.location.config.clone());
@@ -136,6 +147,7 @@ fn run(args: &SharedArgs, request: Request) -> Result<ExitCode, ExitCode> {
         manages_flags: !args.no_flags,
         manages_units: systemd::has_units()
             && sources.file.as_deref() == Some(Path::new(DAEMON_CONFIG)),
+        skips_cleanup,
     };
 
     let progress = results::progress_reporter();
@@ -227,24 +239,15 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
             ));
             blocker_exit_code(&blocker)
         }
-        Outcome::Finished {
-            result,
-            has_kms_provider,
-            leaves_unencrypted_revisions,
-            removed_identity,
-            drift,
-        } => {
+        Outcome::Finished { result, has_kms_provider, cleanup, removed_identity, drift } => {
             print("\n");
             results::print_drift(&drift);
             results::print_notes(&result);
             if removed_identity {
                 print_line(IDENTITY_WARNING);
             }
-            if leaves_unencrypted_revisions {
-                results::print_defragmentation_advice();
-            }
             let advice = match options.request.direction {
-                Direction::Enable => "",
+                Direction::Enable => &describe_cleanup(&cleanup),
                 Direction::Disable if !drift.has_passed() => "",
                 Direction::Disable if has_kms_provider => {
                     " Do not stop the KMS plugins that are still listed in the \
@@ -257,11 +260,56 @@ fn print_outcome(outcome: Outcome, options: &Options<'_>) -> ExitCode {
     }
 }
 
+/// Returns the sentences about snapshots that end the last line.
+fn describe_cleanup(outcome: &cleanup::Outcome) -> String {
+    match outcome {
+        cleanup::Outcome::NotPending => String::new(),
+        cleanup::Outcome::Clean => format!(
+            " New etcd snapshots contain no old values of these objects. Older snapshots and etcd's \
+             write-ahead log still do. See {CLEANUP_PAGE}."
+        ),
+        cleanup::Outcome::Unfinished(reason) => {
+            format!(" {}", describe_old_values("still", reason))
+        }
+    }
+}
+
+/// Says that snapshots contain old values, why, and what ends that. `tense` precedes the verb.
+fn describe_old_values(tense: &str, reason: &Unfinished) -> String {
+    let remedy = match reason {
+        Unfinished::Obstacle(Obstacle::Kine) => {
+            "follow \"Remove unencrypted values from SQLite\" in docs/get-started/k3s-rke2.md"
+                .into()
+        }
+        Unfinished::Obstacle(_) | Unfinished::Abandoned(_) => format!(
+            "wait until etcd has been compacted, and run `etcdctl defrag` on one member at a time. \
+             See {CLEANUP_PAGE}"
+        ),
+        _ => "run `vault-kms-proxy enable --apply` again, on every control plane node at the same time"
+            .into(),
+    };
+    format!(
+        "New etcd snapshots {tense} contain old values, because {}. To remove them, {remedy}.",
+        one_line(&reason.to_string())
+    )
+}
+
+fn print_forecast(forecast: &Forecast) {
+    match forecast {
+        Forecast::Defragments { max_wait } => print_line(format_args!(
+            "To remove the old values from etcd, the command then waits up to {} for a compaction, \
+             and defragments this node's etcd member. That member serves no requests for up to a \
+             few seconds. To skip this, add --skip-etcd-cleanup.",
+            human_duration(*max_wait)
+        )),
+        Forecast::Skips(reason) => print_line(describe_old_values("will still", reason)),
+    }
+}
+
 fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
     results::print_drift(&preview.drift);
     if preview.is_finished {
-        print_line("Nothing needs to change.");
-        return results::drift_exit_code(&preview.drift);
+        return print_finished_preview(preview);
     }
 
     print(format_args!(
@@ -286,6 +334,7 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         HumanCount(preview.objects),
         preview.duration.as_secs().div_ceil(60)
     ));
+    preview.cleanup.iter().for_each(print_forecast);
     if !is_enabling {
         let resources = preview.resources.join(", ");
         print_line(format_args!("These resources will be stored unencrypted: {resources}."));
@@ -324,6 +373,28 @@ fn print_preview(preview: &Preview, options: &Options<'_>) -> ExitCode {
         "Nothing was changed. To make these changes, add --apply on every control plane node.",
     );
     ExitCode::from(EXIT_NOTHING_DONE)
+}
+
+/// Prints the preview of a cluster in which every object is stored as requested.
+fn print_finished_preview(preview: &Preview) -> ExitCode {
+    match &preview.cleanup {
+        Some(forecast @ Forecast::Defragments { .. }) => {
+            print_line("This is a preview, and nothing was changed. With --apply:\n");
+            print_line("The objects are encrypted, so they are only checked.");
+            print_forecast(forecast);
+            if preview.drift.has_passed() {
+                return ExitCode::from(EXIT_NOTHING_DONE);
+            }
+        }
+        Some(Forecast::Skips(reason)) => {
+            print_line(format_args!(
+                "Nothing needs to change. {}",
+                describe_old_values("still", reason)
+            ));
+        }
+        None => print_line("Nothing needs to change."),
+    }
+    results::drift_exit_code(&preview.drift)
 }
 
 /// Returns the exit code for a blocked rollout: 1 if the cluster is unavailable, otherwise 2.

@@ -18,6 +18,7 @@ use crate::commands::encryption_config::ParseError;
 use crate::commands::etcd::{Etcd, EtcdError};
 
 pub(crate) mod apiservers;
+pub(crate) mod cleanup_record;
 pub(crate) mod command_line;
 pub(crate) mod daemon_client;
 pub(crate) mod dek_verification;
@@ -31,6 +32,7 @@ pub(crate) mod k3s;
 pub(crate) mod key_record;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;
+pub(crate) mod listeners;
 pub(crate) mod lock_status;
 pub(crate) mod manifest;
 pub(crate) mod node;

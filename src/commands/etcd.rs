@@ -1,9 +1,9 @@
-//! A read-only client for etcd's v3 API. It also works with kine, the default datastore of k3s,
+//! A client for etcd's v3 API. It also works with kine, the default datastore of k3s,
 //! which serves that API from an SQL database.
 //!
-//! The client implements only the `Range`, `MemberList` and `Status` calls, so it cannot change
-//! what kube-apiserver has stored. Like kube-apiserver, it authenticates with a client certificate.
-//! Usernames and passwords are not supported.
+//! The client implements only the `Range`, `MemberList`, `Status`, `Snapshot` and `Defragment`
+//! calls, so it cannot change what kube-apiserver has stored. Like kube-apiserver, it authenticates
+//! with a client certificate. Usernames and passwords are not supported.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,6 +20,7 @@ pub mod snapshot;
 pub mod value;
 
 pub use client::Etcd;
+pub use client::maintenance::{ClusterMember, MemberStatus};
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error::EtcdError;
 

@@ -266,6 +266,7 @@ impl Invocation<'_> {
             equivalent_file_hashes: &[],
             settled_key_id: baseline.as_ref().map(|baseline| baseline.key_id.as_str()),
             scope: choose_scope(baseline.as_ref(), node_time()),
+            cleanup_recorder: None,
         };
         let engine =
             Engine { node, settings, limits, progress: self.progress, denials: self.denials };

@@ -21,6 +21,7 @@
 //! | [`driver`] | Runs the loop, with its timeouts and retries |
 //! | [`observer`] | Gathers the facts for the rules and guards (read-only) |
 //! | [`executor`], [`restart`] | Perform the steps |
+//! | [`cleanup`] | Removes the old values from etcd's database files, after `enable` |
 //! | [`write_etc_kubernetes`] | Contains every write to `/etc/kubernetes` |
 //! | [`systemd`] | Controls the units, and logs changes in the journal |
 //! | [`preview`], [`describe`] | Produce the preview and the progress messages |
@@ -46,6 +47,7 @@ use crate::commands::etcd::EtcdError;
 use crate::commands::reencrypt::{self, Limits, engine};
 use crate::config::settings::Settings;
 
+pub(crate) mod cleanup;
 mod describe;
 pub(crate) mod desired_kubeadm_config;
 pub(crate) mod desired_manifest;
@@ -93,6 +95,8 @@ pub(crate) struct Options<'a> {
     pub(crate) manages_flags: bool,
     /// Whether to stop and enable the systemd units of the vault-kms-proxy OS package.
     pub(crate) manages_units: bool,
+    /// Whether to leave the [`cleanup`] to a later run.
+    pub(crate) skips_cleanup: bool,
 }
 
 /// How a rollout ended on this node.
@@ -104,8 +108,7 @@ pub(crate) enum Outcome {
         result: Box<engine::Summary>,
         /// Whether the EncryptionConfiguration still contains a KMS provider.
         has_kms_provider: bool,
-        /// Whether etcd's data files may still contain old, unencrypted revisions of objects.
-        leaves_unencrypted_revisions: bool,
+        cleanup: cleanup::Outcome,
         /// Whether this run permanently removed the `identity` provider.
         removed_identity: bool,
         /// Remaining drift: the ways in which the control plane still differs from its intended

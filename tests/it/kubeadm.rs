@@ -109,3 +109,11 @@ async fn kill_apiserver(node: &Machine) -> lab::Result {
 async fn etcdctl(node: &Machine, command: &str) -> lab::Result<String> {
     node.run(&format!("{ETCDCTL} {command}")).await
 }
+
+/// Whether a new snapshot of the node's etcd member contains `text`.
+async fn snapshot_contains(node: &Machine, text: &str) -> lab::Result<bool> {
+    etcdctl(node, "snapshot save /root/new-snapshot.db").await?;
+    let (code, output) = node.exit_code(&format!("grep --count {text} new-snapshot.db")).await?;
+    assert!(code < 2, "{output}");
+    Ok(code == 0)
+}

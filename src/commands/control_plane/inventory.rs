@@ -187,6 +187,11 @@ impl Inventory {
 // === impl Category ===
 
 impl Category {
+    /// Whether the objects are unencrypted, or are encrypted with a static key.
+    pub(crate) fn is_old_value(&self) -> bool {
+        self.kek == RequiredKek::None
+    }
+
     /// Determines the category of a `resource` object from its raw etcd `value`.
     pub(crate) fn classify(resource: String, value: &[u8], known_prefixes: &[String]) -> Self {
         let mut category = Self { resource, ..Self::default() };

@@ -27,6 +27,9 @@ mod transport;
 /// manifest.
 pub(crate) const KUBEADM_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/kubeadm-config";
 
+/// The Leases in `kube-system`.
+pub(crate) const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+
 /// The control plane Nodes, from kube-apiserver's cache.
 pub(crate) const CONTROL_PLANE_NODES: &str =
     "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane&resourceVersion=0";

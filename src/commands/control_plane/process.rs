@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG};
+use super::paths::DAEMON_USER;
 use crate::file::User;
 
 /// A running kube-apiserver. On k3s, kube-apiserver runs inside the `k3s` process and cannot be
@@ -42,23 +43,33 @@ fn network_id(process: &Path) -> Option<(u64, u64)> {
     file_id(&process.join("net/dev"))
 }
 
+/// Returns the directory in `/proc` of each process with this `name` in the host's network namespace.
+pub(crate) fn find_on_host(name: &str) -> impl Iterator<Item = PathBuf> {
+    let host_network = network_id(Path::new("/proc/self"));
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).filter(move |directory| {
+        let actual = fs::read_to_string(directory.join("comm")).unwrap_or_default();
+        actual.strip_suffix('\n') == Some(name) && network_id(directory) == host_network
+    })
+}
+
 // === impl Process ===
 
 impl Process {
     /// Finds the running kube-apiservers.
     ///
     /// Any user or pod can name a process `kube-apiserver`, so a process only counts if it is in
-    /// the host's network namespace and its user can connect to the daemon's `socket`.
+    /// the host's network namespace and its user can connect to the daemon's `socket`. The daemon's
+    /// own user can, but must not choose the files that a command reads as root.
     pub(crate) fn find_apiservers(socket: &Path) -> Vec<Self> {
-        let host_network = network_id(Path::new("/proc/self"));
-        let is_apiserver = |directory: &PathBuf| {
+        let daemon = User::find(DAEMON_USER);
+        let is_daemon = |user: &User| daemon.as_ref().is_some_and(|daemon| daemon.is_same_as(user));
+        let may_connect = |directory: &PathBuf| {
             let status = fs::read_to_string(directory.join("status")).unwrap_or_default();
-            status.starts_with("Name:\tkube-apiserver\n")
-                && network_id(directory) == host_network
-                && User::from_proc_status(&status).is_some_and(|user| user.can_connect(socket))
+            User::from_proc_status(&status)
+                .is_some_and(|user| user.can_connect(socket) && !is_daemon(&user))
         };
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).filter(is_apiserver).filter_map(Self::read).collect()
+        find_on_host("kube-apiserver").filter(may_connect).filter_map(Self::read).collect()
     }
 
     fn read(directory: PathBuf) -> Option<Self> {

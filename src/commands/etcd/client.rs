@@ -29,6 +29,8 @@ use crate::proto::etcd::etcdserverpb::{
 };
 use crate::tls::{self, LoadedTls};
 
+pub(super) mod maintenance;
+
 /// The timeout for one request to one member, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -52,6 +54,8 @@ const SLOW_FAILURE: Duration = Duration::from_secs(1);
 const KINE_PROBE_KEY: &[u8] = b"/registry/health";
 
 const NEVER_STARTED: &str = "it has never started";
+
+const OTHER_MEMBER: &str = "another member responds at its URL";
 
 type Http = Client<HttpsConnector<Connector>, Body>;
 
@@ -89,6 +93,7 @@ struct Member {
 /// A member according to the cluster's member list.
 struct ListedMember {
     id: u64,
+    name: String,
     /// The client URL, or the peer URL of a member that has never started.
     url: String,
     /// `None` if the member has never started.
@@ -142,6 +147,7 @@ impl Etcd {
             range_end: range_end(range.prefix),
             limit: range.limit.into(),
             revision: range.revision.map_or(0, |revision| revision.0),
+            count_only: false,
         };
         self.send(request).await.map(Page::from)
     }
@@ -281,7 +287,7 @@ impl Etcd {
                 Some(client) => client.url.clone(),
                 None => member.peer_ur_ls.join(", "),
             };
-            ListedMember { id: member.id, url, client }
+            ListedMember { id: member.id, name: member.name, url, client }
         });
         Ok(members.collect())
     }
@@ -468,7 +474,7 @@ impl ListedMember {
         let report = client.database_size().await?;
         // For example, every member may advertise `localhost`.
         if report.member_id.is_some_and(|id| id != self.id) {
-            return Err(Status::unavailable("another member responds at its URL"));
+            return Err(Status::unavailable(OTHER_MEMBER));
         }
         Ok(report)
     }

@@ -58,6 +58,8 @@ pub enum EtcdError {
          address, list all members with --endpoints"
     )]
     Unhealthy { member: String, cause: String },
+    #[error("a request to the etcd member {member} failed: {cause}")]
+    Maintenance { member: String, cause: String },
     /// The member with this URL has no vote, and serves no consistent reads.
     #[error(
         "the etcd member {0} is a learner. If its node is joining the cluster, wait until that has \

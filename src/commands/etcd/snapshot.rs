@@ -81,10 +81,7 @@ impl Snapshot {
         file.seek(SeekFrom::Start(0))?;
         let mut first_meta = [0; META_LEN];
         file.read_exact(&mut first_meta).map_err(|_| invalid("the file is too short"))?;
-        let page_size = u64::from(read_u32(&first_meta, META_PAGE_SIZE_OFFSET)?);
-        if !page_size.is_power_of_two() || !(1 << 10..=1 << 20).contains(&page_size) {
-            return Err(invalid("its page size is invalid"));
-        }
+        let page_size = u64::from(read_page_size(&first_meta)?);
 
         // The first two pages are meta pages. Use the newest valid one, because etcd may have been
         // killed while writing the other.
@@ -195,6 +192,15 @@ impl Snapshot {
         self.file.read_exact_at(&mut bytes, page_id * self.page_size)?;
         Ok(bytes)
     }
+}
+
+/// Reads the page size from the start of a database.
+fn read_page_size(first_meta: &[u8]) -> io::Result<u32> {
+    let page_size = read_u32(first_meta, META_PAGE_SIZE_OFFSET)?;
+    if !page_size.is_power_of_two() || !(1 << 10..=1 << 20).contains(&page_size) {
+        return Err(invalid("its page size is invalid"));
+    }
+    Ok(page_size)
 }
 
 /// Checks the first `database_len` bytes of `file` against the hash that follows them.

@@ -94,6 +94,12 @@ pub struct Origin<'a> {
 // === impl Value ===
 
 impl<'a> Value<'a> {
+    /// Whether a value that begins with `stored` is unencrypted, or is encrypted with a static key.
+    pub fn is_old(stored: &[u8]) -> bool {
+        let kms = [ENCRYPTED_PREFIX, b"kms:"].concat();
+        !stored.starts_with(&kms) && !kms.starts_with(stored)
+    }
+
     /// Splits `stored` into its parts. `known_prefixes` are the prefixes of the providers in the
     /// EncryptionConfiguration, and may be empty.
     pub fn parse(stored: &'a [u8], known_prefixes: &[String]) -> Self {

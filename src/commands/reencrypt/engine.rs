@@ -14,13 +14,14 @@ use super::readiness::{self, AcceptedFiles, Cause, Problem};
 use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::clock::UnixSeconds;
 use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
+use crate::commands::control_plane::cleanup_record;
 use crate::commands::control_plane::daemon_client::{self, Plugin};
 use crate::commands::control_plane::dek_verification::{
     self, Decryptability, OnUndecryptable, Verification,
 };
 use crate::commands::control_plane::discovery::Discovery;
 use crate::commands::control_plane::expected::Expected;
-use crate::commands::control_plane::inventory::{Inventory, RequiredKek};
+use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
 use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::progress::{Activity, Progress};
 use crate::commands::control_plane::resource::is_events;
@@ -68,6 +69,8 @@ pub(crate) struct Job<'a> {
     /// How much of etcd to scan if the current key ID is still [`Self::settled_key_id`]. Otherwise,
     /// the engine scans everything.
     pub(crate) scope: Scope,
+    /// If set, the engine creates the [`cleanup_record`] before it replaces an old value.
+    pub(crate) cleanup_recorder: Option<&'a cleanup_record::Recorder>,
 }
 
 /// How much of etcd a scan reads.
@@ -243,6 +246,11 @@ impl<'a> EngineRun<'a> {
 
             let stale = objects.filtered(|category| observation.expected.is_stale(category));
             found_unencrypted |= stale.count(|category| category.is_unencrypted()).objects > 0;
+            if let Some(recorder) = self.job.cleanup_recorder
+                && stale.count(Category::is_old_value).objects > 0
+            {
+                recorder.record(&self.clients.kubernetes, self.engine.progress).await;
+            }
             let stale_count = stale.count(|_| true).objects;
             let is_clean = stale_count == 0 && observation.problems.is_empty();
             if let Some(time) = settles_at.filter(|_| is_clean && !is_settled) {

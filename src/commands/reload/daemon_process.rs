@@ -1,9 +1,8 @@
 //! Finds and signals the daemon's process, with facts from systemd and the kernel only.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,10 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::UnixStream;
 
 use crate::commands::control_plane::daemon_client::{self, DaemonError};
-use crate::commands::control_plane::list_directory;
-
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
+use crate::commands::control_plane::listeners;
 
 /// The running daemon.
 #[derive(Debug)]
@@ -105,15 +101,7 @@ impl DaemonProcess {
 
     /// Returns the TCP addresses at which the process listens. Only root can see them.
     pub(super) fn listening_addresses(&self) -> Vec<SocketAddr> {
-        let directory = PathBuf::from(format!("/proc/{}", self.pid));
-        let descriptors = list_directory(directory.join("fd")).unwrap_or_default();
-        let open: BTreeSet<_> = descriptors.iter().flat_map(fs::read_link).collect();
-
-        let tables = ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(directory.join(name)));
-        let listeners =
-            tables.iter().flatten().flat_map(|table| table.lines()).filter_map(listener);
-        let is_open = |inode: &str| open.contains(Path::new(&format!("socket:[{inode}]")));
-        listeners.filter(|(_, inode)| is_open(inode)).map(|(address, _)| address).collect()
+        listeners::addresses(Path::new(&format!("/proc/{}", self.pid)))
     }
 }
 
@@ -134,48 +122,9 @@ fn has_daemon_arguments(pid: u32) -> bool {
     command_line.split('\0').nth(1) == Some("serve") || command_line.contains("-vaultConfig")
 }
 
-/// Returns the address and the inode in a line of `/proc/net/tcp` or `tcp6`, if that socket listens.
-fn listener(line: &str) -> Option<(SocketAddr, &str)> {
-    let fields: Vec<_> = line.split_whitespace().collect();
-    let [_, local, _, LISTENING, _, _, _, _, _, inode, ..] = fields[..] else { return None };
-    let (ip, port) = local.split_once(':')?;
-
-    // The kernel prints each 32 bits of the address as a number in this machine's byte order.
-    let mut bytes = Vec::new();
-    for start in (0..ip.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-        Ok(ipv4) => IpAddr::from(ipv4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-    };
-    Some((SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?), inode))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-
     use super::*;
-
-    #[test]
-    fn the_listening_addresses_include_no_closed_listener() {
-        let open = TcpListener::bind("127.0.0.2:0").unwrap();
-        let closed = TcpListener::bind("127.0.0.3:0").unwrap().local_addr().unwrap();
-        let addresses = DaemonProcess::with_pid(std::process::id()).unwrap().listening_addresses();
-        assert!(addresses.contains(&open.local_addr().unwrap()), "{addresses:?}");
-        assert!(!addresses.contains(&closed), "{addresses:?}");
-    }
-
-    #[test]
-    fn an_ipv6_listener_is_parsed_and_a_connection_is_not() {
-        let last_word = u32::from_ne_bytes([0, 0, 0, 1]);
-        let line = |state: &str| {
-            format!("0: {:024}{last_word:08X}:2508 0:0 {state} 0:0 0:0 0 0 0 4711 1", 0)
-        };
-        assert_eq!(listener(&line(LISTENING)), Some(("[::1]:9480".parse().unwrap(), "4711")));
-        assert_eq!(listener(&line("01")), None);
-    }
 
     #[test]
     fn a_process_that_has_ended_is_not_signaled() {

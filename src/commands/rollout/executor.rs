@@ -13,12 +13,12 @@ use super::observer::Observer;
 use super::plan::{Direction, START_STAGE, WRITE_STAGE};
 use super::rules::{NodeChange, Step};
 use super::write_etc_kubernetes::{self, BackupRetention};
-use super::{Error, Options, Outcome, POLL_INTERVAL, systemd};
+use super::{Error, Options, Outcome, POLL_INTERVAL, cleanup, systemd};
 use crate::clock::node_time;
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::drift::DriftCheck;
 use crate::commands::control_plane::kubernetes::KUBEADM_CONFIG;
-use crate::commands::control_plane::{self, daemon_client, key_record};
+use crate::commands::control_plane::{self, cleanup_record, daemon_client, key_record};
 use crate::commands::reencrypt::engine::{self, Engine, Job, Scope};
 use crate::commands::reencrypt::failure::Denials;
 use crate::commands::reencrypt::permissions::Permissions;
@@ -30,11 +30,7 @@ const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Performs steps, and records what this run has changed.
 pub(super) struct Executor<'a> {
     pub(super) observer: Observer<'a>,
-    /// Whether this run advanced the file from a stage before [`WRITE_STAGE`]. If so, objects may
-    /// have been stored with another provider until this run.
-    has_changed_file: bool,
-    /// Whether this run found unencrypted objects that needed encrypting.
-    found_unencrypted: bool,
+    cleanup_recorder: cleanup_record::Recorder,
     /// Whether this run permanently removed the `identity` provider.
     removed_identity: bool,
     denials: Denials,
@@ -56,8 +52,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(observer: Observer<'a>) -> Self {
         Self {
             observer,
-            has_changed_file: false,
-            found_unencrypted: false,
+            cleanup_recorder: cleanup_record::Recorder::default(),
             removed_identity: false,
             denials: Denials::default(),
         }
@@ -149,7 +144,11 @@ impl<'a> Executor<'a> {
         let mut retention = BackupRetention::UntilReload;
         if let Some(stage) = stage {
             self.removed_identity |= plan.removes_identity(stage);
-            self.has_changed_file |= plan.current_stage < WRITE_STAGE;
+            // Once the daemon encrypts, clients and the timer can replace the old values too.
+            if stage == WRITE_STAGE && self.observer.writes_old_values() {
+                let Observer { clients, progress, .. } = &self.observer;
+                self.cleanup_recorder.record(&clients.kubernetes, progress).await;
+            }
             if plan.current_stage == START_STAGE {
                 retention = BackupRetention::Keep;
             }
@@ -206,6 +205,8 @@ impl<'a> Executor<'a> {
             equivalent_file_hashes: &self.observer.plan.equivalent_hashes(),
             settled_key_id: previous.as_ref().map(|last| last.expected.key_id.as_str()),
             scope: Scope::Everything,
+            cleanup_recorder: (self.observer.plan.direction == Direction::Enable)
+                .then_some(&self.cleanup_recorder),
         };
         let Options { settings, limits, .. } = self.observer.options;
         let engine = Engine {
@@ -217,7 +218,6 @@ impl<'a> Executor<'a> {
         };
         let result = engine.run(&mut self.observer.clients, &job).await?;
 
-        self.found_unencrypted |= result.found_unencrypted;
         if !result.is_complete() {
             return Ok(ReencryptionOutcome::Incomplete(Box::new(result)));
         }
@@ -238,18 +238,23 @@ impl<'a> Executor<'a> {
         }
         let Observer { node, file, clients, .. } = &self.observer;
         if !file.references_daemon(&node.socket) {
-            // A record that remains is harmless, because `enable` would replace it.
+            // Records that remain are harmless, because `enable` would replace them.
+            let _ = self.observer.forget_cleanup().await;
             let _ = key_record::publish(&clients.kubernetes, node.apiserver_address(), None).await;
         }
 
         let drift = self.save_scan_report(Some(&result)).await;
+        let cleanup = match self.observer.plan.direction {
+            Direction::Enable => {
+                let has_begun = self.cleanup_recorder.is_needed();
+                self.observer.clean_up(&result, has_begun, &drift.found).await
+            }
+            Direction::Disable => cleanup::Outcome::NotPending,
+        };
         Ok(Outcome::Finished {
             result: Box::new(result),
             has_kms_provider,
-            // `found_unencrypted` alone is not enough, because another node may have encrypted the
-            // objects before this node scanned them.
-            leaves_unencrypted_revisions: self.observer.plan.direction == Direction::Enable
-                && (self.found_unencrypted || self.has_changed_file),
+            cleanup,
             removed_identity: self.removed_identity,
             drift,
         })

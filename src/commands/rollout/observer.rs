@@ -156,6 +156,15 @@ impl<'a> Observer<'a> {
         self.plan.uses_target_for_writes
     }
 
+    /// Whether `enable` has yet to replace `identity` or a static key as the provider that writes.
+    pub(super) fn writes_old_values(&self) -> bool {
+        let lacks_kms = |resource: &String| {
+            let entry = self.file.config.entry(resource);
+            entry.is_none_or(|entry| entry.write_provider().kms_name().is_none())
+        };
+        self.plan.direction == Direction::Enable && self.plan.resources.iter().any(lacks_kms)
+    }
+
     /// Observes the cluster and chooses the next step by applying the rules and guards.
     pub(super) async fn decide(&mut self) -> Result<Decision, Error> {
         let decision = Box::pin(self.decide_with_last_comparison()).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use similar::TextDiff;
 
+use super::cleanup::Forecast;
 use super::desired_manifest::to_yaml;
 use super::guards::Warning;
 use super::observer::Observer;
@@ -45,7 +46,9 @@ pub(crate) struct Preview {
     pub(crate) webhooks: Vec<String>,
     /// How to return to the provider that writes now. `None` if that provider does not change.
     pub(crate) rollback: Option<RollbackAdvice>,
-    /// The estimated duration of the rollout.
+    /// `None` if etcd needs no [cleanup](super::cleanup).
+    pub(crate) cleanup: Option<Forecast>,
+    /// The estimated duration of the rollout, without the cleanup.
     pub(crate) duration: Duration,
     /// Whether the `identity` provider, which keeps unencrypted objects readable, will be removed
     /// permanently.
@@ -121,6 +124,27 @@ impl Observer<'_> {
                 }
             };
 
+        let cleanup = match self.plan.direction {
+            Direction::Enable => {
+                let stored_names: Vec<_> = self
+                    .plan
+                    .resources
+                    .iter()
+                    .flat_map(|name| resource::stored_names(name))
+                    .collect();
+                let old = inventory.count(|stored| {
+                    stored.is_old_value() && stored_names.contains(&stored.resource)
+                });
+                let forecast =
+                    self.forecast_cleanup(self.writes_old_values() || old.objects > 0).await;
+                forecast.unwrap_or_else(|error| {
+                    drift.untested.push(format!("whether etcd has to be defragmented: {error}"));
+                    None
+                })
+            }
+            Direction::Disable => None,
+        };
+
         let limits = &self.options.limits;
         let file_changes = last.saturating_sub(self.plan.current_stage);
         let duration = RESTART_DURATION * restarts.len() as u32
@@ -133,6 +157,7 @@ impl Observer<'_> {
                 && diff.is_empty()
                 && objects == 0
                 && !is_daemon_missing,
+            cleanup,
             removes_identity: last > WRITE_STAGE && self.plan.removes_identity(last),
             rollback: self.rollback_advice(&inventory),
             drift,

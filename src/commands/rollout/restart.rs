@@ -19,15 +19,13 @@ use super::guards::{LeaseHolder, Refusal};
 use super::{Error, POLL_INTERVAL, RESTART_LEASE, write_etc_kubernetes};
 use crate::commands::control_plane::apiservers::ApiServer;
 use crate::commands::control_plane::kubernetes::objects::Lease;
-use crate::commands::control_plane::kubernetes::{ApiError, Client, Kubernetes};
+use crate::commands::control_plane::kubernetes::{ApiError, Client, Kubernetes, LEASES_PATH};
 use crate::commands::control_plane::manifest::Manifest;
 use crate::commands::control_plane::node::LocalNode;
 use crate::commands::control_plane::paths::{MANIFEST, MANIFEST_BACKUP};
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{self};
 use crate::file;
-
-const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
 /// The Lease annotation that contains the holder's node name.
 const NODE_ANNOTATION: &str = "vault-kms-proxy.io/node";

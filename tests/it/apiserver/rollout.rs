@@ -19,6 +19,7 @@ use crate::support::{COMMAND_TIMEOUT, Run as _, drift_kinds, problem_kinds};
 use crate::{DAEMON, replace};
 
 mod advice;
+mod cleanup;
 mod files;
 mod lists;
 mod pages;

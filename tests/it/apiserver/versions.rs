@@ -32,7 +32,7 @@ async fn objects_survive_the_life_cycle_of_encryption() -> lab::Result {
         bed.create(OBJECTS).await?;
         let objects = read_objects(&bed).await?;
 
-        roll_out(&bed, "enable --apply").await?;
+        roll_out(&bed, "enable --apply --skip-etcd-cleanup").await?;
         assert_eq!(bed.outdated().await?, Vec::<String>::new());
 
         a_rotation_is_completed(&bed).await?;

@@ -6,7 +6,7 @@ use lab::{Machine, Site, WAIT_TIMEOUT};
 use super::state_key::{self, SURVIVES_REBOOT, SURVIVES_RESTART};
 use super::{
     QUICKSTART, READY, SECRET, TIMER, UNINSTALL, block, encrypt, etcdctl, install, join,
-    kill_apiserver, wait_for, wait_for_status,
+    kill_apiserver, snapshot_contains, wait_for, wait_for_status,
 };
 use crate::DAEMON;
 use crate::support::GrpcCallers;
@@ -130,7 +130,8 @@ async fn the_documented_commands_enable_and_disable_encryption() -> lab::Result 
         assert!(plan.contains("If an installer regenerates kubeadm's configuration"), "{plan}");
         assert_eq!(one.run(STATE).await?, plain);
 
-        one.run(&encrypt()?).await?;
+        assert!(one.run(&encrypt()?).await?.contains("New etcd snapshots contain no old values"));
+        assert!(!snapshot_contains(&one, "hunter2").await?);
         verify(&one).await?;
         assert!(stored(&one).await?.contains("k8s:enc:kms:v2:vault-v2:"));
         one.run(TIMER_IS_ON).await?;

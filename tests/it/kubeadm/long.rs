@@ -1,6 +1,7 @@
 //! Scenarios that take too long for `.ci/run`. `.ci/run full` runs them.
 
 mod ansible;
+mod cleanup;
 mod cloud_init;
 mod cluster_api;
 mod compromised_node;

@@ -229,7 +229,8 @@ impl Machine {
         self.start().await
     }
 
-    /// Initializes a cluster with this machine as its first control plane node.
+    /// Initializes a cluster with this machine as its first control plane node. etcd is compacted
+    /// every 20 seconds, because `enable` waits for that.
     pub async fn init(&self) -> Result {
         self.init_with_version(&install::kubeadm_version()?).await
     }
@@ -242,7 +243,8 @@ impl Machine {
             "apiVersion: kubeadm.k8s.io/v1beta4\nkind: InitConfiguration\n\
              localAPIEndpoint: {{ advertiseAddress: {address} }}\nskipPhases: [addon]\n---\n\
              apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n\
-             kubernetesVersion: v{version}\ncontrolPlaneEndpoint: cluster.example:6443\n---\n\
+             kubernetesVersion: v{version}\ncontrolPlaneEndpoint: cluster.example:6443\n\
+             apiServer: {{ extraArgs: [{{ name: etcd-compaction-interval, value: 20s }}] }}\n---\n\
              apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
              cgroupDriver: cgroupfs\nfailCgroupV1: false\n"
         );

@@ -1,4 +1,4 @@
-//! Searches every page of a snapshot for unencrypted values.
+//! Searches every page of a snapshot for the values in it.
 //!
 //! etcd keeps a value after it has been replaced: as an old revision until the next compaction, and
 //! then in a free page until that page is reused or the database is defragmented. No tree leads to
@@ -11,7 +11,9 @@ use std::os::unix::fs::FileExt as _;
 use memchr::{memchr, memmem};
 use prost::encoding::decode_varint;
 
-use super::{PAGE_OVERFLOW_OFFSET, Snapshot, read_u32, read_u64};
+use super::{
+    HASH_LEN, META_LEN, PAGE_OVERFLOW_OFFSET, Snapshot, invalid, read_page_size, read_u32, read_u64,
+};
 use crate::commands::etcd::value::ENCRYPTED_PREFIX;
 use crate::text::one_line;
 
@@ -19,8 +21,12 @@ use crate::text::one_line;
 /// `mod_revision`, `version`, and the length of `value`. etcd writes them in this order.
 const TAGS_AFTER_KEY: [u8; 4] = [0x10, 0x18, 0x20, 0x2a];
 
-/// The maximum length of `NAMESPACE/NAME` in Kubernetes.
-const MAX_NAME_LEN: usize = 63 + 1 + 253;
+/// The maximum length of `GROUP/RESOURCE/NAMESPACE/NAME` in Kubernetes.
+const MAX_NAME_LEN: usize = 253 + 1 + 63 + 1 + 63 + 1 + 253;
+
+/// A callback that receives a key without the searched directory, and the bytes that follow the start
+/// of its value. The end of that value may be missing.
+type Visitor<'a> = dyn FnMut(&str, &[u8]) + 'a;
 
 /// The result of [`Snapshot::find_unencrypted`].
 #[derive(Debug, Default)]
@@ -32,6 +38,25 @@ pub struct UnencryptedCopies {
     pub unidentified_pages: u64,
 }
 
+/// Visits every value under a directory, in any revision or in a free page, while a snapshot
+/// arrives in pieces.
+pub struct StreamSearch<'a> {
+    directory: &'a str,
+    visit: &'a mut Visitor<'a>,
+    /// `None` until the first page has arrived.
+    page_size: Option<usize>,
+    /// The beginning of the next page.
+    incomplete: Vec<u8>,
+    next_page_id: u64,
+    /// A page with a header, and the pages without one that follow it. A value can continue across
+    /// these pages, but a header means that the rest of the value was overwritten.
+    run: Vec<u8>,
+    last_overflow_page: u64,
+    unidentified_pages: u64,
+}
+
+// === impl Snapshot ===
+
 impl Snapshot {
     /// Finds the keys under `directory`, such as `/registry/secrets/`, that have an unencrypted
     /// value in any revision or in a free page.
@@ -39,35 +64,108 @@ impl Snapshot {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn find_unencrypted(&self, directory: &str) -> io::Result<UnencryptedCopies> {
-        let mut copies = UnencryptedCopies::default();
+        let mut keys = BTreeSet::new();
+        let mut collect = |name: &str, value: &[u8]| {
+            if is_unencrypted(value) {
+                keys.insert(format!("{directory}{}", one_line(name)));
+            }
+        };
+        let mut search = StreamSearch::new(directory, &mut collect);
         let mut page = vec![0; usize::try_from(self.page_size).map_err(io::Error::other)?];
-        // A page with a header, and the pages without one that follow it. A value can continue
-        // across these pages, but a header means that the rest of the value was overwritten.
-        let mut run = Vec::new();
-        let mut last_overflow_page = 0;
         for page_id in 0..self.page_count {
             self.file.read_exact_at(&mut page, page_id * self.page_size)?;
-            let has_header = read_u64(&page, 0)? == page_id;
-            if has_header {
-                copies.keys.extend(unencrypted_keys(&run, directory));
-                run.clear();
-                last_overflow_page = page_id + u64::from(read_u32(&page, PAGE_OVERFLOW_OFFSET)?);
-            } else if page.iter().all(|byte| *byte == 0) {
-                continue;
-            } else if page_id > last_overflow_page {
-                copies.unidentified_pages += 1;
-            }
-            run.extend_from_slice(&page);
+            search.add_page(&page)?;
         }
-        copies.keys.extend(unencrypted_keys(&run, directory));
-        Ok(copies)
+        search.end_run();
+        let unidentified_pages = search.unidentified_pages;
+        Ok(UnencryptedCopies { keys, unidentified_pages })
     }
 }
 
-/// Returns the key of each `KeyValue` in `bytes` that is under `directory` and has an unencrypted
-/// value. The end of the last value may be missing.
-pub(crate) fn unencrypted_keys(bytes: &[u8], directory: &str) -> Vec<String> {
-    let parse = |start: usize| {
+// === impl StreamSearch ===
+
+impl<'a> StreamSearch<'a> {
+    pub fn new(directory: &'a str, visit: &'a mut Visitor<'a>) -> Self {
+        Self {
+            directory,
+            visit,
+            page_size: None,
+            incomplete: Vec::new(),
+            next_page_id: 0,
+            run: Vec::new(),
+            last_overflow_page: 0,
+            unidentified_pages: 0,
+        }
+    }
+
+    /// Searches the next piece of the snapshot.
+    ///
+    /// # Errors
+    /// Fails if the data is not a snapshot.
+    pub fn add(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.incomplete.extend_from_slice(piece);
+        if self.page_size.is_none() && self.incomplete.len() >= META_LEN {
+            self.page_size = Some(read_page_size(&self.incomplete)? as usize);
+        }
+        let Some(page_size) = self.page_size else { return Ok(()) };
+
+        let rest = self.incomplete.split_off(self.incomplete.len() / page_size * page_size);
+        let pages = std::mem::replace(&mut self.incomplete, rest);
+        pages.chunks(page_size).try_for_each(|page| self.add_page(page))
+    }
+
+    /// Searches the last pages.
+    ///
+    /// # Errors
+    /// Fails unless the snapshot has ended with its hash.
+    pub fn finish(&mut self) -> io::Result<()> {
+        self.end_run();
+        if self.next_page_id == 0 || self.incomplete.len() as u64 != HASH_LEN {
+            return Err(invalid("it is incomplete"));
+        }
+        Ok(())
+    }
+
+    /// See [`UnencryptedCopies::unidentified_pages`].
+    pub const fn unidentified_pages(&self) -> u64 {
+        self.unidentified_pages
+    }
+
+    fn add_page(&mut self, page: &[u8]) -> io::Result<()> {
+        let page_id = self.next_page_id;
+        self.next_page_id += 1;
+        let has_header = read_u64(page, 0)? == page_id;
+        if has_header {
+            self.end_run();
+            self.last_overflow_page = page_id + u64::from(read_u32(page, PAGE_OVERFLOW_OFFSET)?);
+        } else if page.iter().all(|byte| *byte == 0) {
+            return Ok(());
+        } else if page_id > self.last_overflow_page {
+            self.unidentified_pages += 1;
+        }
+        self.run.extend_from_slice(page);
+        Ok(())
+    }
+
+    fn end_run(&mut self) {
+        for (name, value) in stored_values(&self.run, self.directory) {
+            (self.visit)(&String::from_utf8_lossy(name), value);
+        }
+        self.run.clear();
+    }
+}
+
+fn is_unencrypted(value: &[u8]) -> bool {
+    !value.starts_with(ENCRYPTED_PREFIX) && !ENCRYPTED_PREFIX.starts_with(value)
+}
+
+/// Finds each `KeyValue` in `bytes` that is under `directory`. Returns the rest of its key, and the
+/// bytes from the start of its value.
+pub(crate) fn stored_values<'a>(
+    bytes: &'a [u8],
+    directory: &'a str,
+) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    let parse = move |start: usize| {
         let after_directory = &bytes[start + directory.len()..];
         let searched = after_directory.get(..=MAX_NAME_LEN).unwrap_or(after_directory);
         let (name, mut rest) = after_directory.split_at(memchr(TAGS_AFTER_KEY[0], searched)?);
@@ -81,17 +179,23 @@ pub(crate) fn unencrypted_keys(bytes: &[u8], directory: &str) -> Vec<String> {
             rest = rest.strip_prefix(&[tag])?;
             decode_varint(&mut rest).ok()?;
         }
-        let is_encrypted = rest.starts_with(ENCRYPTED_PREFIX) || ENCRYPTED_PREFIX.starts_with(rest);
-        (!is_encrypted).then(|| format!("{directory}{}", one_line(&String::from_utf8_lossy(name))))
+        Some((name, rest))
     };
-    memmem::find_iter(bytes, directory).filter_map(parse).collect()
+    memmem::find_iter(bytes, directory).filter_map(parse)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::META_PAGE_SIZE_OFFSET;
     use super::*;
 
     const SECRETS: &str = "/registry/secrets/";
+
+    fn unencrypted_keys(bytes: &[u8], directory: &str) -> Vec<String> {
+        let unencrypted =
+            stored_values(bytes, directory).filter(|(_, value)| is_unencrypted(value));
+        unencrypted.map(|(name, _)| format!("{directory}{}", name.escape_ascii())).collect()
+    }
 
     /// Encodes a `KeyValue` of which only `value` remains, out of 200 bytes.
     fn entry(key: &str, value: &[u8]) -> Vec<u8> {
@@ -117,6 +221,29 @@ mod tests {
 
         snapshot.file.write_all_at(&[0; PAGE_SIZE as usize], 0).unwrap();
         assert_eq!(search(), (0, 2));
+    }
+
+    #[test]
+    fn a_stream_is_searched_wherever_it_is_split_and_must_be_complete() {
+        let mut snapshot = vec![0; 3 * 1024 + HASH_LEN as usize];
+        snapshot[META_PAGE_SIZE_OFFSET..][..4].copy_from_slice(&1024_u32.to_le_bytes());
+        let entry = entry("/registry/secrets/a/b", b"k8s\0");
+        snapshot[2 * 1024 - 9..][..entry.len()].copy_from_slice(&entry);
+
+        let search = |bytes: &[u8], piece_size| {
+            let mut names = Vec::new();
+            let mut collect = |name: &str, _: &[u8]| names.push(name.to_owned());
+            let mut search = StreamSearch::new("/registry/", &mut collect);
+            bytes.chunks(piece_size).try_for_each(|piece| search.add(piece))?;
+            search.finish()?;
+            io::Result::Ok(names)
+        };
+        for piece_size in [1, 31, 1024, 1025, 5000] {
+            assert_eq!(search(&snapshot, piece_size).unwrap(), ["secrets/a/b"], "{piece_size}");
+        }
+        for length in [0, HASH_LEN as usize, 1024, 3 * 1024] {
+            assert!(search(&snapshot[..length], 100).is_err(), "{length}");
+        }
     }
 
     #[test]

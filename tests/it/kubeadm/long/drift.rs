@@ -4,7 +4,8 @@ use lab::{Machine, Site};
 
 use crate::DAEMON;
 use crate::kubeadm::{
-    ETCDCTL, MANIFEST, READY, SECRET, TIMER, etcdctl, install, join, wait_for, wait_for_status,
+    MANIFEST, READY, SECRET, TIMER, etcdctl, install, join, snapshot_contains, wait_for,
+    wait_for_status,
 };
 
 /// No test has slow writes.
@@ -97,12 +98,6 @@ async fn two_nodes_that_lose_their_flags_are_repaired() -> lab::Result {
     .await
 }
 
-/// Whether a new snapshot contains the password of the Secret `before`.
-async fn snapshot_has_password(node: &Machine) -> lab::Result<bool> {
-    etcdctl(node, "snapshot save /root/now.db").await?;
-    Ok(node.exit_code("grep -q hunter2 now.db").await?.0 == 0)
-}
-
 /// Moves etcd's address and certificates away from kubeadm's defaults, as an external etcd would have them.
 async fn relocate_etcd(node: &Machine) -> lab::Result {
     node.run(&format!(
@@ -131,14 +126,9 @@ async fn a_restored_or_external_etcd_is_handled() -> lab::Result {
         node.run(SECRET).await?;
         // A snapshot of the disk, because the machines have no etcdutl with which to restore one of etcdctl.
         node.run("pkill -STOP -x etcd && cp -a /var/lib/etcd before-encryption && pkill -CONT -x etcd").await?;
-        assert!(node.run(REPAIR).await?.contains("`etcdctl defrag`"));
-
-        // The advice is needed, and works. kube-apiserver would compact within ten minutes.
-        assert!(snapshot_has_password(&node).await?);
-        let revision = "kubectl get secrets -o jsonpath={.items[0].metadata.resourceVersion}";
-        etcdctl(&node, &format!("compact --physical $({revision})")).await?;
-        node.run(&format!("{ETCDCTL} defrag")).await?;
-        assert!(!snapshot_has_password(&node).await?);
+        assert!(snapshot_contains(&node, "hunter2").await?);
+        assert!(node.run(REPAIR).await?.contains("New etcd snapshots contain no old values"));
+        assert!(!snapshot_contains(&node, "hunter2").await?);
 
         node.run(
             "mv /etc/kubernetes/manifests/{etcd,kube-apiserver}.yaml .",

@@ -9,7 +9,7 @@ use lab::{DevNode, Machine, Site};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::writers::WRITER;
+use super::writers::{start_writer, stop_writer};
 use crate::DAEMON;
 use crate::kubeadm::{SECRET, block, install, join, kill_apiserver, wait_for, wait_for_status};
 use crate::vault_setup::known_key;
@@ -105,9 +105,10 @@ impl Cluster {
         let to_entry =
             |(name, key, vault): &Key| json!({ "name": name, "transitKey": key, "cluster": vault });
         let older = self.entries.keys().take_while(|key| !keys.contains(key));
+        let known = self.entries.iter().filter(|(key, _)| keys.contains(key));
         let config = json!({
             "keyNames": keys.iter().map(to_entry).collect::<Value>(),
-            "knownKeys": keys.iter().map(|key| self.entries[key].as_str()).collect::<Value>(),
+            "knownKeys": known.map(|(_, entry)| entry.as_str()).collect::<Value>(),
             "retired": older.map(|(name, ..)| *name).collect::<Value>(),
             "clusters": clusters,
             "outage": { "enabled": true },
@@ -188,7 +189,10 @@ async fn move_to_another_key_in_a_hurry(cluster: &mut Cluster) -> lab::Result {
 
     let output = cluster.apply(&[SECOND, FIRST], &reload).await?;
     let shown = block(MOVE_KEYS, ANOTHER_KEY, "The daemon has accepted")?;
-    assert_eq!(output, shown);
+    assert_eq!(
+        output,
+        shown.replace("[…]", "Every other control plane node has published prod-1-b: cp1.")
+    );
     cluster.reencrypt(FIRST, SECOND).await.map(drop)
 }
 
@@ -274,17 +278,12 @@ async fn recover_from_a_deleted_key(cluster: &mut Cluster) -> lab::Result {
 
 async fn follow_the_procedures() -> lab::Result {
     let mut cluster = Cluster::start().await?;
-    cluster.nodes[0].write("writer.sh", &format!("export NODES='cp1 cp2'{WRITER}")).await?;
-    let start_writer = "systemd-run --unit=writer --same-dir bash -c 'bash writer.sh >results'";
-    cluster.nodes[0].run(start_writer).await?;
+    start_writer(&cluster.nodes[0], "cp1 cp2").await?;
     time_reload(&cluster.nodes[0], "With a healthy cluster").await?;
 
     Box::pin(move_to_another_key_in_a_hurry(&mut cluster)).await?;
     Box::pin(move_to_another_vault(&mut cluster)).await?;
-    wait_for(&cluster.nodes[0], "touch stop; test -s results").await?;
-    let results = cluster.nodes[0].run("cat results").await?;
-    let results: BTreeMap<String, u64> = serde_json::from_str(&results)?;
-    assert!(results.keys().eq(["200", "201"]), "{results:?}");
+    stop_writer(&cluster.nodes[0]).await?;
 
     Box::pin(repair_a_forced_promotion(&mut cluster)).await?;
     Box::pin(recover_from_a_deleted_key(&mut cluster)).await?;

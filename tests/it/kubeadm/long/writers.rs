@@ -1,14 +1,17 @@
 //! The quickstart on three control plane nodes, while clients write and list Secrets through all of them.
+//! Then the same for ConfigMaps, with an interruption and a stopped etcd member.
 
-use lab::Site;
+use std::collections::BTreeMap;
+
+use lab::{Context as _, Machine, Site};
 
 use crate::DAEMON;
-use crate::kubeadm::{SECRET, encrypt, etcdctl, install};
+use crate::kubeadm::{READY, SECRET, encrypt, install, snapshot_contains, wait_for};
 
 /// Until the file `stop` exists, creates a Secret, reads the previous one and lists Secrets through the kube-apiserver of
 /// each of `$NODES` in turn. Like a load balancer, it skips one that is not ready. Prints how often it has got each
 /// status code, and `unreachable` for a skipped server or a failed connection.
-pub(super) const WRITER: &str = r#"
+const WRITER: &str = r#"
 field() { awk "/$1/ { print \$2 }" /etc/kubernetes/admin.conf | base64 -d; }
 { field client-certificate-data; field client-key-data; } >admin.pem
 python3 - <<'END'
@@ -33,17 +36,66 @@ for n, node in enumerate(itertools.cycle(os.environ["NODES"].split())):
     time.sleep(0.5)
     try:
         if send(node, "GET", "/readyz") == 200:
-            secret = {"metadata": {"name": f"writer-{n}"}, "stringData": {"password": "hunter2"}}
+            name = f"writer-{os.getpid()}-{n}"
+            secret = {"metadata": {"name": name}, "stringData": {"password": "hunter2"}}
             results[send(node, "POST", secrets, json.dumps(secret))] += 1
             results[send(node, "GET", secrets + "?limit=500")] += 1
             results[send(node, "GET", f"{secrets}/{previous}")] += 1
-            previous = f"writer-{n}"
+            previous = name
         else:
             results["unreachable"] += 1
     except (OSError, http.client.HTTPException):
         results["unreachable"] += 1
 print(json.dumps(results))
 END"#;
+
+pub(super) const CLEAN: &str = "New etcd snapshots contain no old values";
+
+/// Starts [`WRITER`] on `node`, for the kube-apiservers of the nodes with these `names`.
+pub(super) async fn start_writer(node: &Machine, names: &str) -> lab::Result {
+    node.write("writer.sh", &format!("export NODES='{names}'{WRITER}")).await?;
+    node.run("rm -f stop results; systemd-run --same-dir bash -c 'bash writer.sh >results'")
+        .await
+        .map(drop)
+}
+
+/// Stops the writer, and returns its results.
+async fn writer_results(node: &Machine) -> lab::Result<BTreeMap<String, u64>> {
+    wait_for(node, "touch stop; test -s results").await?;
+    Ok(serde_json::from_str(&node.run("cat results").await?)?)
+}
+
+/// Stops the writer, and checks that each of its requests has succeeded.
+pub(super) async fn stop_writer(node: &Machine) -> lab::Result {
+    let results = writer_results(node).await?;
+    assert!(results.keys().eq(["200", "201"]), "{results:?}");
+    Ok(())
+}
+
+/// Returns a script that kills `enable` once it waits for a compaction.
+pub(super) fn interrupt(enable: &str) -> String {
+    format!(
+        "{enable} &>log &\nuntil grep 'safe to interrupt' log; do kill -0 $!; sleep 0.2; done\nkill $!"
+    )
+}
+
+/// How often the node's etcd member has been defragmented since its start.
+pub(super) async fn defragmentations(node: &Machine) -> lab::Result<u32> {
+    let fetch = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:2381/metrics').read().decode())";
+    let count = "awk '/^etcd_disk_backend_defrag_duration_seconds_count/ { print $2 }'";
+    node.run(&format!("python3 -c \"{fetch}\" | {count}")).await?.trim().parse().context("no count")
+}
+
+/// Runs `enable` on all nodes, and checks that no snapshot contains `password` afterwards.
+async fn enable_everywhere(nodes: [&Machine; 3], enable: &str, password: &str) -> lab::Result {
+    let [one, two, three] = nodes;
+    let outputs = tokio::try_join!(one.run(enable), two.run(enable), three.run(enable))?;
+    for (node, output) in nodes.into_iter().zip(<[String; 3]>::from(outputs)) {
+        assert!(output.lines().last().is_some_and(|line| line.contains(CLEAN)), "{output}");
+        assert!(!snapshot_contains(node, password).await?);
+    }
+    Ok(())
+}
 
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
@@ -60,19 +112,35 @@ async fn no_request_fails_while_three_nodes_enable_encryption() -> lab::Result {
         three.join(&one).await?;
         tokio::try_join!(install(&one), install(&two), install(&three))?;
 
-        let command = encrypt()?;
-        let rollout = async {
-            tokio::try_join!(one.run(&command), two.run(&command), three.run(&command))?;
-            one.run("touch stop").await
-        };
-        let writer = format!("export NODES='cp1 cp2 cp3'{WRITER}");
-        let (results, _) = tokio::try_join!(one.run(&writer), rollout)?;
-        let results: std::collections::BTreeMap<String, u64> = serde_json::from_str(&results)?;
+        let nodes = [&one, &two, &three];
+        start_writer(&one, "cp1 cp2 cp3").await?;
+        enable_everywhere(nodes, &encrypt()?, "hunter2").await?;
+        // Each kube-apiserver has restarted once.
+        let results = writer_results(&one).await?;
         let responses: Vec<_> = results.keys().filter(|result| *result != "unreachable").collect();
         assert_eq!(responses, ["200", "201"], "{results:?}");
-        assert!(
-            !etcdctl(&one, "get --prefix /registry/secrets/ | strings").await?.contains("hunter2")
-        );
+
+        one.run("kubectl create configmap before --from-literal=password=swordfish").await?;
+        let enable = format!("{} --resource configmaps --request-timeout=1s", encrypt()?);
+        let interrupted = interrupt(&enable);
+        tokio::try_join!(one.run(&interrupted), two.run(&interrupted), three.run(&interrupted))?;
+
+        three.run("pkill -STOP -x etcd").await?;
+        let (_, output) = one.exit_code(&format!("{enable} --wait=20s")).await?;
+        assert!(!output.contains(CLEAN), "{output}");
+        three.run("pkill -CONT -x etcd").await?;
+        for node in nodes {
+            wait_for(node, READY).await?;
+            assert_eq!(defragmentations(node).await?, 1);
+            assert!(snapshot_contains(node, "swordfish").await?);
+        }
+
+        start_writer(&one, "cp1 cp2 cp3").await?;
+        enable_everywhere(nodes, &enable, "swordfish").await?;
+        stop_writer(&one).await?;
+        for node in nodes {
+            assert_eq!(defragmentations(node).await?, 2);
+        }
         Ok(())
     })
     .await

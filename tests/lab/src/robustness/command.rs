@@ -113,6 +113,8 @@ impl CommandLine {
     fn spawn(&self, site: &Site, node: usize, wait: Duration, log: &Path) -> Result<Process> {
         let mut command = site.hosts[node].command(&site.binary);
         command.args(self.0.split(' '));
+        // This test decides when etcd is compacted.
+        command.args((self.name() == "enable").then_some("--skip-etcd-cleanup"));
         if !self.is_read_only() {
             command.arg("--request-timeout=1s").arg(format!("--wait={}s", wait.as_secs()));
         }
