@@ -443,6 +443,15 @@ print_known_key() {
     echo "$key_name:v${oldest/:/@}"
 }
 
+# Checks the CLI's settings that print_configuration puts between double quotes.
+validate_connection_settings() {
+    local setting
+    for setting in ADDR NAMESPACE TLS_SERVER_NAME; do
+        [[ $(cli_setting $setting) != *[\"\\[:cntrl:]]* ]] ||
+            fail_usage "$(cli_variable $setting) contains a quote, a backslash or a control character."
+    done
+}
+
 # Prints vault-plugin.yaml. $1 is the key's rotation period in seconds, or 0. $2 contains the CA
 # certificates, if any. $3 is the entry for knownKeys, if any.
 print_configuration() {
@@ -647,6 +656,7 @@ command_setup() {
         shift 2
     done
 
+    validate_connection_settings
     ! has_policy || verify_policy
     refuse_to_replace_lost_key
     if cluster_exists; then

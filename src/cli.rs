@@ -31,6 +31,7 @@ mod results;
 mod rollout;
 mod scan;
 pub mod serve;
+mod sockets;
 pub mod status;
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,7 @@ pub(crate) mod values;
 pub(crate) mod tests;
 
 pub use diagnostics::{Location, Problem, Problems};
+pub(crate) use file::schema::DEFAULT_ADMIN_LISTEN;
 pub use load::{FileFormat, Flags, LoadedConfig, Sources, load};
 pub use merged::Locations;
 pub use redacted::RedactedConfig;

@@ -9,8 +9,10 @@ use std::time::Duration;
 use rustix::fs::{OFlags, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
+pub(crate) use self::input::{MalformedText, decode, decode_lossy, read_input, read_input_text};
 pub(crate) use self::trusted::resolve_trusted;
 
+mod input;
 mod trusted;
 
 /// The timeout for [`run_blocking`]. It is needed because a file may be on a network mount that
@@ -37,14 +39,7 @@ const STICKY: u32 = 0o1000;
 /// # Errors
 /// If the file cannot be read, or is not a regular file.
 pub(crate) fn read(path: &Path, limit: u64) -> io::Result<(Vec<u8>, Metadata)> {
-    // Without NONBLOCK, opening a named pipe would block until another process opens it for
-    // writing.
-    let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    let metadata = file.metadata()?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
-    }
+    let (file, metadata) = open_regular(path)?;
 
     // Allocate enough up front, because growing the buffer would make another copy of any secret in
     // the file.
@@ -52,6 +47,24 @@ pub(crate) fn read(path: &Path, limit: u64) -> io::Result<(Vec<u8>, Metadata)> {
     let mut bytes = Vec::with_capacity(size);
     file.take(limit).read_to_end(&mut bytes)?;
     Ok((bytes, metadata))
+}
+
+/// Opens a file for reading.
+///
+/// # Errors
+/// If the file cannot be opened, or is not a regular file.
+pub(crate) fn open_regular(path: &Path) -> io::Result<(File, Metadata)> {
+    let file = open_without_waiting(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    Ok((file, metadata))
+}
+
+/// Without `NONBLOCK`, opening a named pipe would block until another process opens it for writing.
+fn open_without_waiting(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)
 }
 
 /// The ownership and mode of a new file.

@@ -139,6 +139,19 @@ fn is_version(part: &str) -> bool {
     part.strip_prefix('v').is_some_and(|digits| digits.len() <= 3 && is_number(digits))
 }
 
+/// Parses a boolean in any spelling that Kubernetes accepts in YAML.
+pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
+    match text {
+        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
+            Some(true)
+        }
+        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
+            Some(false)
+        }
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -77,6 +77,7 @@ use crate::health::component::{Component, Subject};
 use crate::health::findings::{Finding, Level};
 use crate::task::OwnedTask;
 use crate::tls::LoadedTls;
+pub(crate) use auth_method::credential_file_errors;
 use endpoints::Endpoints;
 use pace::ClusterPace;
 use token::{TokenManager, TokenState};

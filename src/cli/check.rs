@@ -18,9 +18,9 @@ use crate::file::User;
 
 /// Check a configuration before the daemon uses it.
 ///
-/// Reports every problem in the file, with its location and a suggested fix. With --online, also
-/// connects to each Vault address, logs in, and encrypts and decrypts a test value with each key.
-/// Keys are never created or modified.
+/// Reports every problem in the file, with its location and a suggested fix, and reads the
+/// certificates and credentials that it names. With --online, also connects to each Vault address,
+/// logs in, and encrypts and decrypts a test value with each key. Keys are never created or modified.
 ///
 /// Run this command as the daemon's user, vault-kms-proxy, or as root. As root, it also reports
 /// files that the daemon's user cannot read.
@@ -189,6 +189,8 @@ impl Check {
             running::check_status(report, url, &sources, &loaded.settings, |_| false, reload).await;
             check::check_promotion(report, url, &sources, &loaded, self.kubeconfig.path()).await;
             check::report_missing_entries(report, &loaded.settings);
+        } else {
+            check::check_files(report, &loaded.settings).await;
         }
         Ok(())
     }

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
+use super::sockets;
 use super::verdict::format_time_left;
 use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, print, print_error, print_line,
-    required_sources, results, usage_error,
+    required_sources, results,
 };
 use crate::clock::node_time;
 use crate::commands::reencrypt::{self, Options, Outcome, PendingVersion};
-use crate::config::load;
 
 /// Re-encrypt objects that use an old key or provider, and check for drift.
 ///
@@ -64,7 +64,7 @@ pub(super) fn run(args: &Reencrypt) -> Result<ExitCode, ExitCode> {
     let sources = required_sources(args.location.config.clone())?;
     // The client certificate for Vault does not exist until the node has joined the cluster, so do
     // not require a usable auth method.
-    let settings = load::load_without_auth(&sources).map_err(usage_error)?.settings;
+    let settings = sockets::load_settings(&sources)?;
     let options = Options {
         settings: &settings,
         location: args.location.location()?,

@@ -13,6 +13,7 @@ use clap::Args;
 use indicatif::HumanCount;
 
 use super::control_plane::{LimitArgs, LocationArgs, parse_resource};
+use super::sockets;
 use super::{
     EXIT_NEEDS_ATTENTION, EXIT_NOTHING_DONE, block_on, config_sources, fail, print, print_error,
     print_line, required_sources, results, usage_error, verdict,
@@ -138,7 +139,7 @@ fn run(args: &SharedArgs, request: Request, skips_cleanup: bool) -> Result<ExitC
         return print_next_configuration(&request, location.file.as_deref(), &sources);
     }
     let sources = required_sources(args.location.config.clone())?;
-    let settings = load::load_without_auth(&sources).map_err(usage_error)?.settings;
+    let settings = sockets::load_settings(&sources)?;
     let options = Options {
         request,
         settings: &settings,
@@ -416,7 +417,7 @@ fn print_next_configuration(
     let socket = if sources.is_empty() {
         PathBuf::from(DAEMON_SOCKET)
     } else {
-        load::load_without_auth(sources).map_err(usage_error)?.settings.socket.path
+        sockets::load_settings(sources)?.socket.path
     };
     let next = rollout::next_file(request, file, &socket).map_err(|error| fail(&error))?;
     print_error(format_args!(

@@ -9,17 +9,16 @@ use indicatif::HumanCount;
 use super::control_plane::LocationArgs;
 use super::output::{Conclusion, Format, print_json};
 use super::results::progress_reporter;
+use super::sockets;
 use super::{block_on, config_sources, fail, format_table, print, print_error, usage_error};
 use crate::commands::control_plane::dek_verification::{Decryptability, OnUndecryptable};
 use crate::commands::control_plane::inventory::{Category, Inventory, RequiredKek};
-use crate::commands::control_plane::paths::DAEMON_SOCKET;
 use crate::commands::encryption_config::SECRETS;
 use crate::commands::etcd::KeyPrefix;
 use crate::commands::scan::keys::ConfiguredKeys;
 use crate::commands::scan::requirement::Target;
 use crate::commands::scan::{self, Comparison, Options, Report};
 use crate::config::load;
-use crate::config::settings::socket_path;
 use crate::text::count;
 
 mod json;
@@ -64,7 +63,7 @@ pub(super) struct Scan {
     #[arg(long)]
     verify: bool,
     /// With --verify, list every object that Vault cannot decrypt, instead of a few examples. With
-    /// KMS v1, each of them causes a failed call, which can trigger alerts.
+    /// KMS v1, that needs a request to Vault for each of them.
     #[arg(long, requires = "verify", hide_short_help = true)]
     list_undecryptable: bool,
     /// Scan a snapshot created by `etcdctl snapshot save` instead of a running etcd.
@@ -92,11 +91,12 @@ pub(super) struct Scan {
 
 pub(super) fn run(args: &Scan) -> Result<ExitCode, ExitCode> {
     let keys = args.configured_keys()?;
-    let socket = match (&args.socket, &keys) {
-        (Some(socket), _) => socket_path(socket)
-            .map_err(|error| usage_error(format_args!("error: --socket: {error}")))?,
-        (None, Some(keys)) => keys.settings.socket.path.clone(),
-        (None, None) => DAEMON_SOCKET.into(),
+    let settings = keys.as_ref().map(|keys| &keys.settings);
+    let socket = match &args.socket {
+        Some(text) => sockets::parse_option(text, sockets::configured(settings))?,
+        // Counting the objects in a snapshot needs no daemon.
+        None if args.snapshot.is_some() && !args.verify => sockets::configured(settings).to_owned(),
+        None => sockets::check_configured(settings)?,
     };
     let options = Options {
         location: args.location.location()?,

@@ -16,6 +16,7 @@ use self::manifest::ManifestError;
 use self::node::LocalNode;
 use crate::commands::encryption_config::ParseError;
 use crate::commands::etcd::{Etcd, EtcdError};
+use crate::file;
 
 pub(crate) mod apiservers;
 pub(crate) mod cleanup_record;
@@ -103,12 +104,12 @@ pub(crate) enum Error {
 
 /// Reads a text file. Returns `None` only if the file does not exist.
 pub(crate) fn read_optional(path: impl AsRef<Path>) -> Result<Option<String>, Error> {
-    none_if_missing(fs::read_to_string(&path), path)
+    none_if_missing(file::read_input_text(path.as_ref()), path)
 }
 
-/// Like [`read_optional`], for a file that may not be UTF-8.
+/// Like [`read_optional`], but does not decode the file.
 fn read_optional_bytes(path: &Path) -> Result<Option<Vec<u8>>, Error> {
-    none_if_missing(fs::read(path), path)
+    none_if_missing(file::read_input(path), path)
 }
 
 fn none_if_missing<T>(result: io::Result<T>, path: impl AsRef<Path>) -> Result<Option<T>, Error> {

@@ -63,7 +63,12 @@ pub(crate) enum ParseError {
     Structure,
     #[error("a `name` or `secret` is not a string; enclose it in quotes")]
     Unquoted,
+    #[error("the file lists more than {MAX_ITEMS} resources or providers; use a wildcard")]
+    TooLarge,
 }
+
+/// The limit for the resources of a file, and for its providers.
+const MAX_ITEMS: usize = 1_000;
 
 /// Returns the hex-encoded SHA-256 hash of `text`. kube-apiserver's metrics use this hash for its
 /// EncryptionConfiguration, for key IDs, and for its own ID (the name of its Kubernetes Lease).
@@ -98,6 +103,10 @@ impl EncryptionConfig {
         let has_providers = |entry: &Entry| !entry.providers.is_empty();
         if config.entries.is_empty() || !config.entries.iter().all(has_providers) {
             return Err(ParseError::Structure);
+        }
+        let resources: usize = config.entries.iter().map(|entry| entry.resources.len()).sum();
+        if resources.max(config.providers().count()) > MAX_ITEMS {
+            return Err(ParseError::TooLarge);
         }
         Ok(config)
     }
@@ -350,6 +359,16 @@ pub(crate) mod tests {
     /// Like [`yaml_from_shorthand`], but returns the parsed file.
     pub(crate) fn config_from_shorthand(entries: &str) -> EncryptionConfig {
         EncryptionConfig::parse(yaml_from_shorthand(entries)).unwrap()
+    }
+
+    #[test]
+    fn the_number_of_resources_is_limited() {
+        let parse = |count| {
+            let resources: Vec<_> = (0..count).map(|n| format!("r{n}.example")).collect();
+            let entry = json!({ "resources": resources, "providers": [{ "identity": {} }] });
+            EncryptionConfig::parse(json!({ "resources": [entry] }).to_string()).map(drop)
+        };
+        assert_eq!([parse(1_000), parse(1_001)], [Ok(()), Err(ParseError::TooLarge)]);
     }
 
     #[test]

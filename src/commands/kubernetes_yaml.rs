@@ -14,6 +14,9 @@ use serde_saphyr::granit_parser::{
     Event, Marker, Options, ParseResult, Parser, ScalarStyle, Tag, options,
 };
 
+use crate::file::{self, MalformedText};
+use crate::text::parse_boolean;
+
 mod lenient_syntax;
 
 /// The nesting limit for lists and mappings.
@@ -21,6 +24,9 @@ const MAX_DEPTH: usize = 64;
 
 /// How many bytes anchors and aliases may copy. Nested aliases grow exponentially.
 const MAX_COPIED_BYTES: usize = 4 << 20;
+
+/// The limit for the keys and values of a file. A kubeconfig has about 25 for each cluster.
+const MAX_VALUES: usize = 100_000;
 
 /// Why a file cannot be parsed. The messages never quote the file, because it may contain keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +38,8 @@ pub(crate) enum Error {
     Syntax { line: usize, column: usize },
     #[error("the file's aliases expand to too much data; replace them with their values")]
     ExcessiveAliases,
+    #[error("the file has more than {MAX_VALUES} keys and values")]
+    TooManyValues,
     #[error("the key at line {line}, column {column} is a duplicate; remove one of the two")]
     DuplicateKey { line: usize, column: usize },
     #[error("the file contains the line separator U+2028 or U+2029; replace it with a newline")]
@@ -46,6 +54,7 @@ struct Reader<E> {
     /// The value of each anchor, as JSON. Parsing it for each alias also limits its depth.
     anchors: HashMap<usize, String>,
     copied_bytes: usize,
+    values: usize,
     duplicate_keys: DuplicateKeys,
 }
 
@@ -102,6 +111,7 @@ fn read_document(text: &str, duplicate_keys: DuplicateKeys) -> Result<Value, Err
         position: Marker::default(),
         anchors: HashMap::new(),
         copied_bytes: 0,
+        values: 0,
         duplicate_keys,
     };
     loop {
@@ -113,18 +123,9 @@ fn read_document(text: &str, duplicate_keys: DuplicateKeys) -> Result<Value, Err
     }
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. The result has no byte order mark.
+/// Turns the bytes of a file into text.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, Error> {
-    let utf16 = |bytes: &[u8], to_unit: fn([u8; 2]) -> u16| {
-        let (pairs, []) = bytes.as_chunks() else { return None };
-        char::decode_utf16(pairs.iter().copied().map(to_unit)).map(Result::ok).collect()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    text.ok_or(Error::Encoding)
+    Ok(file::decode(bytes).map_err(|MalformedText| Error::Encoding)?.into_owned())
 }
 
 /// Iterates over a list in a parsed document. A missing list is empty.
@@ -166,16 +167,11 @@ fn scalar_value(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Option<Val
 
 /// The value of a scalar that has neither quotes nor a tag.
 fn infer_type(text: &str) -> Value {
-    match text {
-        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
-        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
-            Value::Bool(true)
-        }
-        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
-            Value::Bool(false)
-        }
-        _ => parse_number(text).map_or_else(|| text.into(), Value::Number),
+    if matches!(text, "" | "~" | "null" | "Null" | "NULL") {
+        return Value::Null;
     }
+    let value = parse_boolean(text).map(Value::Bool);
+    value.or_else(|| parse_number(text).map(Value::Number)).unwrap_or_else(|| text.into())
 }
 
 /// Parses a number in Go's notation, in which a leading zero means octal.
@@ -211,6 +207,10 @@ impl<'t, E: Iterator<Item = ParseResult<'t>>> Reader<E> {
 
     /// Reads the value that begins with `event`.
     fn read_value(&mut self, event: Event<'t>) -> Result<Value, Error> {
+        self.values += 1;
+        if self.values > MAX_VALUES {
+            return Err(Error::TooManyValues);
+        }
         let value = match &event {
             Event::Scalar { value: text, style, .. } => {
                 scalar_value(text, *style, event.tag()).ok_or_else(|| self.error())?

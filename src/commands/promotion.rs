@@ -204,7 +204,7 @@ async fn check_nodes(
         LocalMember::NoNodes => return Ok(Permission::Unchecked(Exemption::NoNodes)),
     };
     let nodes: Vec<Node> = kubernetes.list(CONTROL_PLANE_NODES).await.map_err(no_facts)?;
-    let servers = ApiServers::observe(&mut kubernetes, address).await.map_err(no_facts)?;
+    let servers = ApiServers::observe_members(&mut kubernetes, address).await.map_err(no_facts)?;
     judge(&servers, own_name.as_deref(), &nodes, key, versions)
 }
 

@@ -51,13 +51,12 @@ pub(super) fn read(path: &Path, report: &mut Report<'_>) -> Option<Dict> {
         let message = format!("the file is {} bytes, but the limit is {MAX_BYTES}", metadata.len());
         return report.reject_file(message, PATH_ADVICE);
     }
-    let Ok(text) = std::str::from_utf8(&bytes) else {
-        return report.reject_file("the file is binary, not text", PATH_ADVICE);
-    };
+    // Malformed bytes are harmless in a comment, and `parse` rejects them anywhere else.
+    let text = crate::file::decode_lossy(&bytes);
 
     let file: Arc<Path> = path.into();
     let locate = |line, column| Location::Position { file: Arc::clone(&file), line, column };
-    let root = parse(text.trim_start_matches('\u{feff}'), "", locate, report)?;
+    let root = parse(&text, "", locate, report)?;
     let entries = root.into_dict().unwrap_or_default();
     if entries.keys().all(|name| closest_key(TOP_LEVEL_KEYS, name).is_none()) {
         let message =

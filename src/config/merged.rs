@@ -30,6 +30,12 @@ pub(super) fn join_path(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
+/// Returns the last key of a dotted path, without the indexes of list items.
+pub(super) fn last_key(path: &str) -> &str {
+    let last = path.rsplit_once('.').map_or(path, |(_, last)| last);
+    last.split_once('[').map_or(last, |(key, _)| key)
+}
+
 // === impl Field ===
 
 impl<'a> Field<'a> {

@@ -23,6 +23,7 @@ use super::report::{FileKind, FileStatus, Report};
 
 pub(super) use auth::TOP_LEVEL_AUTH_KEYS;
 pub use auth::{AuthSettings, Login, SecretSource};
+pub(crate) use cluster::MAX_ADDRESSES;
 pub use cluster::{ClientIdentity, ClusterSettings, Proxies, TlsSettings};
 pub use keyring::{
     KekSettings, KeyringSettings, KnownVersion, OutageSettings, RotationSettings, WriteFormat,

@@ -5,9 +5,11 @@ mod changes;
 mod documents;
 mod hostile;
 mod known_keys;
+mod limits;
 mod oracle;
 mod rejected;
 mod sources;
+mod templates;
 mod traces;
 
 use std::collections::HashMap;

@@ -14,7 +14,7 @@ use http::Uri;
 use super::merged::Field;
 use super::report::{Report, printable};
 use crate::clock::{DurationError, parse_duration};
-use crate::text::human_duration;
+use crate::text::{human_duration, parse_boolean};
 
 /// The characters that mark a URL's user name and password, its query and its fragment.
 const SENSITIVE_DELIMITERS: [char; 3] = ['@', '?', '#'];
@@ -40,9 +40,11 @@ impl Report<'_> {
         choices[0].1
     }
 
-    /// Reads `true` or `false`.
+    /// Reads a boolean.
     pub(super) fn read_boolean(&mut self, mapping: &Field<'_>, path: &str) -> bool {
-        self.read_choice(mapping, path, &[("true", true), ("false", false)])
+        let value = mapping.get_str(path).and_then(parse_boolean);
+        value
+            .unwrap_or_else(|| self.read_choice(mapping, path, &[("true", true), ("false", false)]))
     }
 
     /// Reads a number within `bounds`.

@@ -343,6 +343,11 @@ impl LocalKeys {
         self.entries.values().cloned().collect()
     }
 
+    /// Whether [`Self::insert`] keeps `key` even if this daemon has not derived it.
+    pub(super) fn has_room_for(&self, key: &LocalKey) -> bool {
+        self.entries.len() < MAX_KEYS || self.entries.contains_key(&key.fingerprint)
+    }
+
     /// Adds a local key that Vault has just wrapped or unwrapped. `version` is set if this daemon
     /// derived the key.
     pub(super) fn insert(
@@ -354,7 +359,7 @@ impl LocalKeys {
         let existing = self.entries.get(&key.fingerprint);
         // When the limit is reached, do not cache another daemon's local key. This is safe, because
         // Vault can unwrap it again when needed.
-        let is_full = existing.is_none() && version.is_none() && self.entries.len() >= MAX_KEYS;
+        let is_full = version.is_none() && !self.has_room_for(key);
         // A reload may have disabled outage protection in the meantime.
         if self.protection.is_none() || is_full {
             return;

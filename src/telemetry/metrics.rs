@@ -95,7 +95,9 @@ metrics! {
     /// Duration of calls from kube-apiserver.
     CallDuration = Kind::Histogram(DURATION_BUCKETS), "vault_kms_proxy.call.duration", "s",
         ["api", "method", "code"];
-    /// Number of in-flight calls from kube-apiserver.
+    /// Number of calls from commands such as `scan --verify`. No alert uses them.
+    CommandCalls = Kind::Counter, "vault_kms_proxy.command.calls", "{call}", ["code"];
+    /// Number of in-flight calls.
     CallsInFlight = Kind::UpDownCounter, "vault_kms_proxy.calls.in_flight", "{call}", ["api"];
     /// Duration of requests to Vault. `reason` is `first` for the first attempt, `retry` after a
     /// failed attempt, or `hedge` for a request sent in parallel with a slow one.

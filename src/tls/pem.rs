@@ -38,9 +38,10 @@ pub(crate) enum KeyError {
 
 /// Parses all blocks of type `T`. Malformed blocks are skipped, as in Go's standard library.
 pub(crate) fn parse<T: PemObject>(pem: &[u8]) -> Vec<T> {
+    // Malformed bytes cannot be part of a valid block, and CA bundles can have them between blocks.
+    let text = crate::file::decode_lossy(pem);
     // Do not require a block to start on a new line. If files without a final newline were
     // concatenated, one block begins on the line where the previous block ends.
-    let text = String::from_utf8_lossy(pem);
     let blocks = text.split(BEGIN).skip(1).map(|rest| format!("{BEGIN}{rest}"));
     blocks.filter_map(|block| T::from_pem_slice(block.as_bytes()).ok()).collect()
 }

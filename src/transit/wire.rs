@@ -177,9 +177,10 @@ fn decode_base64(encoded: &str) -> Result<Plaintext, String> {
 /// Parses and validates a key's metadata.
 pub(crate) fn key_metadata(data: &Value) -> Result<KeyMetadata, String> {
     let key = KeyMetadata::deserialize(data).map_err(|_| "no key metadata")?;
-    // An HMAC key has no list of versions. Accept it here, so that the caller can report its
-    // unsupported type.
-    if key.versions.is_empty() && !key.soft_deleted && key.key_type != "hmac" {
+    // Some types have no list of versions. Accept them here, so that the caller can report the type
+    // as unsupported.
+    let lists_versions = !matches!(key.key_type.as_str(), "hmac" | "managed_key");
+    if key.versions.is_empty() && !key.soft_deleted && lists_versions {
         return Err("key metadata without a version".to_owned());
     }
     if !key.is_external() && key.versions.values().any(|created| created.0 < 0) {

@@ -183,6 +183,22 @@ pub(super) async fn credentials(auth: &AuthSettings) -> Result<Credentials, Auth
     Ok(Credentials::Login { path, body: Value::Object(fields).to_string().into() })
 }
 
+/// Reads each credential file of `auth` as a login would, and returns the errors. A file that does
+/// not exist is left out, because another program may create it later.
+pub(crate) async fn credential_file_errors(auth: &AuthSettings) -> Vec<String> {
+    let sources = match auth {
+        AuthSettings::Token(source) => vec![source],
+        AuthSettings::Login(login) => login.fields.iter().map(|(_, source)| source).collect(),
+    };
+    let mut errors = Vec::new();
+    for source in sources {
+        if matches!(source, SecretSource::File(path) if path.exists()) {
+            errors.extend(load_secret(source).await.err().map(|error| error.to_string()));
+        }
+    }
+    errors
+}
+
 /// Whether `auth` logs in with an AppRole secret ID.
 pub(super) fn has_secret_id(auth: &AuthSettings) -> bool {
     let AuthSettings::Login(login) = auth else { return false };
@@ -240,11 +256,9 @@ async fn read_secret(path: &Path) -> Result<SecretString, String> {
         return Err("too long for a secret".to_owned());
     }
 
-    // Some Windows editors prepend a byte order mark.
-    match std::str::from_utf8(&bytes).map(|text| text.trim_start_matches('\u{feff}').trim()) {
-        Ok("") => Err("it is empty".to_owned()),
-        Ok(text) => Ok(SecretString::from(text)),
-        Err(_) => Err("it is not UTF-8 text; save it as UTF-8".to_owned()),
+    match file::decode(&bytes).map_err(|error| error.to_string())?.trim() {
+        "" => Err("it is empty".to_owned()),
+        text => Ok(SecretString::from(text)),
     }
 }
 

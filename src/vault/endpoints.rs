@@ -33,11 +33,11 @@ use super::role::Role;
 use super::selection::{self, CloneStatus, ClonedCluster, Route, Selectable, Selection};
 use super::topology::Topology;
 use super::transport::Transport;
-use crate::config::settings::{ClusterName, ClusterSettings};
+use crate::config::settings::{ClusterName, ClusterSettings, MAX_ADDRESSES};
 use crate::task::OwnedTask;
 
-/// The maximum number of endpoints per cluster. Additional endpoints are ignored.
-const MAX_ENDPOINTS: usize = 64;
+/// The maximum number of endpoints per cluster. If DNS returns more, the addresses get equal shares.
+const MAX_ENDPOINTS: usize = MAX_ADDRESSES;
 
 /// How often the waits for the first DNS lookups and health checks look for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -381,10 +381,11 @@ impl Endpoints {
     /// their health and their connections.
     fn rebuild(&self, addresses: &[Address]) {
         let previous = self.current();
+        let total: usize = addresses.iter().map(|address| address.ips.len()).sum();
+        let share = if total > MAX_ENDPOINTS { MAX_ENDPOINTS / addresses.len() } else { total };
         let endpoints = addresses
             .iter()
-            .flat_map(|address| address.ips.iter().map(move |ip| (address, *ip)))
-            .take(MAX_ENDPOINTS)
+            .flat_map(|address| address.ips.iter().take(share).map(move |ip| (address, *ip)))
             .map(|(address, ip)| {
                 let existing = previous.iter().find(|old| old.url == address.url && old.ip == ip);
                 existing.map_or_else(|| self.new_endpoint(address, ip), Arc::clone)

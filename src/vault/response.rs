@@ -64,6 +64,7 @@ const KNOWN_ERRORS: &[KnownError] = &[
     (TRANSIT_ERROR, &["soft-deleted"], |_, _| Fault::Stale(VaultRefusal::KeyDeleted)),
     (TRANSIT_ERROR, &["soft deleted"], |_, _| Fault::Stale(VaultRefusal::KeyDeleted)),
     (TRANSIT_ERROR, &["higher than the latest key version"], |_, _| Fault::Stale(VaultRefusal::NoSuchVersion)),
+    (TRANSIT_ERROR, &["key version does not exist"], |_, _| Fault::Stale(VaultRefusal::NoSuchVersion)),
     (TRANSIT_ERROR, &["no such key version"], |_, _| Fault::Stale(VaultRefusal::NoSuchVersion)),
     (TRANSIT_ERROR, &["less than the minimum encryption"], |_, _| Fault::Refused(VaultRefusal::BelowMinimumEncryption)),
     (TRANSIT_ERROR, &["external key"], |response, _| Fault::Hsm(response.error_summary())),

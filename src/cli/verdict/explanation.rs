@@ -83,7 +83,7 @@ pub(super) fn cause_and_next_step(diagnosis: &Diagnosis) -> (String, &'static st
             "Remove the copy from `addr` or DNS before you rotate a key.",
         ),
         ProblemKind::UnusableFile => (
-            "The certificate files in the configuration could not be loaded yet.".to_owned(),
+            "A file that the configuration names cannot be loaded.".to_owned(),
             "Repair the file that the details name.",
         ),
         ProblemKind::VaultSealed => (format!("{component} is sealed."), "Unseal Vault."),

@@ -29,6 +29,17 @@ const RELOAD_METRIC: &str =
 /// The readiness check that exists only with `--encryption-provider-config-automatic-reload`.
 const RELOAD_CHECK: &str = "poststarthook/start-encryption-provider-config-automatic-reload";
 
+/// How the names of the readiness checks of KMS plugins begin.
+const KMS_CHECK: &str = "kms-provider";
+
+/// What a kube-apiserver must report to count as responding.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Response,
+    /// Which EncryptionConfiguration it has loaded, if it has one.
+    LoadedFile,
+}
+
 /// The state of all kube-apiservers at one point in time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ApiServers {
@@ -83,17 +94,33 @@ impl ApiServers {
         kubernetes: &mut Kubernetes,
         local_address: Option<SocketAddr>,
     ) -> Result<Self, ApiError> {
+        Self::observe_with(kubernetes, local_address, Need::LoadedFile).await
+    }
+
+    /// Like [`Self::observe`], but a server responds even if it does not say which file it has loaded.
+    pub(crate) async fn observe_members(
+        kubernetes: &mut Kubernetes,
+        local_address: Option<SocketAddr>,
+    ) -> Result<Self, ApiError> {
+        Self::observe_with(kubernetes, local_address, Need::Response).await
+    }
+
+    async fn observe_with(
+        kubernetes: &mut Kubernetes,
+        local_address: Option<SocketAddr>,
+        need: Need,
+    ) -> Result<Self, ApiError> {
         let membership = Box::pin(Membership::read(kubernetes)).await?;
         let mut addresses = membership.advertised_addresses();
         addresses.extend(local_address.map(|address| address.to_string()));
         let mut errors = Vec::new();
-        let mut responding = query_all(kubernetes, addresses.clone(), &mut errors).await?;
+        let mut responding = query_all(kubernetes, addresses.clone(), need, &mut errors).await?;
         if addresses.is_empty() {
             // With `--endpoint-reconciler-type=none`, the kubeconfig has the only known address.
-            responding.push(ApiServer::query(&kubernetes.default).await?);
+            responding.push(ApiServer::query_for(&kubernetes.default, need).await?);
         }
         let guessed = membership.guessed_addresses(&responders(&responding));
-        responding.extend(query_all(kubernetes, &guessed - &addresses, &mut errors).await?);
+        responding.extend(query_all(kubernetes, &guessed - &addresses, need, &mut errors).await?);
 
         let absent = membership.absent(&responders(&responding));
         for server in &mut responding {
@@ -137,11 +164,12 @@ impl ApiServers {
 async fn query_all(
     kubernetes: &mut Kubernetes,
     addresses: BTreeSet<String>,
+    need: Need,
     errors: &mut Vec<ApiError>,
 ) -> Result<Vec<ApiServer>, ApiError> {
     let clients: Vec<_> =
         addresses.iter().map(|address| kubernetes.client(address)).collect::<Result<_, _>>()?;
-    let results = join_all(clients.iter().map(ApiServer::query)).await;
+    let results = join_all(clients.iter().map(|client| ApiServer::query_for(client, need))).await;
     let mut responding = Vec::new();
     for (client, result) in clients.iter().zip(results) {
         match result {
@@ -167,9 +195,21 @@ impl ApiServer {
     /// waits for that lock. So once the check returns, any DEK replacement for the reported key ID
     /// has finished.
     pub(crate) async fn query(client: &Client) -> Result<Self, ApiError> {
+        Self::query_for(client, Need::LoadedFile).await
+    }
+
+    async fn query_for(client: &Client, need: Need) -> Result<Self, ApiError> {
         let metrics = client.metrics().await?;
         let (is_ready, checks) = client.readyz().await?;
-        Ok(Self::parse(&client.address, &metrics, is_ready, &checks))
+        let server = Self::parse(&client.address, &metrics, is_ready, &checks);
+        // The metric is alpha, so `--disabled-metrics` or a new release can remove it.
+        if need == Need::LoadedFile && server.file_hash.is_none() && checks.contains(KMS_CHECK) {
+            return Err(ApiError::incomplete(&format!(
+                "it uses a KMS plugin, but lacks the metric {}",
+                CONFIG_INFO_METRIC.trim_end_matches('{')
+            )));
+        }
+        Ok(server)
     }
 
     /// Parses the responses from `/metrics` and `/readyz?verbose`.
@@ -205,7 +245,7 @@ impl ApiServer {
     /// Whether a KMS plugin is failing its health check. While that lasts, kube-apiserver rejects
     /// every new EncryptionConfiguration.
     pub(crate) fn has_unhealthy_plugin(&self) -> bool {
-        self.failed_checks.as_ref().is_some_and(|checks| checks.contains("kms-provider"))
+        self.failed_checks.as_ref().is_some_and(|checks| checks.contains(KMS_CHECK))
     }
 
     fn responder(&self) -> Responder<'_> {
@@ -259,6 +299,21 @@ pub(crate) mod tests {
         assert_eq!(server.lease_hash.as_deref(), Some("id"));
         assert_eq!(server.key_hashes["vault"], "new");
         assert!(server.auto_reloads && server.has_unhealthy_plugin());
+    }
+
+    #[tokio::test]
+    async fn a_missing_metric_is_not_a_missing_file() -> lab::Result {
+        let fake = lab::FakeVault::start().await?;
+        let client = Client::for_fake(&fake);
+        fake.on("/metrics", lab::FakeResponse::raw(200, ""));
+        fake.on("/readyz", lab::FakeResponse::raw(200, "[+]etcd ok\n"));
+        assert_eq!(ApiServer::query(&client).await.unwrap().file_hash, None);
+
+        fake.on("/readyz", lab::FakeResponse::raw(200, "[+]kms-providers ok\n"));
+        let error = ApiServer::query(&client).await.unwrap_err();
+        assert!(error.has_reached_server() && error.to_string().contains("last_config_info"));
+        assert!(ApiServer::query_for(&client, Need::Response).await.is_ok());
+        Ok(())
     }
 
     #[test]

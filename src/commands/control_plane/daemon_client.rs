@@ -65,8 +65,8 @@ pub(crate) enum KeyTest {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DaemonError {
     #[error(
-        "cannot connect to {socket}. {cause}. Check that the plugin is running, and that this user \
-         has permission to connect"
+        "cannot connect to {socket}. {cause}. Check that the daemon is running with that socket, \
+         and that this user has permission to connect"
     )]
     Connect { socket: PathBuf, cause: String },
     #[error("{}", .0.message())]
@@ -132,6 +132,7 @@ impl Plugin {
     async fn connect_unchecked(socket: &Path) -> Result<Self, DaemonError> {
         let connect = async {
             let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
+            let endpoint = endpoint.user_agent(crate::USER_AGENT)?;
             endpoint.origin(Uri::from_static("http://localhost")).connect().await
         };
         connect.await.map(Self).map_err(|error| DaemonError::Connect {

@@ -11,7 +11,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fmt, fs, io};
+use std::{env, fmt, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,6 +22,7 @@ use rustls_pki_types::ServerName;
 use serde_json::Value;
 
 use crate::commands::kubernetes_yaml;
+use crate::file::read_input;
 use crate::tls::{self, pem};
 
 /// The admin kubeconfigs of kubeadm, k3s and RKE2.
@@ -114,7 +115,7 @@ fn read_files(list: &Path) -> Result<Vec<Section>, KubeconfigError> {
         if list.exists() { vec![list.to_owned()] } else { env::split_paths(list).collect() };
     let mut files = Vec::new();
     for path in paths {
-        match fs::read(&path) {
+        match read_input(&path) {
             Ok(bytes) => files.push(Section::parse(path, &bytes)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(unusable(&path, format!("cannot be read: {error}"))),
@@ -239,7 +240,7 @@ impl Section {
         let content = match (self.text(field)?, self.text(&data_field)?) {
             (None, None) => return Ok(None),
             (Some(_), Some(_)) => Err(format!("`{field}` and `{data_field}` are both set; remove one")),
-            (Some(path), None) => fs::read(self.file.with_file_name(path)).map_err(|error| {
+            (Some(path), None) => read_input(&self.file.with_file_name(path)).map_err(|error| {
                 format!("cannot read the file in `{field}`: {error}; set it to the path of a readable file")
             }),
             // kubectl accepts line breaks here, because Go's base64 decoder ignores them.
@@ -327,7 +328,7 @@ users:
         authority.write(directory.path(), "ca.pem");
         authority.issue("admin", ValidityPeriod::Current).write(directory.path(), "admin");
         let path = directory.path().join("config");
-        fs::write(&path, text).unwrap();
+        std::fs::write(&path, text).unwrap();
         Kubeconfig::read(Some(&path)).map_err(|error| error.to_string())
     }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use reqwest::Url;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
@@ -309,9 +309,8 @@ impl Client {
     }
 
     async fn get_text(&self, path: &str) -> Result<(StatusCode, String), ApiError> {
-        let request = self.send_once(&Method::GET, path, "*/*", None);
-        let (status, body) = with_timeout(CHECK_TIMEOUT, request).await?;
-        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+        let response = self.exchange(Method::GET, path, "*/*", None, CHECK_TIMEOUT).await?;
+        Ok((response.status(), String::from_utf8_lossy(response.body()).into_owned()))
     }
 
     /// The etcd revision that kube-apiserver reports for the list at `list_path`.
@@ -368,11 +367,13 @@ impl Client {
 
     /// Reads a JSON document. An error includes the path.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let response = with_timeout(CHECK_TIMEOUT, self.send(Method::GET, path, JSON, None)).await;
-        response.map_err(|error| error.context(path.split('?').next().unwrap_or(path)))
+        let response = self.exchange(Method::GET, path, JSON, None, CHECK_TIMEOUT).await;
+        let document =
+            response.and_then(|response| parse_response(response.status(), response.body()));
+        document.map_err(|error| error.context(path.split('?').next().unwrap_or(path)))
     }
 
-    /// Sends a request, and retries it for as long as kube-apiserver responds with 429.
+    /// Sends a request that may take as long as kube-apiserver allows, and parses the response.
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -380,25 +381,36 @@ impl Client {
         accept: &str,
         body: Option<Body<'_>>,
     ) -> Result<T, ApiError> {
+        let response = self.exchange(method, path, accept, body, REQUEST_TIMEOUT).await?;
+        parse_response(response.status(), response.body())
+    }
+
+    /// Sends a request, and retries it while kube-apiserver responds with 429, all within `limit`.
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<Body<'_>>,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, ApiError> {
         let mut is_throttled = false;
-        let exchange = async {
+        let attempts = async {
             let mut delay = RETRY_DELAY;
             loop {
-                let (status, response) = self.send_once(&method, path, accept, body).await?;
-                if status != StatusCode::TOO_MANY_REQUESTS {
-                    return parse_response(status, &response);
+                let response = self.send_once(&method, path, accept, body).await?;
+                if response.status() != StatusCode::TOO_MANY_REQUESTS {
+                    return Ok(response);
                 }
                 is_throttled = true;
+                delay = delay.max(retry_after(&response).unwrap_or_default().min(limit));
                 back_off(&mut delay).await;
             }
         };
-        match timeout(REQUEST_TIMEOUT, exchange).await {
+        match timeout(limit, attempts).await {
             Ok(result) => result,
-            Err(_) if is_throttled => {
-                let error = ApiError::timed_out(REQUEST_TIMEOUT).context("429 Too Many Requests");
-                Err(ApiError { reason: Reason::Throttled, ..error })
-            }
-            Err(_) => Err(ApiError::timed_out(REQUEST_TIMEOUT)),
+            Err(_) if is_throttled => Err(ApiError::throttled(limit)),
+            Err(_) => Err(ApiError::timed_out(limit)),
         }
     }
 
@@ -408,7 +420,7 @@ impl Client {
         path: &str,
         accept: &str,
         body: Option<Body<'_>>,
-    ) -> Result<(StatusCode, Bytes), ApiError> {
+    ) -> Result<Response<Bytes>, ApiError> {
         let invalid = || ApiError::no_response(format!("{path} is not a valid URL path"));
         // `Url` escapes the characters that `Request` would reject.
         let url = Url::parse(&format!("{}{path}", self.url)).map_err(|_| invalid())?;
@@ -432,11 +444,10 @@ async fn back_off(delay: &mut Duration) {
     *delay = (*delay * 2).min(MAX_RETRY_DELAY);
 }
 
-async fn with_timeout<T>(
-    limit: Duration,
-    request: impl Future<Output = Result<T, ApiError>>,
-) -> Result<T, ApiError> {
-    timeout(limit, request).await.map_err(|_| ApiError::timed_out(limit))?
+/// Parses the header `Retry-After`, which kube-apiserver sends in seconds.
+fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
+    let seconds = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?;
+    seconds.parse().ok().map(Duration::from_secs)
 }
 
 /// Returns the JSON body of a successful response, or an error with the message from
@@ -496,6 +507,19 @@ impl ApiError {
         Self::no_response(format!("timed out after {} s", limit.as_secs()))
     }
 
+    fn throttled(limit: Duration) -> Self {
+        let message = format!(
+            "429 Too Many Requests for {} s; check kube-apiserver's API Priority and Fairness",
+            limit.as_secs()
+        );
+        Self { status: None, reason: Reason::Throttled, message }
+    }
+
+    /// Describes a successful response that lacks what the command needs.
+    pub(super) fn incomplete(message: &str) -> Self {
+        Self { status: Some(StatusCode::OK), reason: Reason::Other, message: message.to_owned() }
+    }
+
     fn from_status(status: StatusCode, message: &str) -> Self {
         Self {
             status: Some(status),
@@ -506,7 +530,7 @@ impl ApiError {
 
     /// Whether the error shows that a server is running at the address.
     pub(super) fn has_reached_server(&self) -> bool {
-        self.status.is_some() || self.reason == Reason::Tls
+        self.status.is_some() || matches!(self.reason, Reason::Tls | Reason::Throttled)
     }
 }
 
@@ -599,6 +623,18 @@ mod tests {
         let client = Client::for_fake(&fake);
         assert_eq!(client.list::<Value>("/api").await.unwrap(), [json!(1)]);
         assert_eq!(fake.requests(), 2);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn waits_as_long_as_a_busy_kube_apiserver_asks() -> lab::Result {
+        let fake = lab::FakeVault::start().await?;
+        fake.on("/metrics", lab::FakeResponse::raw(429, "").header("retry-after", "60"));
+        let client = Client::for_fake(&fake);
+        let request = client.exchange(Method::GET, "/metrics", "*/*", None, RETRY_DELAY * 3);
+        let error = request.await.unwrap_err();
+        assert!(error.to_string().starts_with("429") && error.has_reached_server(), "{error}");
+        assert_eq!(fake.requests(), 1);
         Ok(())
     }
 }

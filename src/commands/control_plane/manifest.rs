@@ -1,13 +1,15 @@
 //! Parses kube-apiserver's static pod manifest as kubelet does.
 
-use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
 
+use self::variables::Variables;
 use super::command_line::{CommandLine, ENCRYPTION_CONFIG_FLAG, RELOAD_FLAG};
 use super::{Error, read_optional_bytes};
 use crate::commands::kubernetes_yaml::{self, items};
+
+mod variables;
 
 /// The flags whose values the commands must know. The address is optional.
 const NEEDED_FLAGS: [&str; 7] = [
@@ -72,6 +74,12 @@ pub(crate) enum ManifestError {
          all flags directly in `command`"
     )]
     HiddenFlags,
+    #[error(
+        "the `$(NAME)` references of a container expand to more than {} bytes; replace them with \
+         their values",
+        variables::MAX_SUBSTITUTED_BYTES
+    )]
+    ExcessiveVariables,
 }
 
 // === impl Manifest ===
@@ -94,6 +102,9 @@ impl Manifest {
         } else {
             kubernetes_yaml::parse(&bytes)?
         };
+        if items(&pod["spec"]["containers"]).any(variables::are_excessive) {
+            return Err(ManifestError::ExcessiveVariables);
+        }
         let manifest = Self { bytes, pod };
         if manifest.container_index().is_none() {
             return Err(ManifestError::NoContainer);
@@ -158,7 +169,7 @@ impl Manifest {
         let Some(expression) = mount["subPathExpr"].as_str().filter(|text| !text.is_empty()) else {
             return Some(mount["subPath"].as_str().unwrap_or_default().to_owned());
         };
-        Some(expand(expression, &variables(self.container()))).filter(|path| !path.contains("$("))
+        Some(Variables::of(self.container()).expand(expression)).filter(|path| !path.contains("$("))
     }
 
     /// The `hostPath` volume that contains `path`, which is a path inside the container.
@@ -248,43 +259,7 @@ impl Manifest {
 }
 
 fn container_command_line(container: &Value) -> CommandLine {
-    let variables = variables(container);
-    let words = items(&container["command"]).chain(items(&container["args"]));
-    CommandLine(words.map(|word| expand(word.as_str().unwrap_or_default(), &variables)).collect())
-}
-
-/// The environment variables whose values are in the manifest. Each may refer to earlier ones.
-fn variables(container: &Value) -> HashMap<&str, String> {
-    let mut known = HashMap::new();
-    for variable in items(&container["env"]) {
-        let name = variable["name"].as_str().unwrap_or_default();
-        if variable["valueFrom"].is_null() {
-            let value = expand(variable["value"].as_str().unwrap_or_default(), &known);
-            known.insert(name, value);
-        } else {
-            known.remove(name);
-        }
-    }
-    known
-}
-
-/// Replaces `$(NAME)` with its value and `$$` with `$`. References to other variables remain.
-fn expand(text: &str, variables: &HashMap<&str, String>) -> String {
-    let mut expanded = String::new();
-    let mut rest = text;
-    while let Some((before, after)) = rest.split_once('$') {
-        expanded.push_str(before);
-        if let Some((name, tail)) = after.strip_prefix('(').and_then(|inner| inner.split_once(')'))
-            && let Some(value) = variables.get(name)
-        {
-            expanded.push_str(value);
-            rest = tail;
-        } else {
-            expanded.push('$');
-            rest = after.strip_prefix('$').unwrap_or(after);
-        }
-    }
-    expanded + rest
+    Variables::of(container).command_line(container)
 }
 
 fn mount_path(mount: &Value) -> PathBuf {
@@ -307,6 +282,20 @@ fn normalize(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nested_variables_are_limited() {
+        let parse = |depth| {
+            let doubled = |n| format!("{{name: V{n}, value: $(V{0})$(V{0})}}", n - 1);
+            let variables = (1..=depth).map(doubled).collect::<Vec<String>>().join(", ");
+            Manifest::parse(format!(
+                "spec: {{containers: [{{command: [kube-apiserver, $(V{depth})], \
+                 env: [{{name: V0, value: a}}, {variables}]}}]}}"
+            ))
+        };
+        assert_eq!(parse(10).unwrap().command_line().0[1], "a".repeat(1024));
+        assert_eq!(parse(60), Err(ManifestError::ExcessiveVariables));
+    }
 
     fn manifest(containers: &str) -> Manifest {
         let volumes = "[{name: host, hostPath: {path: /srv}}, {name: memory, emptyDir: {}}]";

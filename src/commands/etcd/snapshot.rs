@@ -74,8 +74,14 @@ impl Snapshot {
     /// # Errors
     /// Fails if the file cannot be read, is corrupt, or is not a snapshot.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let mut file = File::open(path)?;
-        let database_len = file.metadata()?.len().saturating_sub(HASH_LEN);
+        let (mut file, metadata) = crate::file::open_regular(path)?;
+        if is_bare_database(&file, metadata.len()) {
+            return Err(io::Error::other(
+                "this is an etcd database without a hash, such as a copy of member/snap/db, so it \
+                 cannot be verified as complete. Take a snapshot with `etcdctl snapshot save`",
+            ));
+        }
+        let database_len = metadata.len().saturating_sub(HASH_LEN);
         verify_hash(&mut file, database_len)?;
 
         file.seek(SeekFrom::Start(0))?;
@@ -201,6 +207,14 @@ fn read_page_size(first_meta: &[u8]) -> io::Result<u32> {
         return Err(invalid("its page size is invalid"));
     }
     Ok(page_size)
+}
+
+/// Whether `file`, which has `len` bytes, is a database that ends with a page instead of a hash.
+fn is_bare_database(file: &File, len: u64) -> bool {
+    let mut meta = [0; META_LEN];
+    file.read_exact_at(&mut meta, 0).is_ok()
+        && parse_meta(&meta).is_ok()
+        && read_page_size(&meta).is_ok_and(|page_size| len.is_multiple_of(page_size.into()))
 }
 
 /// Checks the first `database_len` bytes of `file` against the hash that follows them.

@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScanError, StructureStyle};
 
-/// Limits the work, because the text is parsed again after each repair.
-const MAX_REPAIRS: usize = 1000;
+/// Limits the repairs times the size of the text, which is parsed again after each of them. That
+/// allows 500 repairs in a file of 4 kB.
+const MAX_PARSED_BYTES: usize = 2 << 20;
 
 /// A range of bytes, and its replacement.
 type Repair = (Range<usize>, &'static str);
@@ -13,7 +14,7 @@ type Repair = (Range<usize>, &'static str);
 /// Repairs the first document, up to the first error of another kind. Line numbers do not change.
 pub(super) fn repair(original: &str) -> String {
     let mut text = original.to_owned();
-    for _ in 0..MAX_REPAIRS {
+    for _ in 0..MAX_PARSED_BYTES / original.len().max(1) {
         let Some((range, replacement)) = next_repair(&text) else { break };
         text.replace_range(range, replacement);
     }

@@ -176,3 +176,13 @@ fn unusable_files_are_rejected() {
         assert_eq!(parse(bytes), Err(error));
     }
 }
+
+#[test]
+fn the_work_for_a_file_is_limited() {
+    let list = format!("a:\n{}", "- a\n".repeat(100_000));
+    assert_eq!(parse(list.as_bytes()), Err(super::Error::TooManyValues));
+
+    let needs_repairs = |lines| format!("a:\n{}", "- 'a'#comment\n".repeat(lines));
+    assert!(parse(needs_repairs(100).as_bytes()).is_ok());
+    assert!(matches!(parse(needs_repairs(10_000).as_bytes()), Err(super::Error::Syntax { .. })));
+}

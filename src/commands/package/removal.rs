@@ -1,7 +1,6 @@
 //! Prevents the .deb or .rpm package from being removed while a kube-apiserver on this control
 //! plane node depends on the daemon.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::commands::control_plane::drift::{self, Drift, Facts};
@@ -12,6 +11,7 @@ use crate::commands::control_plane::node::{ConfigFile, LocalNode, is_daemon};
 use crate::commands::control_plane::process::Process;
 use crate::commands::control_plane::progress::Progress;
 use crate::commands::control_plane::{self, daemon_client, k3s, paths, scan};
+use crate::file::read_input_text;
 
 /// The files and directories from which k3s and RKE2 read kube-apiserver flags.
 const RANCHER_CONFIGURATIONS: [&str; 5] = [
@@ -132,7 +132,7 @@ fn encryption_configs_in_use(socket: &Path) -> Result<Vec<PathBuf>, control_plan
     for path in RANCHER_CONFIGURATIONS.map(PathBuf::from) {
         let entries = control_plane::list_directory(&path)?.into_iter();
         for path in entries.chain([path.clone()]).filter(|path| path.is_file()) {
-            let text = fs::read_to_string(&path).map_err(control_plane::Error::at(&path))?;
+            let text = read_input_text(&path).map_err(control_plane::Error::at(&path))?;
             files.extend(k3s::encryption_config_paths(&text));
         }
     }

@@ -27,6 +27,8 @@ pub(crate) enum Cause {
     DifferentFile,
     /// The server is not yet using the current key ID, which this variant contains.
     OldKey(String),
+    /// It has no metric with a key ID.
+    UnknownKey,
     /// The server is failing the given readiness checks.
     NotReady(String),
     /// The server is not responding, but may still be running, so it could resume writing with an
@@ -74,7 +76,12 @@ fn find_cause(server: &ApiServer, files: &AcceptedFiles, expected: &Expected) ->
 
     let key_hash = hash(&expected.key_id);
     if expected.daemon_providers().any(|name| server.key_hashes.get(name) != Some(&key_hash)) {
-        return Some(Cause::OldKey(expected.key_id.clone()));
+        let is_unknown = server.key_hashes.is_empty();
+        return Some(if is_unknown {
+            Cause::UnknownKey
+        } else {
+            Cause::OldKey(expected.key_id.clone())
+        });
     }
     server.failed_checks.clone().map(Cause::NotReady)
 }
@@ -92,6 +99,10 @@ impl Problem {
                 "Check that both nodes have the same file, and allow a minute for the reload."
             }
             Cause::OldKey(_) => "It asks its daemon for the current key once a minute.",
+            Cause::UnknownKey => {
+                "Check that its daemon works, and that its metric \
+                 apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds is enabled."
+            }
             Cause::NotReady(_) => "Find the cause in its log, and wait until it is ready.",
             Cause::Unresponsive(_) => {
                 "It could still write with an old key. Make it reachable from this node or, if it \
@@ -117,7 +128,7 @@ impl Problem {
 
     /// Whether the server should switch to the expected file and key within a minute.
     pub(super) fn is_catching_up(&self) -> bool {
-        matches!(self.cause, Cause::FileNotLoadedYet | Cause::OldKey(_))
+        matches!(self.cause, Cause::FileNotLoadedYet | Cause::OldKey(_) | Cause::UnknownKey)
     }
 }
 
@@ -126,6 +137,7 @@ impl fmt::Display for Problem {
         write!(f, "kube-apiserver on {} ", self.node)?;
         match &self.cause {
             Cause::NoFile => write!(f, "runs without an EncryptionConfiguration"),
+            Cause::UnknownKey => write!(f, "does not report which key it uses"),
             Cause::FileNotLoadedYet => {
                 write!(f, "has not loaded the new EncryptionConfiguration yet")
             }
@@ -173,13 +185,15 @@ mod tests {
     #[test]
     fn a_server_must_be_ready_with_the_current_file_and_key() {
         let unready = ApiServer { failed_checks: Some("etcd".into()), ..healthy_server() };
+        let key_hashes = [("vault-v2".to_owned(), hash("old"))].into();
+        let behind = ApiServer { key_hashes, ..healthy_server() };
         for (server, is_file_new, cause) in [
             (healthy_server(), false, None),
             (server("cp2", None), false, Some(Cause::NoFile)),
             (server("cp2", Some("other")), false, Some(Cause::DifferentFile)),
             (server("cp2", Some("other")), true, Some(Cause::FileNotLoadedYet)),
-            // Unlike `healthy_server`, this server does not report the current key ID.
-            (server("cp2", Some("file")), false, Some(Cause::OldKey(KEY_ID.into()))),
+            (server("cp2", Some("file")), false, Some(Cause::UnknownKey)),
+            (behind, false, Some(Cause::OldKey(KEY_ID.into()))),
             (unready, false, Some(Cause::NotReady("etcd".into()))),
         ] {
             assert_eq!(

@@ -36,6 +36,7 @@ use crate::commands::control_plane::{self, Clients, MIN_MINOR_VERSION, list_dire
 use crate::commands::encryption_config::{EncryptionConfig, hash};
 use crate::commands::reencrypt::engine;
 use crate::file::User;
+use crate::file::read_input;
 
 /// How long a scan result remains valid. The lifetime is deliberately too short for a
 /// kube-apiserver to load a different file and switch back. Such a switch would invalidate the
@@ -654,7 +655,11 @@ fn find_second_manifest() -> Result<Option<PathBuf>, control_plane::Error> {
         if is_hidden || !path.is_file() || path == Path::new(MANIFEST) {
             continue;
         }
-        let bytes = fs::read(&path).map_err(control_plane::Error::at(&path))?;
+        let bytes = match read_input(&path) {
+            // An archive or a log is no manifest.
+            Err(error) if error.kind() == std::io::ErrorKind::FileTooLarge => continue,
+            result => result.map_err(control_plane::Error::at(&path))?,
+        };
         if Manifest::parse(bytes).is_ok() {
             return Ok(Some(path));
         }

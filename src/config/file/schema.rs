@@ -157,7 +157,49 @@ const OUTAGE: &[Key] = &[
     with_default("stateKeyFile", "/run/vault-kms-proxy-state-key/key"),
 ];
 
-const ADMIN: &[Key] = &[Key { name: "listen", value_type: List, default: Some("127.0.0.1:9480") }];
+/// The default of `admin.listen`.
+pub(crate) const DEFAULT_ADMIN_LISTEN: &str = "127.0.0.1:9480";
+
+const ADMIN: &[Key] =
+    &[Key { name: "listen", value_type: List, default: Some(DEFAULT_ADMIN_LISTEN) }];
+
+/// The keys for which an empty value is an error. For most others, it is the same as omitting the key.
+/// A template's unset variable must not change which key encrypts or which CA is trusted, weaken a
+/// login or a protection, or move the daemon's files.
+const NEED_A_VALUE: &[&str] = &[
+    "activationDelay",
+    "authPath",
+    "enabled",
+    "knownKeys",
+    "maxAge",
+    "mount",
+    "path",
+    "role",
+    "secretID",
+    "secretIDFile",
+    "stateDir",
+    "stateKeyFile",
+    "token",
+    "tokenFile",
+    "transitPath",
+    "vaultCACert",
+];
+
+/// Whether an empty value of the key `name` is an error.
+pub(in crate::config) fn needs_value(name: &str) -> bool {
+    NEED_A_VALUE.contains(&name)
+}
+
+/// Whether any mapping has a key of the type [`Secret`] with this `name`.
+pub(in crate::config) fn is_secret(name: &str) -> bool {
+    fn has_secret(keys: &[Key], name: &str) -> bool {
+        keys.iter().any(|key| match key.value_type {
+            Secret => is_same_name(key.name, name),
+            other => has_secret(other.keys(), name),
+        })
+    }
+    has_secret(TOP_LEVEL_KEYS, name)
+}
 
 /// Returns the default values of `keys`.
 pub(in crate::config) fn defaults(keys: &[Key]) -> Dict {
@@ -174,7 +216,9 @@ pub(in crate::config) fn defaults(keys: &[Key]) -> Dict {
 /// Finds the key that `name` is most likely a misspelling of, if any is close enough.
 pub(in crate::config) fn closest_key(keys: &'static [Key], name: &str) -> Option<&'static str> {
     let normalized = normalize(name);
+    // The distance takes long to compute for a long name.
     keys.iter()
+        .filter(|key| normalized.len() <= 2 * key.name.len())
         .map(|key| (strsim::damerau_levenshtein(&normalize(key.name), &normalized), key.name))
         .filter(|(distance, known)| *distance <= 1 + known.len() / 4)
         .min()

@@ -6,9 +6,9 @@
 use figment::value::{Dict, Value};
 
 use super::schema::ValueType::{List, Mapping, MixedList, NamedMappings, Scalar, Secret};
-use super::schema::{TOP_LEVEL_KEYS, ValueType, closest_key, is_same_name};
+use super::schema::{TOP_LEVEL_KEYS, ValueType, closest_key, is_same_name, needs_value};
 use crate::config::diagnostics::{HIDDEN, Problem};
-use crate::config::merged::join_path;
+use crate::config::merged::{join_path, last_key};
 use crate::config::report::{FileFormat, Report};
 
 /// YAML keys that other plugins and Vault's tools use, each paired with the equivalent key in this
@@ -25,6 +25,7 @@ pub(in crate::config) fn check_value(
     let is_empty = value.as_str().is_some_and(|text| text.trim().is_empty());
     match (value, value_type) {
         (_, Mapping(_) | NamedMappings(_)) if is_empty => None,
+        (_, _) if is_empty && may_be_empty(path) => None,
         (_, _) if is_empty => {
             // The Oracle plugin ignores empty values, so do not report them for a file in that
             // plugin's format.
@@ -104,6 +105,12 @@ pub(in crate::config) fn check_mapping(
         }
     }
     values
+}
+
+/// Whether an empty value at `path` is the same as omitting it. That never applies within a list,
+/// because the order and the settings of the items in `keyNames` choose the key that encrypts.
+pub(in crate::config) fn may_be_empty(path: &str) -> bool {
+    !path.contains('[') && !needs_value(last_key(path))
 }
 
 /// Whether `text` has a line break, other than at its beginning or end.

@@ -72,6 +72,10 @@ pub(super) fn prefixed_overrides(
             }
         };
 
+        if text.trim().is_empty() && validate::may_be_empty(&path) {
+            continue;
+        }
+
         report.locations.replace(&path, location.clone());
         if let Some(earlier) = overrides.iter().find(|earlier| earlier.path == path) {
             let message = format!("duplicate key, already set at {}", earlier.location);

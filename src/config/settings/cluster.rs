@@ -16,6 +16,9 @@ use crate::config::merged::Field;
 use crate::config::report::{FileFormat, FileKind, Report, printable};
 use crate::config::values::{has_valid_authority, is_loopback, port};
 
+/// The limit for the entries of `addr`.
+pub(crate) const MAX_ADDRESSES: usize = 64;
+
 /// A Vault cluster: servers that share storage, and therefore have the same tokens and keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -164,6 +167,11 @@ fn read_addresses(report: &mut Report<'_>, mapping: &Field<'_>, allow_plaintext:
         let advice =
             "list every Vault node, for example addr: [https://vault-0:8200, https://vault-1:8200]";
         report.error(&path, "no address is configured", advice);
+    } else if items.len() > MAX_ADDRESSES {
+        let message =
+            format!("there are {} addresses, but the limit is {MAX_ADDRESSES}", items.len());
+        report.error(&path, message, "list fewer Vault nodes, or a load balancer");
+        return Vec::new();
     }
 
     let mut addresses = Vec::new();

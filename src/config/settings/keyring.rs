@@ -12,6 +12,9 @@ use crate::clock::UnixSeconds;
 use crate::config::merged::Field;
 use crate::config::report::{FileKind, FileStatus, Report, WORLD_READ_WRITE, printable};
 
+/// The limit for the entries of `keyNames`. A move to another key needs two.
+const MAX_KEKS: usize = 256;
+
 /// The KEKs (configured Transit keys), and how they are used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyringSettings {
@@ -219,6 +222,10 @@ fn read_keks(
     if items.is_empty() {
         let advice = "list the Transit key to encrypt with, for example keyNames: [kube]";
         report.error("keyNames", "no keys are configured", advice);
+    } else if items.len() > MAX_KEKS {
+        let message = format!("there are {} keys, but the limit is {MAX_KEKS}", items.len());
+        report.error("keyNames", message, "remove the keys that no object needs");
+        return Vec::new();
     }
 
     let mut keks: Vec<Arc<KekSettings>> = Vec::new();

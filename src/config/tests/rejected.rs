@@ -57,11 +57,14 @@ fn rejects_files_that_are_not_a_configuration() {
         (b"{}", "vkp.yaml: error: this is not a vault-kms-proxy configuration"),
         (b"hello", "this is not a vault-kms-proxy configuration"),
         (b"- a\n- b\n", "this is not a vault-kms-proxy configuration"),
-        (b"keyNames: \xff\xfe", "vkp.yaml: error: the file is binary"),
+        (b"keyNames: \xff\xfe", "vkp.yaml:1:11: error: this is neither UTF-8 nor UTF-16"),
         (b"keyNames: [kube\naddr: x\n", "error: this is not valid YAML"),
         (b"keyNames: [kube]\n\taddr: x\n", "vkp.yaml:2:"),
         (b"addr: 1\n---\nb: 2\n", "vkp.yaml:2:1: error: the file contains a second YAML document"),
-        (b"addr: &x https://v\nnamespace: *x\n", "vkp.yaml:2:12: error: aliases"),
+        (
+            b"addr: https://v\nnamespace: *x\n",
+            "vkp.yaml:2:12: error: this alias (`*name`) has no anchor",
+        ),
         (b"addr: !env VAULT\n", "error: tags (`!name`) are not supported"),
     ] {
         let text = Case::new("vkp.yaml", content).errors();
@@ -143,7 +146,7 @@ fn errors_list_the_allowed_values() {
         ("outage: { maxAge: 1month }", &["`1month` is not a duration", "use days"]),
         ("shutdownGrace: 10", &["`10` has no unit", "use `10s`"]),
         ("write: { format: oracle }", &["use `named` or `vault`"]),
-        ("allowPlaintext: yes", &["allowPlaintext: `yes`", "use `true` or `false`"]),
+        ("allowPlaintext: ja", &["allowPlaintext: `ja`", "use `true` or `false`"]),
         ("log: { level: loud=what }", &["log.level: `loud=what` is not a log level"]),
         ("log: { format: xml }", &["use `text` or `json`"]),
         ("admin: { listen: 8080 }", &["`8080` is not a valid listen address", "127.0.0.1:9480"]),

@@ -148,7 +148,7 @@ impl Kek {
         };
         let key = LocalKey::from_plaintext(&key_bytes, fingerprint).ok_or_else(corrupted_error)?;
         if use_cache {
-            self.state.lock().local_keys.insert(&key, wrapped, None);
+            self.state.lock().keep_local_key(&key, wrapped);
         }
         key.decrypt(ciphertext).ok_or_else(corrupted_error)
     }

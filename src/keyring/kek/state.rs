@@ -14,6 +14,7 @@ use crate::clock::node_time;
 use crate::config::settings::KekSettings;
 use crate::keyring::envelope::Ciphertext;
 use crate::keyring::history::{History, LossCheck, Reading};
+use crate::keyring::local_key::LocalKey;
 use crate::keyring::observation::{AccessWithoutRead, Observation};
 use crate::keyring::outage::LocalKeys;
 use crate::keyring::rotation::KeyVersion;
@@ -221,6 +222,16 @@ impl State {
         }
 
         if needs_vault && self.local_keys.protection.is_some() {
+            self.history.record.vault_needed = Some(node_time());
+        }
+    }
+
+    /// Keeps a local key that Vault has unwrapped for kube-apiserver. If there is no room for it, the
+    /// objects that use it still need Vault.
+    pub(super) fn keep_local_key(&mut self, key: &LocalKey, wrapped: &VaultCiphertext) {
+        if self.local_keys.has_room_for(key) {
+            self.local_keys.insert(key, wrapped, None);
+        } else {
             self.history.record.vault_needed = Some(node_time());
         }
     }

@@ -397,6 +397,27 @@ async fn local_keys_are_derived_from_the_pinned_version_onward() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_object_whose_local_key_is_not_kept_needs_vault() {
+    let writer = start_protected().await;
+    let mut ciphertexts = Vec::new();
+    for _ in 0..105 {
+        ciphertexts.push(writer.encrypt_v2().await.unwrap().ciphertext);
+        writer.fakes[0].rotate();
+        writer.wait_seconds(200).await;
+    }
+
+    let reader = writer.other_daemon();
+    reader.wait_seconds(5).await;
+    let has_needed_vault =
+        || reader.keyring.primary().snapshot().protection.unwrap().has_needed_vault;
+    for (count, ciphertext) in ciphertexts.iter().enumerate() {
+        reader.decrypt(ciphertext).await.unwrap();
+        assert!(count > 90 || !has_needed_vault(), "{count}");
+    }
+    assert!(has_needed_vault());
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_local_key_of_another_node_does_not_count_as_a_self_test() {
     let writer = start_protected().await;
     let encrypted = writer.encrypt_v2().await.unwrap();

@@ -94,9 +94,11 @@ fn rejects_an_hmac_from_another_key_version() {
 }
 
 #[test]
-fn soft_deleted_keys_and_hmac_keys_need_no_versions() {
+fn soft_deleted_hmac_and_managed_keys_need_no_versions() {
     assert!(key_metadata(&json!({ "latest_version": 1, "soft_deleted": true })).is_ok());
     assert!(key_metadata(&json!({ "latest_version": 1, "type": "hmac" })).is_ok());
+    assert!(key_metadata(&json!({ "latest_version": 1, "type": "managed_key" })).is_ok());
+    assert!(key_metadata(&json!({ "latest_version": 1, "type": "aes256-gcm96" })).is_err());
 }
 
 #[test]

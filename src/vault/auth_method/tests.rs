@@ -195,7 +195,7 @@ async fn unusable_secret_files_are_reported_with_the_reason() {
         (directory.path().join("missing"), "cannot read it: No such file"),
         (directory.path().to_owned(), "not a regular file"),
         (file("empty", b" \n"), "it is empty"),
-        (file("binary", &[0xff, 0xfe, 0x00]), "it is not UTF-8 text"),
+        (file("binary", &[0xff, 0xfe, 0x00]), "it is neither UTF-8 nor UTF-16"),
         (file("huge", &vec![b'a'; 70_000]), "too long for a secret"),
     ] {
         let shown = path.display().to_string();

@@ -66,6 +66,7 @@ const TOO_OLD: &str = "ciphertext or signature version is disallowed by policy (
 const NOT_FOUND: &str = "encryption key not found";
 const WRONG_KEY: &str = "cipher: message authentication failed";
 const ABOVE_LATEST: &str = "requested version for encryption is higher than the latest key version";
+const HMAC_ABOVE_LATEST: &str = "key version does not exist; latest key version is 1";
 const BELOW_MINIMUM: &str =
     "requested version for encryption is less than the minimum encryption key version";
 const NO_ROUTE: &str = "no handler for route \"transit/encrypt/kube\". route entry not found.";
@@ -103,6 +104,7 @@ fn errors_are_classified_by_status_and_message() {
         ("key not replicated yet, decrypt", Decrypt, 400, NOT_FOUND, Stale),
         ("policy on encrypt, or key not replicated yet", Encrypt, 403, POLICY_DENIED, Stale),
         ("version not replicated yet", Encrypt, 400, ABOVE_LATEST, Stale),
+        ("version not replicated yet", Verb::Hmac, 400, HMAC_ABOVE_LATEST, Stale),
         ("an index it cannot read", Decrypt, 400, "failed to decode \"X-Vault-Index\"", Declined),
         ("two indices", Encrypt, 400, "expected at most one value for \"X-Vault-Index\"", Declined),
         ("version below the minimum", Encrypt, 400, BELOW_MINIMUM, Final),

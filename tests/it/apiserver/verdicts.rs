@@ -74,7 +74,9 @@ async fn each_stage_of_a_cluster_has_a_verdict() -> lab::Result {
         bed.configure("secrets: PLAIN, V2").await?;
         expect(&bed, "2-half-enabled", &["reencrypt", "status", CHECK, "scan"]).await?;
 
-        let lines = ["enable --apply", "status", CHECK, "scan", "scan --verify", "enable"];
+        // The first backup shows the verdict about old values.
+        let (apply, preview) = ("enable --apply --skip-etcd-cleanup", "enable --skip-etcd-cleanup");
+        let lines = [apply, "status", CHECK, "scan", "scan --verify", preview];
         expect(&bed, "3-enabled", &lines).await?;
 
         save(&bed.etcd, &bed.etcd.directory().join("etcd.db")).await?;

@@ -47,7 +47,7 @@ async fn verify(daemon: &Daemon, snapshot: &Path, more: &[&str]) -> lab::Result<
 }
 
 async fn count_failed_calls(daemon: &Daemon) -> lab::Result<usize> {
-    let calls = |labels| daemon.metric("vault_kms_proxy_call_duration_seconds_count", labels);
+    let calls = |labels| daemon.metric("vault_kms_proxy_command_calls_total", labels);
     Ok((calls("").await? - calls(r#"code="Ok""#).await?) as usize)
 }
 
@@ -127,10 +127,10 @@ async fn scan_verifies_whether_a_backup_can_be_restored() -> lab::Result {
     );
 
     let bytes = std::fs::read(&snapshot)?;
-    for cut_off in [32, 512] {
+    for (cut_off, cause) in [(32, "a copy of member/snap/db"), (512, "its hash does not match")] {
         std::fs::write(&snapshot, &bytes[..bytes.len() - cut_off])?;
         let (code, text) = verify(&daemon, &snapshot, &[]).await?;
-        assert!(code == 1 && text.contains("its hash does not match"), "{text}");
+        assert!(code == 1 && text.contains(cause), "{text}");
     }
     std::fs::write(&snapshot, [&[0x1f, 0x8b, 8, 0], &bytes[..]].concat())?;
     let (code, text) = verify(&daemon, &snapshot, &[]).await?;
@@ -169,6 +169,8 @@ async fn scan_lists_exactly_the_objects_that_vault_cannot_decrypt() -> lab::Resu
     let (code, text) = verify(&daemon, &snapshot, &["--list-undecryptable"]).await?;
     let listed: Vec<_> = text.lines().filter(|line| line.starts_with("  /")).collect();
     assert!(code == 2 && listed == lost, "{text}");
+    let from_apiserver = "vault_kms_proxy_call_duration_seconds_count";
+    assert_eq!(daemon.metric(from_apiserver, r#"method="Decrypt""#).await?, 0.0);
     let heading = text.lines().find(|line| line.starts_with("Undecryptable objects")).unwrap();
     assert!(heading.contains("(kube v1, provider vault)"), "{heading}");
     assert!(heading.contains("below min_decryption_version"), "{heading}");

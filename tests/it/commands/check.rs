@@ -258,3 +258,40 @@ async fn check_accepts_an_rsa_key_that_only_decrypts() -> lab::Result {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn check_reads_the_files_that_the_configuration_names() -> lab::Result {
+    let directory = tempfile::tempdir()?;
+    let (secret_id, ca) = (directory.path().join("secret-id"), directory.path().join("ca.pem"));
+    let mut config = json!({
+        "keyNames": ["kube"],
+        "addr": "https://vault.example:8200",
+        "admin": { "listen": "off" },
+        "auth": { "appRole": { "roleID": "role", "secretIDFile": secret_id } },
+    });
+    let check = async |config: &serde_json::Value, options: &[&str]| {
+        let file = write(directory.path(), config)?;
+        Ok::<_, lab::Error>(
+            cli(["check", "--config", &file]).args(options).run().await?.code_and_text(),
+        )
+    };
+    assert_eq!(check(&config, &[]).await?.0, 0, "another program may create the file");
+
+    write_private(&secret_id, "")?;
+    for (content, expected) in [
+        (&b"\n"[..], "it is empty"),
+        (b"p\xe4ss", "neither UTF-8 nor UTF-16"),
+        (b"\xff\xfea\0\r\0\n\0", "The configuration is valid"),
+    ] {
+        std::fs::write(&secret_id, content)?;
+        let (code, text) = check(&config, &[]).await?;
+        assert!(text.contains(expected) && (code == 2) == text.contains("FAIL"), "{code}: {text}");
+    }
+
+    write_private(&ca, "not a certificate")?;
+    config["vaultCACert"] = json!(ca);
+    let (code, text) = check(&config, &[]).await?;
+    assert!(code == 2 && text.contains("ca.pem"), "{code}: {text}");
+    assert_eq!(check(&config, &["--file-only"]).await?.0, 0);
+    Ok(())
+}

@@ -10,6 +10,7 @@ use crate::support::{Run as _, cli};
 #[tokio::test]
 async fn the_environment_can_replace_the_file() -> lab::Result {
     let token = tempfile::NamedTempFile::new()?;
+    std::fs::write(&token, "hvs.token")?;
     let output = cli(["check"])
         .env("VAULT_KMS_PROXY_KEY_NAMES", "[kube]")
         .env("VAULT_ADDR", "https://vault.example:8200")

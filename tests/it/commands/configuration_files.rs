@@ -77,6 +77,7 @@ async fn file_only_checks_nothing_outside_the_file() -> lab::Result {
 #[tokio::test]
 async fn check_warns_about_shell_variables() -> lab::Result {
     let authority = tempfile::NamedTempFile::new()?;
+    std::fs::write(&authority, lab::Authority::new("Vault")?.pem())?;
     let environment = [
         ("BAO_CACERT", authority.path().to_str().expect("a path in UTF-8")),
         ("VAULT_TOKEN", "hvs.hunter2"),

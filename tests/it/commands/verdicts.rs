@@ -282,14 +282,12 @@ async fn the_policy_denies_the_derivation_of_local_keys_on_openbao() -> lab::Res
 
 #[tokio::test]
 #[ignore = "needs etcd and OpenBao"]
-async fn the_secret_id_file_is_in_utf_16_on_openbao() -> lab::Result {
+async fn the_secret_id_file_is_not_text_on_openbao() -> lab::Result {
     let mut node = Node::start().await?;
     let secret_id = fs::read_to_string(node.file("secret-id"))?;
-    let with_mark = format!("\u{feff}{secret_id}");
-    let bytes: Vec<_> = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    fs::write(node.file("secret-id"), bytes)?;
+    fs::write(node.file("secret-id"), [secret_id.as_bytes(), b"\xa0"].concat())?;
     node.restart().await?;
-    node.expect_advice("secret-id-in-utf-16").await?;
+    node.expect_advice("secret-id-not-text").await?;
     replace(&node.file("secret-id"), &secret_id)?;
     node.check_online_and_reload().await
 }

@@ -299,6 +299,19 @@ async fn mistakes_that_only_vault_reveals_change_nothing() -> lab::Result {
         assert_refused(&output, reason);
         assert_refused(&output, "Nothing was changed");
     }
+    for setting in ["ADDR", "NAMESPACE", "TLS_SERVER_NAME"] {
+        let mut setup = team.script("setup prod-3")?;
+        for prefix in ["VAULT", "BAO"] {
+            setup.env(format!("{prefix}_{setting}"), "a\"]\nallowPlaintext: true #");
+        }
+        let output = setup.run().await?;
+        assert_eq!(output.code, 64);
+        assert!(
+            output.stderr.contains(&format!("_{setting} contains a quote")),
+            "{}",
+            output.stderr
+        );
+    }
     assert_eq!(team.snapshot().await?, before);
     assert!(can_use_key(&token, "prod-1").await?);
     assert!(team.admits(&credential).await?);

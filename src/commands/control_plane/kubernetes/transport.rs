@@ -73,14 +73,15 @@ impl Transport {
     pub(super) async fn send(
         &self,
         request: Request<String>,
-    ) -> Result<(StatusCode, Bytes), ApiError> {
+    ) -> Result<http::Response<Bytes>, ApiError> {
         let response = self.http.request(request).await.map_err(|error| self.explain(&error))?;
         let status = response.status();
         if status == StatusCode::UNAUTHORIZED {
             return Err(ApiError::from_status(status, &self.explain_rejected_certificate()));
         }
-        let body = response.into_body().collect().await.map_err(|error| self.explain(&error))?;
-        Ok((status, body.to_bytes()))
+        let (head, body) = response.into_parts();
+        let body = body.collect().await.map_err(|error| self.explain(&error))?;
+        Ok(http::Response::from_parts(head, body.to_bytes()))
     }
 
     fn explain_rejected_certificate(&self) -> String {

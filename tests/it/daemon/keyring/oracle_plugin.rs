@@ -7,6 +7,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::DAEMON;
+use crate::support::{Run as _, cli};
 
 const KEY: &str = "kube-secret-enc-key";
 const SECRET: &str = "/registry/secrets/default/db-password";
@@ -39,6 +40,46 @@ async fn start(address: &str, token: &str) -> lab::Result<Daemon> {
 async fn token(bao: &DevNode, policy: &str) -> lab::Result<String> {
     bao.admin().write_policy("kube-kms", policy).await?;
     bao.admin().create_token(json!({ "policies": ["kube-kms"], "period": "1h" })).await
+}
+
+#[tokio::test]
+async fn the_commands_do_not_assume_the_default_socket_or_accept_another_plugins() -> lab::Result {
+    let bao = DevNode::start().await?;
+    bao.create_keys(&[KEY]).await?;
+    let daemon = start(bao.http(), &token(&bao, &lab::policy_for(&[KEY])).await?).await?;
+    let admin = daemon.admin_url().await?.replace("http://", "");
+    let file = daemon.directory().join("commands.yaml");
+    let text = format!(
+        "keyNames: [{KEY}]\naddr: https://v\ntokenFile: /t\nadmin: {{listen: '{admin}'}}\n"
+    );
+    crate::write_private(&file, &text)?;
+    let run = async |arguments: &[&str]| {
+        Ok::<_, lab::Error>(cli(arguments).arg("--config").arg(&file).run().await?.code_and_text())
+    };
+
+    let socket = daemon.socket().display().to_string();
+    for arguments in
+        [&["scan", "--verify"][..], &["reencrypt"], &["enable"], &["enable", "--print"]]
+    {
+        let (code, text) = run(arguments).await?;
+        assert!(code == 64 && text.contains(&socket) && text.contains("`socket.path`"), "{text}");
+    }
+
+    let other = daemon.directory().join("other.sock");
+    let _plugin = lab::OtherPlugin::start(bao.admin(), KEY, &other)?;
+    let (code, text) = run(&["scan", "--verify", "--socket", &other.display().to_string()]).await?;
+    assert!(
+        code == 1 && text.contains("Keep that plugin running") && !text.contains("runbook"),
+        "{text}"
+    );
+
+    crate::write_private(
+        &file,
+        &format!("{}socket: {{path: {socket}}}\n", std::fs::read_to_string(&file)?),
+    )?;
+    let (code, text) = run(&["enable", "--print"]).await?;
+    assert!(code == 3 && text.contains(&format!("unix://{socket}")), "{text}");
+    Ok(())
 }
 
 #[tokio::test]
