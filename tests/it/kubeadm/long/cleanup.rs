@@ -3,7 +3,7 @@
 
 use lab::{Machine, Site};
 
-use super::writers::{CLEAN, defragmentations, interrupt, start_writer, stop_writer};
+use super::writers::{CLEAN, create_large, defragmentations, interrupt, start_writer, stop_writer};
 use crate::DAEMON;
 use crate::kubeadm::{ETCDCTL, SECRET, install, snapshot_contains};
 
@@ -78,10 +78,6 @@ async fn measure_pause(node: &Machine, megabytes: u32) -> lab::Result {
     Ok(())
 }
 
-async fn create_config_map(node: &Machine) -> lab::Result {
-    node.run("kubectl create configmap before --from-literal=password=swordfish").await.map(drop)
-}
-
 #[tokio::test]
 #[ignore = "needs kubeadm and root"]
 async fn the_cleanup_is_resumed_after_an_interruption_and_a_full_disk() -> lab::Result {
@@ -95,6 +91,7 @@ async fn the_cleanup_is_resumed_after_an_interruption_and_a_full_disk() -> lab::
         install(&node).await?;
         node.run(SECRET).await?;
         fill(&node, 20).await?;
+        node.run(&create_large("secret generic", "hunter2")).await?;
 
         node.run(&interrupt(ENABLE)).await?;
         start_writer(&node, "cp1").await?;
@@ -109,7 +106,7 @@ async fn the_cleanup_is_resumed_after_an_interruption_and_a_full_disk() -> lab::
         assert!(node.run(ENABLE).await?.contains(CLEAN));
         assert!(!snapshot_contains(&node, "hunter2").await?);
 
-        create_config_map(&node).await?;
+        node.run(&create_large("configmap", "swordfish")).await?;
         assert!(node.run(&format!("{ENABLE} --resource configmaps")).await?.contains(CLEAN));
         assert!(!snapshot_contains(&node, "swordfish").await?);
         assert_eq!(defragmentations(&node).await?, 2);

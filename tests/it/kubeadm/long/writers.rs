@@ -72,6 +72,15 @@ pub(super) async fn stop_writer(node: &Machine) -> lab::Result {
     Ok(())
 }
 
+/// Returns a script that creates objects of this `kind`, which contain `password`. They fill so many
+/// of etcd's pages that later writes cannot overwrite them all.
+pub(super) fn create_large(kind: &str, password: &str) -> String {
+    format!(
+        "printf '{password}%.0s' {{1..40000}} >password\n\
+         for n in {{1..10}}; do kubectl create {kind} large-$n --from-file=password; done"
+    )
+}
+
 /// Returns a script that kills `enable` once it waits for a compaction.
 pub(super) fn interrupt(enable: &str) -> String {
     format!(
@@ -120,7 +129,7 @@ async fn no_request_fails_while_three_nodes_enable_encryption() -> lab::Result {
         let responses: Vec<_> = results.keys().filter(|result| *result != "unreachable").collect();
         assert_eq!(responses, ["200", "201"], "{results:?}");
 
-        one.run("kubectl create configmap before --from-literal=password=swordfish").await?;
+        one.run(&create_large("configmap", "swordfish")).await?;
         let enable = format!("{} --resource configmaps --request-timeout=1s", encrypt()?);
         let interrupted = interrupt(&enable);
         tokio::try_join!(one.run(&interrupted), two.run(&interrupted), three.run(&interrupted))?;
