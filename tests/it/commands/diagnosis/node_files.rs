@@ -153,7 +153,7 @@ async fn saved_keys_serve_while_the_ca_file_is_unusable() -> lab::Result {
     assert_eq!(daemon.kms().v2().encrypt(&DEK, "uid").await?.key_id, node.encrypted.key_id);
     status_with(&daemon, "no endpoint can serve requests")
         .await?
-        .expect(2, &["The certificate files in the configuration could not be loaded", &ca_file])
+        .expect(2, &["A file that the configuration names cannot be loaded", &ca_file])
         .expect_none_of(&["Check that Vault is running", "The changed files"]);
     assert_eq!(node.vault.count_requests(APPROLE_LOGIN), logins);
     // A failed liveness probe would restart a static pod.
