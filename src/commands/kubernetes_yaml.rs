@@ -40,6 +40,11 @@ pub(crate) enum Error {
     ExcessiveAliases,
     #[error("the file has more than {MAX_VALUES} keys and values")]
     TooManyValues,
+    #[error(
+        "the file has more than {limit} violations of the YAML standard, which is the limit for its \
+         size; correct line {line}, and the lines like it"
+    )]
+    TooManyRepairs { limit: usize, line: usize },
     #[error("the key at line {line}, column {column} is a duplicate; remove one of the two")]
     DuplicateKey { line: usize, column: usize },
     #[error("the file contains the line separator U+2028 or U+2029; replace it with a newline")]
@@ -105,7 +110,7 @@ fn parser_options() -> Options {
 }
 
 fn read_document(text: &str, duplicate_keys: DuplicateKeys) -> Result<Value, Error> {
-    let repaired = lenient_syntax::repair(text);
+    let repaired = lenient_syntax::repair(text)?;
     let mut reader = Reader {
         events: Parser::new_from_str_with_options(&repaired, parser_options()),
         position: Marker::default(),

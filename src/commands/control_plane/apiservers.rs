@@ -21,6 +21,10 @@ const CONFIG_INFO_METRIC: &str = "apiserver_encryption_config_controller_last_co
 const KEY_ID_METRIC: &str =
     "apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds{";
 
+/// What to do about a kube-apiserver that has a KMS v2 provider, but no series of [`KEY_ID_METRIC`].
+pub(crate) const UNKNOWN_KEY_ADVICE: &str = "Check that its daemon works, and that its release has the metric \
+    apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds";
+
 /// The metric that records the last successful and the last failed reload of the
 /// EncryptionConfiguration.
 const RELOAD_METRIC: &str =
@@ -202,7 +206,7 @@ impl ApiServer {
         let metrics = client.metrics().await?;
         let (is_ready, checks) = client.readyz().await?;
         let server = Self::parse(&client.address, &metrics, is_ready, &checks);
-        // The metric is alpha, so `--disabled-metrics` or a new release can remove it.
+        // The metric is alpha, so a new release of Kubernetes can remove it.
         if need == Need::LoadedFile && server.file_hash.is_none() && checks.contains(KMS_CHECK) {
             return Err(ApiError::incomplete(&format!(
                 "it uses a KMS plugin, but lacks the metric {}",
@@ -301,6 +305,7 @@ pub(crate) mod tests {
         assert!(server.auto_reloads && server.has_unhealthy_plugin());
     }
 
+    /// A real kube-apiserver exports this metric even with `--disabled-metrics`.
     #[tokio::test]
     async fn a_missing_metric_is_not_a_missing_file() -> lab::Result {
         let fake = lab::FakeVault::start().await?;

@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScanError, StructureStyle};
 
+use super::{Error, MAX_VALUES};
+
 /// Limits the repairs times the size of the text, which is parsed again after each of them. That
 /// allows 500 repairs in a file of 4 kB.
 const MAX_PARSED_BYTES: usize = 2 << 20;
@@ -12,18 +14,28 @@ const MAX_PARSED_BYTES: usize = 2 << 20;
 type Repair = (Range<usize>, &'static str);
 
 /// Repairs the first document, up to the first error of another kind. Line numbers do not change.
-pub(super) fn repair(original: &str) -> String {
+///
+/// # Errors
+/// Fails if the text needs more repairs than its size allows.
+pub(super) fn repair(original: &str) -> Result<String, Error> {
+    let limit = MAX_PARSED_BYTES / original.len().max(1);
     let mut text = original.to_owned();
-    for _ in 0..MAX_PARSED_BYTES / original.len().max(1) {
+    for repairs in 0.. {
         let Some((range, replacement)) = next_repair(&text) else { break };
+        if repairs == limit {
+            let line = text[..range.start].matches('\n').count() + 1;
+            return Err(Error::TooManyRepairs { limit, line });
+        }
         text.replace_range(range, replacement);
     }
-    text
+    Ok(text)
 }
 
 fn next_repair(text: &str) -> Option<Repair> {
     let mut styles = Vec::new();
-    for result in Parser::new_from_str_with_options(text, super::parser_options()) {
+    // A value has at most two events, and the reader refuses a file with more values.
+    let events = Parser::new_from_str_with_options(text, super::parser_options());
+    for result in events.take(2 * MAX_VALUES) {
         match result.map(|(event, _)| event) {
             Ok(Event::SequenceStart { style, .. } | Event::MappingStart { style, .. }) => {
                 styles.push(style)

@@ -184,5 +184,6 @@ fn the_work_for_a_file_is_limited() {
 
     let needs_repairs = |lines| format!("a:\n{}", "- 'a'#comment\n".repeat(lines));
     assert!(parse(needs_repairs(100).as_bytes()).is_ok());
-    assert!(matches!(parse(needs_repairs(10_000).as_bytes()), Err(super::Error::Syntax { .. })));
+    let refused = super::Error::TooManyRepairs { limit: 14, line: 16 };
+    assert_eq!(parse(needs_repairs(10_000).as_bytes()), Err(refused));
 }

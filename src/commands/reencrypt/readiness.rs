@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::commands::control_plane::apiservers::{ApiServer, ApiServers};
+use crate::commands::control_plane::apiservers::{ApiServer, ApiServers, UNKNOWN_KEY_ADVICE};
 use crate::commands::control_plane::expected::Expected;
 use crate::commands::encryption_config::hash;
 
@@ -99,10 +99,7 @@ impl Problem {
                 "Check that both nodes have the same file, and allow a minute for the reload."
             }
             Cause::OldKey(_) => "It asks its daemon for the current key once a minute.",
-            Cause::UnknownKey => {
-                "Check that its daemon works, and that its metric \
-                 apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds is enabled."
-            }
+            Cause::UnknownKey => &format!("{UNKNOWN_KEY_ADVICE}."),
             Cause::NotReady(_) => "Find the cause in its log, and wait until it is ready.",
             Cause::Unresponsive(_) => {
                 "It could still write with an old key. Make it reachable from this node or, if it \

@@ -318,6 +318,9 @@ fn key_blocker(view: &View<'_>, conditions: &Conditions) -> Option<Blocker> {
     let other = view.others.iter().find(|other| {
         providers.iter().any(|provider| other.key_hashes.get(*provider) != Some(&key_hash))
     })?;
+    if other.key_hashes.is_empty() {
+        return Some(Blocker::UnknownKey(other.name.clone()));
+    }
     Some(Blocker::DifferentKey { node: other.name.clone(), key_id: key_id.clone() })
 }
 

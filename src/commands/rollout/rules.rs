@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use super::RESTART_LEASE;
 use super::plan::{Direction, Removals, RolloutPlan, WRITE_STAGE};
-use crate::commands::control_plane::apiservers::ApiServer;
+use crate::commands::control_plane::apiservers::{ApiServer, UNKNOWN_KEY_ADVICE};
 use crate::commands::control_plane::readability::Unreadable;
 
 /// One node's view of the cluster, from which it chooses its next step.
@@ -131,6 +131,8 @@ pub(crate) enum Blocker {
     /// The daemon on `node` does not report the same key ID as the local daemon, which reports
     /// `key_id`.
     DifferentKey { node: String, key_id: String },
+    /// The kube-apiserver on this node has no metric with a key ID.
+    UnknownKey(String),
     /// The cluster could not be observed, or etcd or the daemon is unhealthy.
     Unavailable(String),
 }
@@ -432,6 +434,10 @@ impl fmt::Display for Blocker {
                 f,
                 "the daemon on {node} does not report the key {key_id}. If this persists for \
                  several minutes, compare the `key_id` in `vault-kms-proxy status` on each node"
+            ),
+            Self::UnknownKey(node) => write!(
+                f,
+                "kube-apiserver on {node} does not report which key it uses. {UNKNOWN_KEY_ADVICE}"
             ),
             Self::Unavailable(cause) => f.write_str(cause),
         }

@@ -25,6 +25,7 @@ mod prefix;
 mod resources;
 mod servers;
 mod space;
+mod throttling;
 mod unseen_key;
 mod webhooks;
 

@@ -16,6 +16,13 @@ use crate::process::{Process, temporary_directory};
 use crate::tls::{Validity, replace_file};
 use crate::{Authority, Context, Etcd, Result, eventually, fail, free_port, install, kms};
 
+pub use self::throttling::Throttling;
+
+mod throttling;
+
+/// A user who, like the one in kubeadm's `admin.conf`, is not exempt from API Priority and Fairness.
+const OPERATOR: &str = "operator";
+
 /// The timeout for a start or a reload. An unmodified kube-apiserver can take up to a minute to
 /// begin a reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
@@ -195,25 +202,27 @@ impl Kubernetes {
             .timeout(Duration::from_secs(30))
             .build()?;
 
-        let [ca, certificate, key] =
-            [authority.pem(), &administrator.cert_pem, &administrator.key_pem]
+        let operator = authority.client(OPERATOR, Validity::Now)?;
+        for (name, user) in [("kubeconfig.yaml", administrator), ("operator.yaml", operator)] {
+            let [ca, certificate, key] = [authority.pem(), &user.cert_pem, &user.key_pem]
                 .map(|pem| BASE64_STANDARD.encode(pem));
-        let kubeconfig = json!({
-            "current-context": "lab",
-            "contexts": [{ "name": "lab", "context": { "cluster": "lab", "user": "admin" } }],
-            "clusters": [{
-                "name": "lab",
-                "cluster": {
-                    "server": format!("https://{}", network.address(0)),
-                    "certificate-authority-data": ca,
-                },
-            }],
-            "users": [{
-                "name": "admin",
-                "user": { "client-certificate-data": certificate, "client-key-data": key },
-            }],
-        });
-        std::fs::write(file("kubeconfig.yaml"), kubeconfig.to_string())?;
+            let kubeconfig = json!({
+                "current-context": "lab",
+                "contexts": [{ "name": "lab", "context": { "cluster": "lab", "user": "admin" } }],
+                "clusters": [{
+                    "name": "lab",
+                    "cluster": {
+                        "server": format!("https://{}", network.address(0)),
+                        "certificate-authority-data": ca,
+                    },
+                }],
+                "users": [{
+                    "name": "admin",
+                    "user": { "client-certificate-data": certificate, "client-key-data": key },
+                }],
+            });
+            std::fs::write(file(name), kubeconfig.to_string())?;
+        }
 
         let etcd = etcd.endpoint().to_owned();
         let servers = (0..count).map(|_| Mutex::default()).collect();

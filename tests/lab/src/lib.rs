@@ -94,7 +94,7 @@ pub use self::fault::{FaultProxy, Gate};
 pub use self::gateway::{Filter, Gateway};
 pub use self::install::require_openbao;
 pub use self::kms::Kms;
-pub use self::kubernetes::{Kubernetes, LATIN_1_PLACEHOLDER, encryption_config};
+pub use self::kubernetes::{Kubernetes, LATIN_1_PLACEHOLDER, Throttling, encryption_config};
 pub use self::machine::{Machine, Site};
 pub use self::network::{with_kubernetes, with_machines};
 pub use self::node::{AuditEntry, Node};

@@ -231,6 +231,13 @@ fn every_provider_of_a_list_must_report_the_key() {
 }
 
 #[test]
+fn a_missing_metric_is_not_a_different_key() {
+    let step = Step::Change(NodeChange::AdvanceTo(WRITE_STAGE));
+    let blocker = blocker_for(step, server("cp2", Some("file")), &healthy_conditions());
+    assert_eq!(blocker, Some(Blocker::UnknownKey("cp2".into())));
+}
+
+#[test]
 fn no_node_encrypts_while_another_has_a_different_key() {
     let conditions = Conditions { key_id: Some("kube:v1:bb".into()), ..healthy_conditions() };
     let blocker = Blocker::DifferentKey { node: "cp2".into(), key_id: "kube:v1:bb".into() };

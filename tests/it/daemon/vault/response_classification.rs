@@ -96,6 +96,19 @@ async fn daemon_token(root: &Admin) -> lab::Result<Admin> {
     Ok(root.with_token(&token))
 }
 
+/// A standby that has not replicated a rotation yet responds in the same way.
+#[tokio::test]
+#[ignore = "needs OpenBao"]
+async fn an_hmac_with_an_unknown_version_may_be_stale_on_openbao() -> lab::Result {
+    let bao = DevNode::start().await?;
+    bao.create_keys(&["kube"]).await?;
+    let body = json!({ "input": DEK, "key_version": 2 });
+    let expected = (400, Stale(VaultRefusal::NoSuchVersion));
+    row("above the latest", bao.admin(), Verb::Hmac, ("POST", "transit/hmac/kube"), body, expected)
+        .await
+        .map(drop)
+}
+
 const DEK: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 const ENCRYPT: (&str, &str) = ("POST", "transit/encrypt/kube");
 const DECRYPT: (&str, &str) = ("POST", "transit/decrypt/kube");
