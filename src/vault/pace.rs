@@ -217,17 +217,23 @@ impl Pace {
     }
 
     /// Whether a request to this endpoint may have been forwarded to a frozen active node. While
-    /// such a request is open, a standby of Vault does not switch to the next active node.
+    /// such a request is open, a standby of Vault neither follows nor becomes the next active node.
+    ///
+    /// Health checks take seconds to notice a frozen node. A late request at a standby is therefore
+    /// suspect, unless the active node has already shown that it is slow.
     pub(super) fn may_wait_for_frozen_node(&self) -> bool {
         let endpoints = self.cluster.endpoints.lock();
         let existing = endpoints.iter().filter_map(Weak::upgrade);
         let all: Vec<_> = existing.map(|pace| *pace.times.lock()).collect();
         drop(endpoints);
 
-        let is_active = |times: &Times| times.role == Role::Active && times.is_responding();
-        let is_active_node_watched = all.len() > 1 && all.iter().any(is_active);
-        all.iter().any(|times| times.is_silent)
-            || (self.times.lock().has_been_standby && !is_active_node_watched)
+        // The only endpoint may be a load balancer, whose next request reaches another node.
+        let is_active =
+            |times: &Times| all.len() > 1 && times.role == Role::Active && times.is_responding();
+        let own = *self.times.lock();
+        let may_forward = own.has_been_standby && !is_active(&own);
+        let is_active_node_slow = all.iter().any(|times| is_active(times) && times.was_last_slow());
+        all.iter().any(|times| times.is_silent) || (may_forward && !is_active_node_slow)
     }
 
     /// Records that a health check is late after `waited`. That is no sign of a failure if the
@@ -313,6 +319,11 @@ impl Times {
     /// because the next one soon corrects it. The other steps may not be repeated for minutes.
     fn expected(&self) -> Duration {
         self.connection.confirmed() + self.health_check.latest().max(self.request.confirmed())
+    }
+
+    /// Whether the last health check or request was slow. It may have been a single stall.
+    fn was_last_slow(&self) -> bool {
+        self.health_check.latest().max(self.request.latest()) >= EXTENSION_THRESHOLD
     }
 
     fn is_responding(&self) -> bool {
