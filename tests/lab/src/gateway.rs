@@ -36,6 +36,8 @@ pub enum Filter {
     NoHealth,
     /// The plaintext in encrypt requests is replaced with zeros.
     Corrupt,
+    /// Every request except `sys/health` is delayed, as by a slow audit device.
+    Slow(Duration),
 }
 
 /// Forwards requests.
@@ -137,6 +139,10 @@ impl Route {
                 return build_response(403, &HeaderMap::new(), "<html>Forbidden</html>");
             }
             Filter::Corrupt if path.contains("/encrypt/") => corrupted(&body)?,
+            Filter::Slow(delay) if !is_health => {
+                tokio::time::sleep(delay).await;
+                body
+            }
             _ => body,
         };
         let next = match self.follows_leader {

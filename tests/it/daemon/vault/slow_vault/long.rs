@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lab::{Daemon, FaultProxy, WAIT_TIMEOUT};
+use lab::{Cluster, Daemon, FaultProxy, Filter, Gateway, WAIT_TIMEOUT};
 use tokio::time::Instant;
 
 use super::{StoppedNode, TARGET, wait_until_calls_work};
@@ -26,6 +26,28 @@ async fn calls_work_within_three_minutes() -> lab::Result {
         result
     };
     join_all([100, 1_000, 3_000, 10_000].map(start)).await.into_iter().collect()
+}
+
+/// Only requests show this slowness, and a late request at a standby may be ended.
+#[tokio::test]
+#[ignore = "takes minutes"]
+async fn a_start_succeeds_with_a_cluster_whose_health_checks_are_fast() -> lab::Result {
+    let cluster = Cluster::start().await?;
+    cluster.create_keys(&["kube"]).await?;
+    let mut gateways = Vec::new();
+    for node in cluster.addresses() {
+        let gateway = Gateway::start(&[node], cluster.ca()).await?;
+        gateway.set(Filter::Slow(Duration::from_secs(6)));
+        gateways.push(gateway);
+    }
+    let addresses: Vec<_> = gateways.iter().map(Gateway::address).collect();
+    let config = cluster.config_with_outage_protection(&["kube"]).await?.addresses(&addresses);
+
+    let started_at = Instant::now();
+    let daemon = Daemon::start(DAEMON, config).await?;
+    wait_until_calls_work(&daemon, TARGET).await?;
+    println!("With fast health checks, calls work after {:.1?}", started_at.elapsed());
+    Ok(())
 }
 
 #[tokio::test]
