@@ -3,7 +3,8 @@
 //! Every background request has a *usual timeout* of a few seconds, so that a dead or frozen node is
 //! noticed and avoided quickly. A request or a connection that misses it is *late*. Its caller moves
 //! on, but it finishes in the background, and its duration is recorded here. A frozen node never
-//! finishes anything, so this is what tells a slow Vault from one that does not respond.
+//! finishes anything, so this is what tells a slow Vault from one that does not respond. The
+//! exception is the [first late requests](ClusterPace::record_late_request), which are ended.
 //!
 //! If even the fastest endpoint that responds is slow, [`ClusterPace::extend`] lengthens the usual
 //! timeouts, up to [`BACKGROUND_BUDGET`]. While one endpoint is fast they stay as they are, so that
@@ -26,10 +27,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(super) use self::step_time::StepTime;
 use super::endpoint_name::EndpointName;
-use super::role::Role;
 use super::slowness::Slowness;
 use super::{HEALTH_CHECK_INTERVAL, MAX_SELF_TEST_PERIOD};
-use crate::clock::Deadline;
+use crate::clock::{APISERVER_TIMEOUT, Deadline};
 
 /// The longest time for one step of background work, such as a DNS lookup, a connection, a login, a
 /// read of a key or a test of a local key.
@@ -49,6 +49,10 @@ const REQUESTS_PER_STEP: u32 = 4;
 /// How many late requests or connections of each [`Step`] an endpoint finishes at the same time.
 const MAX_LATE: usize = 2;
 
+/// Vault replaces a frozen active node within this time. With raft's default settings, that takes up
+/// to 20 seconds.
+const ELECTION_PERIOD: Duration = Duration::from_secs(30);
+
 /// An endpoint whose health checks have produced no response for this long has stopped responding.
 const RESPONSE_RETENTION: Duration = BACKGROUND_BUDGET.saturating_add(HEALTH_CHECK_INTERVAL);
 
@@ -66,12 +70,21 @@ pub(super) enum Step {
     Request,
 }
 
+/// What to do with a late request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LateRequest {
+    End,
+    Finish,
+}
+
 /// The pace of all endpoints of a Vault cluster.
 #[derive(Debug, Default)]
 pub struct ClusterPace {
     /// No timeout is shorter than this.
     pub(super) min_timeout: Duration,
     endpoints: Mutex<Vec<Weak<Pace>>>,
+    /// When the first request became late after the active node had last responded in time.
+    late_since: Mutex<Option<Instant>>,
 }
 
 /// The pace of one endpoint.
@@ -95,13 +108,6 @@ struct Times {
     request: StepTime,
     /// When the endpoint last served anything. `None` if it has failed a health check since.
     responded_at: Option<Instant>,
-    /// Whether a health check is late, and nothing has had a response since.
-    is_silent: bool,
-    /// The role in the last response to a health check.
-    role: Role,
-    /// Whether any health check has found a standby, which may be one of several behind a load
-    /// balancer.
-    has_been_standby: bool,
 }
 
 /// Returns the timeout for a step, if a request over a new connection is `expected` to take so long.
@@ -156,6 +162,24 @@ impl ClusterPace {
         }
     }
 
+    /// Records that a request is late, and decides what becomes of it.
+    ///
+    /// A standby may have forwarded it to a frozen active node. While such a request is open, a
+    /// standby of Vault neither follows nor becomes the next active node. Behind a load balancer,
+    /// any request may be at a standby. All late requests are therefore ended, until the trouble has
+    /// lasted longer than an election does.
+    pub(super) fn record_late_request(&self) -> LateRequest {
+        let late_since = *self.late_since.lock().get_or_insert_with(Instant::now);
+        if late_since.elapsed() < ELECTION_PERIOD { LateRequest::End } else { LateRequest::Finish }
+    }
+
+    /// Records that the active node has served a request, for which it `took` this long.
+    pub(super) fn record_active_node(&self, took: Duration) {
+        if took < APISERVER_TIMEOUT {
+            *self.late_since.lock() = None;
+        }
+    }
+
     /// Whether the usual timeouts may be too short.
     pub(super) fn is_extended(&self) -> bool {
         self.expected() >= EXTENSION_THRESHOLD
@@ -198,42 +222,12 @@ impl Pace {
         // A load balancer, or the kernel of a frozen node, accepts connections too.
         if step != Step::Connection {
             times.responded_at = Some(Instant::now());
-            times.is_silent = false;
         }
     }
 
     /// Records that a health check has failed for another reason than a timeout.
     pub(super) fn record_failed_check(&self) {
-        let mut times = self.times.lock();
-        times.responded_at = None;
-        times.is_silent = false;
-    }
-
-    /// Records the role that a health check has found.
-    pub(super) fn record_role(&self, role: Role) {
-        let mut times = self.times.lock();
-        times.role = role;
-        times.has_been_standby |= matches!(role, Role::Standby | Role::PerformanceStandby);
-    }
-
-    /// Whether a request to this endpoint may have been forwarded to a frozen active node. While
-    /// such a request is open, a standby of Vault neither follows nor becomes the next active node.
-    ///
-    /// Health checks take seconds to notice a frozen node. A late request at a standby is therefore
-    /// suspect, unless the active node has already shown that it is slow.
-    pub(super) fn may_wait_for_frozen_node(&self) -> bool {
-        let endpoints = self.cluster.endpoints.lock();
-        let existing = endpoints.iter().filter_map(Weak::upgrade);
-        let all: Vec<_> = existing.map(|pace| *pace.times.lock()).collect();
-        drop(endpoints);
-
-        // The only endpoint may be a load balancer, whose next request reaches another node.
-        let is_active =
-            |times: &Times| all.len() > 1 && times.role == Role::Active && times.is_responding();
-        let own = *self.times.lock();
-        let may_forward = own.has_been_standby && !is_active(&own);
-        let is_active_node_slow = all.iter().any(|times| is_active(times) && times.was_last_slow());
-        all.iter().any(|times| times.is_silent) || (may_forward && !is_active_node_slow)
+        self.times.lock().responded_at = None;
     }
 
     /// Records that a health check is late after `waited`. That is no sign of a failure if the
@@ -242,7 +236,6 @@ impl Pace {
         let mut times = self.times.lock();
         if waited > times.expected() {
             times.responded_at = None;
-            times.is_silent = true;
         }
     }
 
@@ -319,11 +312,6 @@ impl Times {
     /// because the next one soon corrects it. The other steps may not be repeated for minutes.
     fn expected(&self) -> Duration {
         self.connection.confirmed() + self.health_check.latest().max(self.request.confirmed())
-    }
-
-    /// Whether the last health check or request was slow. It may have been a single stall.
-    fn was_last_slow(&self) -> bool {
-        self.health_check.latest().max(self.request.latest()) >= EXTENSION_THRESHOLD
     }
 
     fn is_responding(&self) -> bool {

@@ -2,26 +2,22 @@
 //!
 //! The caller still gets [`Fault::Deadline`] at the deadline of its call. The request then continues
 //! in the background, so that it is measured, and its connection returns to the pool. It is ended
-//! after all if a standby may have forwarded it to a frozen node.
+//! instead while it could [hold up an election](super::pace::ClusterPace::record_late_request).
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
-use super::pace::{BACKGROUND_BUDGET, Pace, Step};
-use super::role::Role;
-use super::{Call, Fault, Response, Verb, health_check};
+use super::pace::{BACKGROUND_BUDGET, LateRequest, Pace, Step};
+use super::{Call, Fault, RequiredNode, Response, Verb, health_check};
 use crate::clock::Deadline;
 
 /// A request that is abandoned sooner than this is not late. Usually, a hedge has overtaken it.
 const MIN_LATENESS: Duration = Duration::from_secs(1);
-
-/// How often a late request checks whether it must end.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Exchange = BoxFuture<'static, Result<Response, Fault>>;
 
@@ -71,13 +67,14 @@ where
         };
         let started_at = Instant::now();
         let deadline = call.deadline;
+        let node = call.node;
         let budget = deadline.max(Deadline::after(BACKGROUND_BUDGET));
         let response = self.inner.call(Call { deadline: budget, ..call });
 
         let pace = Arc::clone(&self.pace);
         let exchange = Box::pin(async move {
             let result = response.await;
-            record(&pace, step, started_at, &result);
+            record(&pace, step, node, started_at, &result);
             result
         });
         let pace = Arc::clone(&self.pace);
@@ -85,18 +82,20 @@ where
     }
 }
 
-/// Records the `result` of a request that began at `started_at`, and has just finished.
-fn record(pace: &Pace, step: Step, started_at: Instant, result: &Result<Response, Fault>) {
+/// Records the `result` of a request for `node` that began at `started_at`, and has just finished.
+fn record(
+    pace: &Pace,
+    step: Step,
+    node: RequiredNode,
+    started_at: Instant,
+    result: &Result<Response, Fault>,
+) {
     let waited = started_at.elapsed();
     match result {
         Ok(response) if is_served(step, response) => {
             pace.record(step, started_at + response.connection_wait);
-            // `sys/leader` reports no role.
-            if step == Step::HealthCheck
-                && let Ok(report) = health_check::parse(response)
-                && report.role != Role::Unknown
-            {
-                pace.record_role(report.role);
+            if step == Step::Request && node == RequiredNode::Active {
+                pace.cluster.record_active_node(waited);
             }
         }
         Err(Fault::Deadline) => pace.record_unfinished(step, started_at),
@@ -113,13 +112,6 @@ fn is_served(step: Step, response: &Response) -> bool {
         return health_check::parse(response).is_ok_and(|report| report.role.problem().is_none());
     }
     response.fault.as_ref().is_none_or(Fault::is_rejection)
-}
-
-/// Waits until an open request could keep a standby from following an election.
-async fn wait_until_harmful(pace: &Pace) {
-    while !pace.may_wait_for_frozen_node() {
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 // === impl InFlight ===
@@ -142,18 +134,51 @@ impl Drop for InFlight {
         }
         if self.step == Step::HealthCheck {
             self.pace.record_late_check(waited);
+        } else if self.pace.cluster.record_late_request() == LateRequest::End {
+            return;
         }
         let pace = Arc::clone(&self.pace);
-        let step = self.step;
-        self.pace.finish_late(step, async move {
-            let result = tokio::select! {
-                biased;
-                () = wait_until_harmful(&pace), if step == Step::Request => return,
-                result = exchange => result,
-            };
-            if result.is_ok() && pace.cluster.is_extended() {
+        self.pace.finish_late(self.step, async move {
+            if exchange.await.is_ok() && pace.cluster.is_extended() {
                 pace.late_success.notify_one();
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+    use tower::ServiceExt as _;
+
+    use super::*;
+    use crate::vault::testing::{default_deadline, pace, response};
+
+    #[tokio::test(start_paused = true)]
+    async fn no_request_stays_open_during_an_election() {
+        let open = Arc::new(());
+        let counter = Arc::downgrade(&open);
+        let node = tower::service_fn(move |call: Call| {
+            let open = counter.upgrade();
+            async move {
+                if call.path == "/frozen" {
+                    sleep(BACKGROUND_BUDGET).await;
+                }
+                drop(open);
+                Ok(response(call.verb, 200, r#"{"data": {}}"#))
+            }
+        });
+        let timing = Timing::new(node, pace());
+        let send = async |path: &'static str| {
+            let call = Call::new(Verb::ReadKey, path, default_deadline());
+            timing.clone().oneshot(Call { node: RequiredNode::Active, ..call }).await.is_ok()
+        };
+
+        for _ in ["the first election", "a later one"] {
+            assert!(!send("/frozen").await);
+            assert_eq!(Arc::strong_count(&open), 1);
+            assert!(send("/elected").await);
+            sleep(BACKGROUND_BUDGET).await;
+        }
     }
 }

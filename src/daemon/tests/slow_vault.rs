@@ -105,6 +105,31 @@ async fn local_keys_are_derived_and_do_not_expire() {
     }
 }
 
+/// Returns delays that only requests show, as with a slow audit device. They exceed every usual
+/// timeout.
+fn slow_audit(verb: Verb) -> Duration {
+    if verb == Verb::Health { FAST } else { seconds(12) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_requests_are_measured_if_health_checks_find_only_a_standby() {
+    let setup = setup(&[FIRST], |_, verb| slow_audit(verb));
+    let standby = json!({
+        "initialized": true, "sealed": false, "standby": true, "performance_standby": false,
+    });
+    setup.vault.reply_with(Reply::Http(200, standby.to_string()), |_, request| {
+        request.verb == Verb::Health
+    });
+    Node::boot(setup).await.time_until(TARGET, Node::has_local_key).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_requests_are_measured_beside_a_frozen_address() {
+    let delays = |host: &str, verb| if host == FIRST { FROZEN } else { slow_audit(verb) };
+    let node = Node::boot(setup(&[FIRST, SECOND], delays)).await;
+    node.time_until(TARGET, Node::has_local_key).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn without_protection_the_status_fails_and_the_cause_is_the_slowness() {
     let mut setup = setup(&[FIRST], |_, _| FAST);

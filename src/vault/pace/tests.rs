@@ -132,39 +132,18 @@ async fn slow_health_checks_or_connections_fail_no_call_while_requests_are_fast(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_stays_open_at_a_standby_only_while_the_active_node_is_slow() {
-    let (_, [standby, active]) = cluster();
-    measure(&standby, Step::HealthCheck, FAST).await;
-    standby.record_role(Role::Standby);
-    assert!(standby.may_wait_for_frozen_node());
+async fn late_requests_finish_only_once_the_trouble_has_outlasted_an_election() {
+    let cluster = ClusterPace::default();
+    assert_eq!(cluster.record_late_request(), LateRequest::End);
+    sleep(ELECTION_PERIOD / 2).await;
+    assert_eq!(cluster.record_late_request(), LateRequest::End);
+    sleep(ELECTION_PERIOD / 2).await;
+    assert_eq!(cluster.record_late_request(), LateRequest::Finish);
 
-    // A node that has just frozen still looks like this.
-    measure(&active, Step::HealthCheck, FAST).await;
-    measure(&active, Step::Request, FAST).await;
-    active.record_role(Role::Active);
-    assert!(standby.may_wait_for_frozen_node());
-
-    measure(&active, Step::Request, SLOW).await;
-    assert!(!standby.may_wait_for_frozen_node());
-    active.record_late_check(USUAL);
-    assert!(standby.may_wait_for_frozen_node());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_stays_open_at_the_active_node_unless_that_may_be_a_load_balancer() {
-    let (_, [elected, _other]) = cluster();
-    measure(&elected, Step::HealthCheck, FAST).await;
-    elected.record_role(Role::Standby);
-    elected.record_role(Role::Active);
-    assert!(!elected.may_wait_for_frozen_node());
-
-    let (_, [load_balancer]) = cluster();
-    measure(&load_balancer, Step::HealthCheck, FAST).await;
-    load_balancer.record_role(Role::Active);
-    assert!(!load_balancer.may_wait_for_frozen_node());
-    load_balancer.record_role(Role::Standby);
-    load_balancer.record_role(Role::Active);
-    assert!(load_balancer.may_wait_for_frozen_node());
+    cluster.record_active_node(SLOW);
+    assert_eq!(cluster.record_late_request(), LateRequest::Finish);
+    cluster.record_active_node(FAST);
+    assert_eq!(cluster.record_late_request(), LateRequest::End);
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ async fn calls_work_within_three_minutes() -> lab::Result {
     join_all([100, 1_000, 3_000, 10_000].map(start)).await.into_iter().collect()
 }
 
-/// Only requests show this slowness, and a late request at a standby may be ended.
+/// Only requests show this slowness, and the first late ones are ended.
 #[tokio::test]
 #[ignore = "takes minutes"]
 async fn a_start_succeeds_with_a_cluster_whose_health_checks_are_fast() -> lab::Result {
