@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::{Process, storage_directory};
+use crate::process::{Process, disk_directory, storage_directory};
 use crate::tls::{Authority, IdentityFiles, Validity};
 use crate::{Context, Result, Signal, WAIT_TIMEOUT, eventually, fail, free_port, install};
 
@@ -47,6 +47,8 @@ pub struct EtcdOptions {
     /// Whether etcd 3.6 keeps only a few Raft entries in memory. By default, the last 5,000 writes
     /// stay on its heap.
     pub short_log: bool,
+    /// Keeps the data on disk, where every write has to be synced. By default, it is in memory.
+    pub on_disk: bool,
 }
 
 /// The files and the authority that a TLS client needs.
@@ -126,11 +128,18 @@ impl Etcd {
         peers: &[String],
         cluster_state: &str,
     ) -> Result<Self> {
-        let EtcdOptions { version_3_6, tls: with_tls, quota, separate_http_port, short_log } =
-            options;
+        let EtcdOptions {
+            version_3_6,
+            tls: with_tls,
+            quota,
+            separate_http_port,
+            short_log,
+            on_disk,
+        } = options;
         let find_program = if version_3_6 { install::etcd_3_6 } else { install::etcd };
         let program = tokio::task::spawn_blocking(find_program).await??;
-        let directory = storage_directory("lab-etcd-")?;
+        let create_directory = if on_disk { disk_directory } else { storage_directory };
+        let directory = create_directory("lab-etcd-")?;
         let tls = if with_tls { Some(Tls::create(directory.path())?) } else { None };
         let scheme = if with_tls { "https" } else { "http" };
         let endpoint = format!("{scheme}://127.0.0.1:{}", free_port()?);
@@ -304,6 +313,7 @@ impl Default for EtcdOptions {
             quota: 2 << 30,
             separate_http_port: false,
             short_log: false,
+            on_disk: false,
         }
     }
 }

@@ -424,6 +424,16 @@ impl Kubernetes {
         self.call(n, "GET", path, &Value::Null).await
     }
 
+    /// Makes kube-apiserver re-encrypt an object in the cheapest way: with an empty patch, whose
+    /// response omits the object.
+    pub async fn send_empty_patch(&self, n: usize, path: &str) -> Result {
+        let url = format!("https://{}{path}?includeObject=None", self.address(n));
+        let request = self.http.patch(url).header("Content-Type", "application/merge-patch+json");
+        let request = request.header("Accept", "application/json;as=Table;g=meta.k8s.io;v=v1");
+        request.body("{}").send().await?.error_for_status()?.bytes().await?;
+        Ok(())
+    }
+
     /// Creates an object from JSON text, without normalizing its numbers or the order of its fields.
     pub async fn create_verbatim(&self, n: usize, path: &str, json: String) -> Result {
         let request = self.http.post(format!("https://{}{path}", self.address(n)));

@@ -147,6 +147,11 @@ pub(crate) fn storage_directory(prefix: &str) -> Result<tempfile::TempDir> {
     in_memory.map_or_else(|| temporary_directory(prefix), Ok)
 }
 
+/// A temporary directory on disk. Some distributions keep `/tmp` in memory.
+pub(crate) fn disk_directory(prefix: &str) -> Result<tempfile::TempDir> {
+    directory_in("/var/tmp", prefix)
+}
+
 fn directory_in(parent: &str, prefix: &str) -> Result<tempfile::TempDir> {
     let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?;
     reaper(&format!("directory {}", directory.path().display()));
