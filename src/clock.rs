@@ -82,6 +82,12 @@ pub fn backoff(initial: Duration, failures: u32, max: Duration) -> Duration {
     initial.saturating_mul(1 << doublings).min(max)
 }
 
+/// Returns the delay before the next poll of a wait that began at `started_at`. It is a tenth of the
+/// time so far, up to `max`, so that a short wait does not become much longer.
+pub fn poll_delay(started_at: Instant, max: Duration) -> Duration {
+    (started_at.elapsed() / 10).max(Duration::from_millis(1)).min(max)
+}
+
 /// Parses a duration such as `500ms`, `1.5h`, `1h 30m` or `30d`. A day is 24 hours, and `0` needs no
 /// unit.
 ///

@@ -462,7 +462,7 @@ impl Keyring {
     /// absence of a problem in the findings does not show that they work.
     pub async fn refresh(&self, deadline: Deadline) -> Vec<KekName> {
         let tests = self.keks.iter().map(|kek| async move {
-            let has_finished = kek.retest(deadline).await;
+            let has_finished = kek.retest(Arc::ptr_eq(kek, self.primary()), deadline).await;
             (!has_finished).then(|| kek.name().clone())
         });
         future::join_all(tests).await.into_iter().flatten().collect()

@@ -20,7 +20,7 @@ use super::control_plane::daemon_client;
 use super::control_plane::paths::{DAEMON_CONFIG, DAEMON_SOCKET};
 use super::promotion::{self, Exemption, Permission, Refusal};
 use super::rollout::systemd;
-use crate::clock::parse_duration;
+use crate::clock::{parse_duration, poll_delay};
 use crate::config::change::differences;
 use crate::config::load::{self, Sources};
 use crate::config::settings::{Settings, max_reload_duration};
@@ -34,8 +34,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many of the daemon's TCP listeners are tried. It usually has one.
 const MAX_LISTENERS: usize = 4;
 
-/// How often the daemon is asked for the result.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest interval at which the daemon is asked for the result.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The options of `reload`.
 pub(crate) struct Options<'a> {
@@ -237,7 +237,7 @@ async fn wait_for_reload(
     let is_newer = |reload: &LastReload| Some(reload.number) > before.reloads_started;
     let started_at = Instant::now();
     while started_at.elapsed() < limit {
-        sleep(POLL_INTERVAL).await;
+        sleep(poll_delay(started_at, MAX_POLL_INTERVAL)).await;
         match fetch(process, url).await {
             Some(after) if after.last_reload.as_ref().is_some_and(is_newer) => return Ok(after),
             None if !process.is_running() => return Err(UnknownResult::Exited),

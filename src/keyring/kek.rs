@@ -120,11 +120,12 @@ pub(super) enum VersionCheck {
     Required(KeyVersion),
 }
 
-/// Counts metadata fetches, so that a caller can wait for the next one to finish.
+/// Counts metadata fetches and self-tests, so that a caller can wait for the next one to finish.
 #[derive(Clone, Copy, Debug, Default)]
 struct RefreshProgress {
     started: u64,
     finished: u64,
+    finished_self_tests: u64,
     /// Whether the first attempt to test and derive the local keys has finished.
     local_keys_initialized: bool,
 }

@@ -33,14 +33,16 @@ use super::role::Role;
 use super::selection::{self, CloneStatus, ClonedCluster, Route, Selectable, Selection};
 use super::topology::Topology;
 use super::transport::Transport;
+use crate::clock::poll_delay;
 use crate::config::settings::{ClusterName, ClusterSettings, MAX_ADDRESSES};
 use crate::task::OwnedTask;
 
 /// The maximum number of endpoints per cluster. If DNS returns more, the addresses get equal shares.
 const MAX_ENDPOINTS: usize = MAX_ADDRESSES;
 
-/// How often the waits for the first DNS lookups and health checks look for progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest interval at which the waits for the first DNS lookups and health checks look for
+/// progress.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long after its start a client waits to learn which clusters its addresses lead to. This is
 /// a little more than the timeout of a health check, and less than the time that a call has.
@@ -293,7 +295,7 @@ impl Endpoints {
     /// Waits until the first DNS lookup of every host name has completed, successfully or not.
     pub async fn wait_for_dns(&self) {
         while self.addresses.lock().iter().any(Address::is_resolving) {
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_delay(self.started_at, MAX_POLL_INTERVAL)).await;
         }
     }
 
@@ -301,7 +303,7 @@ impl Endpoints {
     pub(super) async fn wait_for_first_checks(&self) {
         self.wait_for_dns().await;
         while !self.current().iter().all(|endpoint| endpoint.health.state().is_checked) {
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_delay(self.started_at, MAX_POLL_INTERVAL)).await;
         }
     }
 
@@ -317,7 +319,7 @@ impl Endpoints {
             && self.started_at.elapsed() < self.pace.extend(DISCOVERY_PERIOD)
             && self.current().iter().any(is_unknown)
         {
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_delay(self.started_at, MAX_POLL_INTERVAL)).await;
         }
     }
 

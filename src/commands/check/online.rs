@@ -9,7 +9,7 @@ use super::endpoints::{check_authenticated_requests, check_health, in_selected_c
 use super::policy::{self, Operation, Rule};
 use super::report::Report;
 use super::{key_settings, known_keys};
-use crate::clock::Deadline;
+use crate::clock::{Deadline, poll_delay};
 use crate::config::settings::{
     AuthSettings, ClusterSettings, KekSettings, KeyringSettings, Settings,
 };
@@ -28,8 +28,8 @@ use crate::vault::{Call, CallError, CallErrorKind, Cluster, RequiredNode, Verb, 
 /// outage.
 const MIN_RECOMMENDED_TTL: Duration = Duration::from_secs(3600);
 
-/// How often to check whether the secret ID lookup has finished.
-const LOOKUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest interval between checks of whether the secret ID lookup has finished.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The plaintext for the round-trip test. It is not secret.
 const TEST_VALUE: &[u8] = b"vault-kms-proxy check";
@@ -149,9 +149,10 @@ impl ClusterChecker<'_> {
         if !is_login || self.cluster.token_state().use_limit().is_some() {
             return;
         }
+        let started_at = tokio::time::Instant::now();
         let lookup_finished = async {
             while self.cluster.token_state().next_login == NextLogin::Unknown {
-                tokio::time::sleep(LOOKUP_POLL_INTERVAL).await;
+                tokio::time::sleep(poll_delay(started_at, MAX_POLL_INTERVAL)).await;
             }
         };
         let _ = tokio::time::timeout_at(self.deadline().instant(), lookup_finished).await;

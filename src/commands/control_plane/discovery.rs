@@ -16,10 +16,11 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::de::IgnoredAny;
 use sha2::{Digest as _, Sha256};
 
-use super::kubernetes::objects::{ApiGroupList, ApiResourceList, ApiService};
+use super::kubernetes::objects::{ApiGroup, ApiGroupList, ApiResourceList, ApiService};
 use super::kubernetes::{ApiError, Client, Kubernetes, PatchType};
 use super::resource::{self, Groups};
 use crate::commands::etcd::Revision;
@@ -39,6 +40,9 @@ const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The built-in resources and API groups whose objects embed arbitrary JSON, as of Kubernetes 1.36.
 const WITH_RAW_JSON: [&str; 3] =
     ["controllerrevisions.apps", "apiextensions.k8s.io", "resource.k8s.io"];
+
+/// How many API groups are read at a time.
+const CONCURRENCY: usize = 4;
 
 /// The largest edit distance at which a resource is suggested for an unknown name.
 const MAX_TYPO_DISTANCE: usize = 2;
@@ -87,24 +91,13 @@ impl Discovery {
         let services: Vec<ApiService> = client.list(API_SERVICES).await?;
         client.find::<IgnoredAny>(UNKNOWN_GROUP).await?; // fails while kube-apiserver is starting
         let mut discovery = Self::read_core_group(client).await?;
-        for group in client.get::<ApiGroupList>("/apis").await?.groups {
+        let groups = client.get::<ApiGroupList>("/apis").await?.groups;
+        let requests = groups.iter().map(|group| read_group(client, group, &services));
+        let results: Vec<_> = stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
+        for (group, (mut apis, unserved)) in groups.iter().zip(results) {
             let group_services =
                 || services.iter().filter(|service| service.spec.group == group.name);
-            let mut apis = Vec::new();
-            for version in group.versions.iter().map(|version| &version.version) {
-                let service = group_services().find(|service| service.spec.version == *version);
-                if service.is_some_and(|service| service.spec.service.is_some()) {
-                    continue; // an aggregated API server stores these objects
-                }
-                // The API of the APIServices themselves is built in, but has no APIService.
-                let is_custom = service.is_some_and(|service| !is_built_in(service));
-                let path = format!("/apis/{}/{version}", group.name);
-                match client.find(&path).await? {
-                    Some(document) => add_apis(&mut apis, &path, &group.name, is_custom, &document),
-                    None => discovery.unserved.push(format!("{}/{version}", group.name)),
-                }
-            }
-
+            discovery.unserved.extend(unserved);
             discovery.names.extend(apis.iter().map(|api| api.name.clone()));
             let has_built_in = group_services().any(is_built_in);
             if has_built_in {
@@ -191,6 +184,33 @@ impl std::fmt::Display for UnknownResource {
             None => Ok(()),
         }
     }
+}
+
+/// Reads the discovery documents of one API group. Returns its APIs, and the group versions that
+/// kube-apiserver does not serve.
+async fn read_group(
+    client: &Client,
+    group: &ApiGroup,
+    services: &[ApiService],
+) -> Result<(Vec<Api>, Vec<String>), ApiError> {
+    let mut apis = Vec::new();
+    let mut unserved = Vec::new();
+    for version in group.versions.iter().map(|version| &version.version) {
+        let service = services
+            .iter()
+            .find(|service| service.spec.group == group.name && service.spec.version == *version);
+        if service.is_some_and(|service| service.spec.service.is_some()) {
+            continue; // an aggregated API server stores these objects
+        }
+        // The API of the APIServices themselves is built in, but has no APIService.
+        let is_custom = service.is_some_and(|service| !is_built_in(service));
+        let path = format!("/apis/{}/{version}", group.name);
+        match client.find(&path).await? {
+            Some(document) => add_apis(&mut apis, &path, &group.name, is_custom, &document),
+            None => unserved.push(format!("{}/{version}", group.name)),
+        }
+    }
+    Ok((apis, unserved))
 }
 
 /// Adds the resources in `document`, which is the discovery document at `path`.

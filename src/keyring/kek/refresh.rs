@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::Instrument as _;
 
 use super::{
@@ -64,9 +64,10 @@ impl Kek {
             let next_test_delay = self.state.lock().local_keys.next_test_delay();
             let delay =
                 self.next_refresh_delay(failures).min(next_test_delay).max(MIN_REFRESH_INTERVAL);
+            let earliest = Instant::now() + MIN_REFRESH_INTERVAL;
             tokio::select! {
                 () = sleep(delay) => {}
-                () = self.wake_refresh.notified() => sleep(MIN_REFRESH_INTERVAL).await,
+                () = self.wake_refresh.notified() => sleep_until(earliest).await,
             }
         }
     }
@@ -147,13 +148,21 @@ impl Kek {
     }
 
     /// Like [`Self::refresh_metadata`], but also repeats the tests that an outage has left without
-    /// a result, so that an outage that has ended is no longer reported.
-    pub(in crate::keyring) async fn retest(&self, deadline: Deadline) -> bool {
+    /// a result, so that an outage that has ended is no longer reported. Only the primary KEK has
+    /// self-tests.
+    pub(in crate::keyring) async fn retest(&self, is_primary: bool, deadline: Deadline) -> bool {
         self.state.lock().local_keys.retest_if_unconfirmed();
-        if self.state.lock().round_trip_error.as_ref().is_some_and(KeyringError::is_outage) {
-            self.wake_self_test.notify_one();
-        }
-        self.refresh_metadata(deadline).await
+        let has_failed =
+            self.state.lock().round_trip_error.as_ref().is_some_and(KeyringError::is_outage);
+        let self_test = async {
+            if is_primary && has_failed {
+                let before = self.refresh_progress.borrow().finished_self_tests;
+                self.wake_self_test.notify_one();
+                self.wait_for_progress(|progress| progress.finished_self_tests > before, deadline)
+                    .await;
+            }
+        };
+        future::join(self.refresh_metadata(deadline), self_test).await.0
     }
 
     /// Waits for the first attempt to test the local keys and derive any missing ones. If there

@@ -86,6 +86,7 @@ impl Kek {
             traces::record_key_name(&span, self.name().as_str());
             let test = self.self_test(self.self_test_deadline());
             let passed = traces::traced(span, test).await.is_ok();
+            self.refresh_progress.send_modify(|progress| progress.finished_self_tests += 1);
             failures = if passed { 0 } else { failures + 1 };
             self.wait_for_next_self_test(period, failures).await;
 

@@ -189,3 +189,14 @@ async fn the_local_key_of_another_version_does_not_replace_the_self_test() {
     harness.wait_seconds(200).await;
     assert!(harness.keyring.primary().time_since_last_success().unwrap().as_secs() > 120);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_requested_refresh_waits_only_if_the_previous_one_has_just_ended() {
+    let harness = Harness::start_and_wait(&["kube"]).await;
+    harness.wait_seconds(1).await;
+    for expected in [Duration::ZERO, Duration::from_millis(100)] {
+        let started_at = tokio::time::Instant::now();
+        assert_eq!(harness.keyring.refresh(call_deadline()).await, []);
+        assert_eq!(started_at.elapsed(), expected);
+    }
+}

@@ -103,6 +103,8 @@ async fn a_failed_self_test_is_reported_while_status_hides_it() {
     assert_eq!(harness.healthz(), "ok");
     assert!(problem_text(&harness, "kek kube").unwrap().contains("could not serve the request"));
     harness.fake_vault(0).unavailable_operation = None;
+    // The self-test has more requests than the read of the key, so it finishes later.
+    harness.fake_vault(0).latency = std::time::Duration::from_millis(200);
     harness.keyring.refresh(call_deadline()).await;
     assert_eq!(problem_text(&harness, "kek kube"), None);
 }
