@@ -90,9 +90,10 @@ pub(super) struct KubeconfigArg {
 /// The rate limit and timeouts for re-encryption.
 #[derive(Args, Clone, Debug)]
 pub(super) struct LimitArgs {
-    /// Maximum number of objects to re-encrypt per second, or 0 for no limit.
-    #[arg(long, value_name = "N", default_value_t = 200, hide_short_help = true)]
-    rate: u32,
+    /// Maximum number of objects to re-encrypt per second. By default, the only limit is three
+    /// requests at a time. 0 raises that limit to eight.
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    rate: Option<u32>,
     /// How long to wait without progress for the kube-apiservers and the other control plane nodes,
     /// and for room in etcd.
     #[arg(

@@ -47,7 +47,7 @@ mod space;
 /// The interval between full scans of etcd when nothing has changed.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
-/// The number of concurrent requests to kube-apiserver.
+/// The maximum number of concurrent requests to kube-apiserver.
 const CONCURRENCY: u32 = 8;
 
 /// The interval between observations of the kube-apiservers.
@@ -81,8 +81,9 @@ pub(crate) struct Options<'a> {
 /// Rate, time and space limits for re-encryption.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// The maximum number of objects per second, or 0 for no limit.
-    pub(crate) rate: u32,
+    /// The maximum number of objects per second, if any. 0 is no limit either, and also raises the
+    /// number of concurrent writes.
+    pub(crate) rate: Option<u32>,
     /// How long to wait for the kube-apiservers to converge on the same EncryptionConfiguration and
     /// key ID, and for room in etcd.
     pub(crate) wait: Duration,

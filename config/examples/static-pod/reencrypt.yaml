@@ -32,6 +32,7 @@ spec:
               image: registry.example/vault-kms-proxy:0.5.0 # the same image as the daemon
               args:
                 - reencrypt
+                - --rate=200
                 - --file=/etc/kubernetes/encryption/config.yaml
                 - --kubeconfig=/etc/kubernetes/admin.conf
                 - --cacert=/etc/kubernetes/pki/etcd/ca.crt

@@ -32,6 +32,7 @@ spec:
               image: registry.example/vault-kms-proxy:0.5.0 # the same image as the daemon
               args:
                 - reencrypt
+                - --rate=200
                 - --file=/system/secrets/kubernetes/kube-apiserver/encryptionconfig.yaml
                 - --kubeconfig=/etc/kubeconfig/config
                 - --cacert=/system/secrets/kubernetes/kube-apiserver/etcd-client-ca.crt

@@ -15,7 +15,7 @@ const INITIAL_PAGE_LIMIT: u32 = 8;
 ///
 /// A request can limit only the number of objects, not their size, and etcd holds a whole page in
 /// memory several times. Large objects can follow any number of small ones, so this is what bounds
-/// etcd's heap. With objects of 900 kB, a limit of 128 grew it by up to 400 MiB.
+/// etcd's heap. With objects of 900 kB, a limit of 128 would grow it by up to 400 MiB.
 const MAX_PAGE_LIMIT: u32 = 64;
 
 /// The target size of a page. The number of objects to request next is this size divided by the
@@ -27,7 +27,8 @@ const TARGET_PAGE_BYTES: u64 = 4 << 20;
 /// time for 200,000 objects.
 const MAX_KEYS_IN_RANGE: u64 = 2_000;
 
-/// The maximum scan rate, which leaves etcd enough capacity to serve kube-apiserver.
+/// The maximum scan rate, which leaves etcd enough capacity to serve kube-apiserver. The objects of
+/// the first second are read without a delay, so a small cluster has none.
 const MAX_OBJECTS_PER_SECOND: u32 = 10_000;
 
 /// How many times to attempt a scan. The scan starts over if etcd compacts the revision that is
@@ -153,6 +154,24 @@ impl Pages {
         }
     }
 
+    /// Returns pages that start over at `key`, which must have the prefix.
+    pub(crate) fn starting_at(&self, key: &[u8]) -> Self {
+        Self {
+            next_key: key.to_vec(),
+            range_len: self.range_len.min(key.len()),
+            is_done: false,
+            started_at: Instant::now(),
+            total: None,
+            found: 0,
+            ..*self
+        }
+    }
+
+    /// Whether no later page can contain `key`.
+    pub(crate) fn has_passed(&self, key: &[u8]) -> bool {
+        self.is_done || self.next_key[..] > *key
+    }
+
     /// The number of keys that have not been read yet. It is only an estimate if keys are being
     /// added or deleted.
     pub(crate) fn remaining(&self) -> u64 {
@@ -190,10 +209,13 @@ impl Pages {
         source: &mut impl Source,
         revision: Option<Revision>,
     ) -> Result<Option<Page>, EtcdError> {
-        let min_duration = Duration::from_secs(self.found) / MAX_OBJECTS_PER_SECOND;
-        tokio::time::sleep_until(self.started_at + min_duration).await;
         if self.is_done {
             return Ok(None);
+        }
+        let min_duration = Duration::from_secs(self.found) / MAX_OBJECTS_PER_SECOND;
+        let delay = min_duration.saturating_sub(self.started_at.elapsed() + Duration::from_secs(1));
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
         let page = loop {
             let range = Range {

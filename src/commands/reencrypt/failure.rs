@@ -144,7 +144,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Check the certificates in the kubeconfig.",
         ),
         Reason::Throttled => {
-            ("kube-apiserver is overloaded", "Wait until it is less busy, or pass a lower --rate.")
+            ("kube-apiserver is overloaded", "Wait until it is less busy, or pass a low --rate.")
         }
         Reason::Unauthenticated => (
             "kube-apiserver rejected the client certificate",

@@ -9,13 +9,12 @@
 //! copy is in the cache of a running kube-apiserver, so most precautions do not apply to them.
 //! The exception is [`super::key_check`], which applies to every object.
 
+mod batch;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
 use std::ops::RangeBounds;
-use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount};
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +22,7 @@ use super::failure::{Cause, Denials, Failure};
 use super::key_check::{Decision, KeyCheck};
 use super::permissions::Permissions;
 use super::space::{self, ASSUMED_PERCENT_IN_USE, DEFAULT_QUOTA, Reserve, Uncompacted};
-use super::{CONCURRENCY, Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
+use super::{Error, LOST_KEY_ADVICE, Limits, POLL_INTERVAL, REPORT_INTERVAL};
 use crate::commands::control_plane::daemon_client::{self, DecryptOutcome, KeyTest, Plugin};
 use crate::commands::control_plane::dek_verification;
 use crate::commands::control_plane::discovery::Discovery;
@@ -351,7 +350,7 @@ impl Reencrypter<'_> {
                 if !self.is_still_safe(resource, mode).await? {
                     return Ok(());
                 }
-                self.reencrypt_batch(batch, mode, activity).await;
+                self.reencrypt_batch(batch, &pages, mode, activity).await?;
                 remaining = rest;
             }
 
@@ -433,40 +432,6 @@ impl Reencrypter<'_> {
         }
     }
 
-    /// Re-encrypts `batch` concurrently.
-    async fn reencrypt_batch(&self, batch: &[Target<'_>], mode: Mode, activity: &Activity<'_>) {
-        // Limit the rate by making each concurrent request take at least this long.
-        let min_duration = (CONCURRENCY * Duration::from_secs(1))
-            .checked_div(self.limits.rate)
-            .unwrap_or_default();
-        let reencrypt = async |target: &Target<'_>| {
-            let (result, ()) = tokio::join!(self.reencrypt(target, mode), sleep(min_duration));
-            activity.advance(1);
-            let is_tolerated = result.as_ref().is_err_and(Failure::is_denial)
-                && self.denials(mode).is_some_and(Denials::tolerates_another);
-            let is_held_back = result.as_ref().is_err_and(Failure::is_held_back);
-            // A rescue tries every object, because a cache may have only some of them.
-            if mode == Mode::Routine && !is_tolerated && !is_held_back {
-                let failures = self.pass.borrow_mut().count_consecutive(target, &result);
-                if failures == MAX_CONSECUTIVE_FAILURES {
-                    self.progress.report(format_args!(
-                        "Skipping the rest of {} after repeated failures",
-                        target.collection()
-                    ));
-                }
-            }
-            match result {
-                Ok(()) => self.pass.borrow_mut().count_success(),
-                Err(failure) => self.record_failure(target.entry, failure, mode),
-            }
-        };
-        stream::iter(batch)
-            .take_while(|_| ready(!self.must_stop()))
-            .filter(|target| ready(!self.pass.borrow().is_skipped(target)))
-            .for_each_concurrent(CONCURRENCY as usize, &reencrypt)
-            .await;
-    }
-
     /// Records a failure, and reports it immediately if it is the first.
     fn record_failure(&self, entry: &Entry, mut failure: Failure, mode: Mode) {
         let key = entry.key_lossy();
@@ -484,57 +449,6 @@ impl Reencrypter<'_> {
             denials.insert(entry, failure.clone());
         }
         failures.insert(key, failure);
-    }
-
-    /// Asks kube-apiserver to write an object, then checks the result in etcd. If one
-    /// kube-apiserver fails, tries the next: after Vault loses a key version, only some
-    /// kube-apiservers might still have the object in their cache.
-    async fn reencrypt(&self, target: &Target<'_>, mode: Mode) -> Result<(), Failure> {
-        self.test_own_key(target).await?;
-        let mut revision = target.entry.mod_revision;
-        let mut failure = Failure::from(Cause::NoServer);
-        for (node, client) in &self.servers {
-            if let Some(earlier_failure) = self.pass.borrow().unusable_servers.get(&client.address)
-            {
-                failure = earlier_failure.clone();
-                continue;
-            }
-
-            let result = client.reencrypt(&target.path, target.patch_type, revision).await;
-            let current_entry = self.etcd.clone().get(&target.entry.key).await?;
-            if let Some(written) =
-                current_entry.as_ref().filter(|entry| entry.mod_revision > revision)
-            {
-                self.pass.borrow_mut().uncompacted.add(written);
-            }
-            // Succeed if the object is no longer stale, even if that is because another client
-            // updated or deleted it.
-            let is_stale = |entry: &Entry| {
-                let category = self.classify(entry, target.resource);
-                self.expected.is_stale(&category) || self.expected.is_left_unencrypted(&category)
-            };
-            let Some(still_stale) = current_entry.filter(is_stale) else { return Ok(()) };
-            revision = still_stale.mod_revision;
-
-            // An HTTP error status might be specific to this object. Any other failure would recur
-            // for every object, so skip the server for the rest of the pass.
-            let is_object_specific = result.as_ref().is_err_and(|error| error.status.is_some());
-            failure = match result {
-                Ok(()) => Cause::StillStale(node.clone()).into(),
-                Err(error) => Failure::of_request(node, error),
-            };
-            // All kube-apiservers have the same policies and webhooks.
-            if failure.is_denial() && self.denials(mode).is_some() {
-                break;
-            }
-            if !is_object_specific {
-                self.pass
-                    .borrow_mut()
-                    .unusable_servers
-                    .insert(client.address.clone(), failure.clone());
-            }
-        }
-        Err(failure)
     }
 
     fn classify(&self, entry: &Entry, resource: &str) -> Category {
@@ -689,15 +603,15 @@ impl Reencrypter<'_> {
 // === impl Pass ===
 
 impl Pass {
-    fn count_success(&mut self) {
-        self.reencrypted += 1;
-        self.resource.reencrypted += 1;
+    fn count_successes(&mut self, count: u64) {
+        self.reencrypted += count;
+        self.resource.reencrypted += count;
     }
 
     /// Updates the counts to which [`MAX_CONSECUTIVE_FAILURES`] applies, and returns the count for
     /// the target's namespace.
-    fn count_consecutive(&mut self, target: &Target<'_>, result: &Result<(), Failure>) -> u32 {
-        let Err(failure) = result else {
+    fn count_consecutive(&mut self, target: &Target<'_>, failure: Option<&Failure>) -> u32 {
+        let Some(failure) = failure else {
             self.resource.failed_namespaces = 0;
             self.consecutive_failures.remove(target.collection());
             return 0;

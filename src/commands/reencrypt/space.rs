@@ -5,8 +5,8 @@
 //! the whole Kubernetes cluster becomes read-only.
 //!
 //! The compaction needs space too. etcd's B+tree is copy-on-write, so deleting an old revision
-//! copies the other values in its node. With etcd 3.6, compacting 27 of 62 values of 400 kB grew
-//! the file from 36 to 57 MiB.
+//! copies the other values in its node. With large values, a compaction can grow the file by more
+//! than half.
 
 use std::collections::BTreeMap;
 
@@ -45,8 +45,8 @@ pub(super) struct Reserve {
     /// The share of the quota by which the database file must still be able to grow.
     growth_percent: u64,
     writes_per_object: u64,
-    /// The space to allow for compacting a large object, as a multiple of its size. Up to five
-    /// times was measured. A small reserve cannot absorb an underestimate.
+    /// The space to allow for compacting a large object, as a multiple of its size. etcd can need
+    /// five times the size. A small reserve cannot absorb an underestimate.
     copies_per_object: u64,
 }
 

@@ -30,6 +30,9 @@ const RESTART_DURATION: Duration = Duration::from_secs(80);
 /// The longest time that kube-apiserver takes to reload a changed EncryptionConfiguration.
 const RELOAD_DURATION: Duration = Duration::from_secs(60);
 
+/// How many objects a small control plane re-encrypts per second without `--rate`.
+const ASSUMED_RATE: u32 = 200;
+
 /// The changes that a rollout would make.
 #[derive(Debug)]
 pub(crate) struct Preview {
@@ -149,7 +152,9 @@ impl Observer<'_> {
         let file_changes = last.saturating_sub(self.plan.current_stage);
         let duration = RESTART_DURATION * restarts.len() as u32
             + RELOAD_DURATION * file_changes as u32
-            + Duration::from_secs(objects.checked_div(limits.rate.into()).unwrap_or(0))
+            + Duration::from_secs(
+                objects.checked_div(limits.rate.unwrap_or(ASSUMED_RATE).into()).unwrap_or(0),
+            )
             + limits.request_timeout;
 
         Ok(Preview {

@@ -179,7 +179,33 @@ async fn pages_grow_gradually_and_shrink_for_large_objects() {
 async fn respects_the_rate_limit() {
     let start = Instant::now();
     run(&mut FakeEtcd::new(100_000, 10)).await.unwrap();
-    assert_eq!(start.elapsed().as_secs(), 10);
+    // The first 10,000 objects have no delay.
+    assert_eq!(start.elapsed().as_secs_f64().round(), 9.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_cluster_is_read_without_a_delay() {
+    let start = Instant::now();
+    run(&mut FakeEtcd::new(5_000, 10)).await.unwrap();
+    assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_that_start_over_skip_no_key() {
+    let mut etcd = FakeEtcd::new(10_000, 10);
+    let mut pages = Pages::new("/registry/", etcd.header().await.unwrap());
+    // The range is narrowed by now.
+    let entries = pages.next_entries(&mut etcd, 3_000).await.unwrap();
+    let expected: Vec<_> = entries[500..2_500].iter().map(|entry| entry.key.clone()).collect();
+
+    let mut again = pages.starting_at(&expected[0]);
+    let mut keys = Vec::new();
+    while !again.has_passed(&expected[expected.len() - 1]) {
+        let page = again.next_entries(&mut etcd, 1).await.unwrap();
+        keys.extend(page.into_iter().map(|entry| entry.key));
+    }
+    assert!(keys.starts_with(&expected));
+    assert!(keys.len() <= expected.len() + MAX_PAGE_LIMIT as usize);
 }
 
 #[tokio::test(start_paused = true)]

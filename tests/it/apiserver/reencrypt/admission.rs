@@ -95,7 +95,7 @@ async fn a_command_tolerates_a_thousand_denials() -> lab::Result {
 
         let (code, text) = run(&mut rollout::command(&bed, 0, "enable --apply")).await?;
         let denials = count_denials(&bed).await?;
-        // Eight more failures skip the namespace, while up to seven requests are in flight.
+        // Eight more failures skip the namespace, while further requests are in flight.
         assert!((1_008..=1_015).contains(&denials), "{denials} denials: {text}");
         assert!(code == 2 && text.contains("Skipping the rest of"), "{text}");
         assert_last_line(

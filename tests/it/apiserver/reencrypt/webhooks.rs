@@ -66,7 +66,7 @@ async fn a_hanging_webhook_is_named_and_blocks_only_its_namespace() -> lab::Resu
         let calls = count_rejections(&bed).await? - before;
         let later = "/registry/secrets/kube-system/later".to_owned();
         assert!(!bed.outdated().await?.contains(&later), "{text}");
-        // A pass skips the namespace after eight failures, while up to seven more requests are in
+        // A pass skips the namespace after eight failures, while further requests are in
         // flight. The first pass has made progress, so there is a second one.
         assert!((2 * 8..=2 * 15).contains(&calls), "{calls} calls: {text}");
         let first_line = text.lines().next().unwrap();
