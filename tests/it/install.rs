@@ -146,7 +146,7 @@ async fn the_sidecar_has_a_valid_configuration() -> lab::Result {
     let mounted: Vec<&str> = mounts.filter_map(|mount| mount["name"].as_str()).collect();
     assert_eq!(mounted, ["kms-socket", "kms-config"], "only the daemon needs the token");
     // The role in Vault must accept the token.
-    let page = include_str!("../../docs/get-started/hosted-control-planes.md");
+    let page = crate::support::manual::HOSTED_CONTROL_PLANES;
     let token = &pod["volumes"][3]["projected"]["sources"][0]["serviceAccountToken"];
     let audience = token["audience"].as_str().expect("a text");
     let account = pod["serviceAccountName"].as_str().expect("a text");

@@ -7,6 +7,7 @@
 use lab::Machine;
 
 use crate::support::block;
+use crate::support::manual::{NODES, QUICKSTART, UNINSTALL};
 
 mod documentation;
 mod failed_restart;
@@ -14,10 +15,6 @@ mod long;
 mod platforms;
 mod state_key;
 mod three_nodes;
-
-const QUICKSTART: &str = include_str!("../../docs/get-started/quickstart.md");
-const NODES: &str = include_str!("../../docs/operate/nodes.md");
-const UNINSTALL: &str = include_str!("../../docs/operate/uninstall.md");
 
 const ETCDCTL: &str = "cd /etc/kubernetes/pki/etcd && /proc/$(pgrep -x etcd)/root/bin/etcdctl \
                                   --cacert=ca.crt --cert=server.crt --key=server.key --command-timeout=30s";
@@ -36,7 +33,7 @@ const SECRET: &str = "kubectl create secret generic before --from-literal=passwo
 /// [`documentation`] takes from the full page.
 #[test]
 fn the_readme_has_the_commands_of_the_quickstart() -> lab::Result {
-    let readme = include_str!("../../README.md");
+    let readme = crate::support::manual::README;
     let steps = [
         ("## 1. Prepare Vault", "./vault.sh"),
         ("## 2. Install the daemon", "apt install"),

@@ -15,6 +15,7 @@ mod install;
 mod kubeadm;
 mod lab_self_tests;
 mod layers;
+mod manual;
 mod release_archive;
 mod support;
 mod vault_setup;

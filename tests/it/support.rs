@@ -1,5 +1,6 @@
 //! Fixtures that the integration tests share. The `lab` crate starts the servers and the daemon.
 
+pub(crate) mod manual;
 pub(crate) mod transcript;
 pub(crate) mod troubleshooting;
 pub(crate) mod vault_fixtures;
@@ -19,6 +20,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 use vault_kms_proxy::health::diagnosis::ProblemKind;
 
+pub(crate) use self::manual::{block, code_blocks};
 use crate::DAEMON;
 
 /// The time limit for a command. `enable` and `reencrypt` wait for kube-apiserver several times.
@@ -157,18 +159,9 @@ pub(crate) fn contains_key(output: &str, key_pem: &str) -> bool {
     [line, bytes.trim_matches(['[', ']']), &encoded].iter().any(|form| output.contains(form))
 }
 
-/// Returns the code block below `heading` that begins with `phrase`.
-pub(crate) fn block(page: &str, heading: &str, phrase: &str) -> lab::Result<String> {
-    let section = page.split_once(&format!("\n{heading}\n")).context(format!("no {heading}"))?.1;
-    let level = heading.split(' ').next().unwrap_or_default();
-    let section = section.split(&format!("\n{level} ")).next().unwrap_or(section);
-    let found = code_blocks(section).find(|text| text.starts_with(phrase));
-    found.context(format!("{heading} has no commands that begin with {phrase}"))
-}
-
 /// Returns the documented command that counts unencrypted Secrets, for these files or directories.
 pub(crate) fn unencrypted_secrets_search(paths: &str) -> lab::Result<String> {
-    let page = include_str!("../../docs/get-started/kubeadm.md");
+    let page = manual::KUBEADM;
     let command = block(page, "### Count the unencrypted Secrets on a disk", "LC_ALL")?;
     let grep = command.trim_end().strip_suffix(" /var/lib/etcd/").context(&command)?;
     // grep exits with 1 if it finds nothing, and with 2 if it cannot read a file.
@@ -178,14 +171,4 @@ pub(crate) fn unencrypted_secrets_search(paths: &str) -> lab::Result<String> {
 /// Adds up the numbers in `output`, which has one per line.
 pub(crate) fn sum_of_lines(output: &str) -> lab::Result<usize> {
     output.lines().map(str::parse::<usize>).sum::<Result<_, _>>().context(output)
-}
-
-/// Returns the fenced code blocks of a Markdown text, without their fences and indentation.
-pub(crate) fn code_blocks(markdown: &str) -> impl Iterator<Item = String> {
-    markdown.split("```").skip(1).step_by(2).map(|block| {
-        let (_language, text) = block.split_once('\n').unwrap_or_default();
-        let indent = &text[..text.len() - text.trim_start_matches(' ').len()];
-        let lines = text.lines().map(|line| line.strip_prefix(indent).unwrap_or(line));
-        lines.collect::<Vec<_>>().join("\n")
-    })
 }

@@ -20,12 +20,11 @@ use lab::{Admin, Cluster, ClusterBuilder, Context as _};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::support::manual::PREPARE_VAULT;
 use crate::support::{Output, Run as _, block, cli};
 use crate::write_private;
 
 const CONFIG_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config");
-
-const PREPARE_VAULT: &str = include_str!("../../docs/get-started/prepare-vault.md");
 
 /// The role of the cluster `prod-1`.
 const ROLE: &str = "auth/kms-prod-1/role/control-plane";

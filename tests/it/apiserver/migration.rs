@@ -6,10 +6,7 @@ use std::path::Path;
 use lab::migration::Kind;
 
 use crate::DAEMON;
-
-const ROTATE_KEYS: &str = include_str!("../../../docs/operate/rotate-keys.md");
-const MOVE_KEYS: &str = include_str!("../../../docs/operate/move-keys.md");
-const OTHER_PLUGIN: &str = include_str!("../../../docs/get-started/migrate-from-another-plugin.md");
+use crate::support::manual::{ANOTHER_PLUGIN as OTHER_PLUGIN, MOVE_KEYS, ROTATE_KEYS};
 
 /// Runs a migration, and checks that the documentation shows only lines that it printed.
 async fn check(kind: Kind) -> lab::Result {

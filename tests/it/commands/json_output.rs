@@ -8,9 +8,8 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::DAEMON;
+pub(crate) use crate::support::manual::JSON_OUTPUT as PAGE;
 use crate::support::{Run as _, cli};
-
-pub(crate) const PAGE: &str = include_str!("../../../docs/reference/json-output.md");
 
 /// Runs a command with `--output json`, and checks that `result` agrees with the exit code.
 pub(crate) async fn run_json(command: &mut Command) -> lab::Result<Value> {

@@ -3,6 +3,7 @@
 
 use lab::{Context, Machine, Site};
 
+pub(super) use crate::support::manual::DECLARED_CLUSTERS;
 use crate::support::{sum_of_lines, unencrypted_secrets_search};
 
 pub(super) mod cloud_init;
@@ -18,8 +19,6 @@ pub(super) const ENCRYPTION_WRITE: &str =
     include_str!("../../../config/kubernetes/encryption-2-write.yaml");
 
 /// The page about what all platforms have in common.
-pub(super) const DECLARED_CLUSTERS: &str =
-    include_str!("../../../docs/get-started/declared-clusters.md");
 
 /// Returns the content of a file in `config/examples`.
 pub(super) fn example(path: &str) -> lab::Result<String> {

@@ -5,11 +5,11 @@ use lab::{Kms, Machine, Site, WAIT_TIMEOUT};
 
 use super::{block, install, wait_for, wait_for_status};
 use crate::DAEMON;
+use crate::support::manual::OUTAGE_PROTECTION as PAGE;
 
 const CREDENTIAL: &str = "/etc/vault-kms-proxy/state-key.cred";
 const KEY_FILE: &str = "/run/vault-kms-proxy-state-key/key";
 const SECRET_ID: &str = "/etc/vault-kms-proxy/secret-id";
-const PAGE: &str = include_str!("../../../docs/operate/outage-protection.md");
 
 pub(super) const SURVIVES_REBOOT: &str = "; survives a reboot";
 pub(super) const SURVIVES_RESTART: &str = "; survives a restart of the daemon, but";

@@ -131,7 +131,7 @@ async fn the_documented_certificate_role_works_without_a_cubbyhole() -> lab::Res
     admin.write_policy("kms-prod-1", &team.script("policy prod-1")?.run().await?.stdout).await?;
     admin.write("sys/auth/cert", json!({ "type": "cert" })).await?;
     team.file("clients-ca.pem", team.vault.ca().pem())?;
-    let page = include_str!("../../../docs/reference/configuration.md");
+    let page = crate::support::manual::CONFIGURATION;
     team.run_documented(page, "### Certificate auth").await?;
     let identity = team.vault.ca().client("kms-0", Validity::Now)?;
     let client = identity.write(team.directory.path(), "client")?;

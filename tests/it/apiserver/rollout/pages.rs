@@ -5,10 +5,8 @@ use lab::{Context as _, Testbed};
 
 use super::lists::{assert_only_secrets_are_encrypted, assert_stored};
 use super::{OBJECTS, roll_out};
+use crate::support::manual::{MORE_RESOURCES as RESOURCES, STATIC_KEY};
 use crate::support::{Run as _, block};
-
-const RESOURCES: &str = include_str!("../../../../docs/operate/encrypt-more-resources.md");
-const STATIC_KEY: &str = include_str!("../../../../docs/get-started/migrate-from-a-static-key.md");
 
 /// Returns the arguments of the command `name` that a page shows below `heading`.
 fn arguments(page: &str, heading: &str, name: &str) -> lab::Result<String> {

@@ -75,7 +75,7 @@ async fn an_unfinished_reencryption_fails_only_a_change_that_gives_up_a_key() ->
     replace(&report_file, &report.to_string())?;
     let daemon = Daemon::start(DAEMON, &config).await?;
     daemon.wait_ready(WAIT_TIMEOUT).await?;
-    let runbook = include_str!("../../../../docs/incidents/runbook.md");
+    let runbook = crate::support::manual::RUNBOOK;
     let verdict = block(runbook, "### Continue with an unfinished re-encryption", "The last")?;
     // On a busy machine, the verdict may be that Vault has not responded yet.
     eventually("`status` prints the runbook's verdict", WAIT_TIMEOUT, || async {

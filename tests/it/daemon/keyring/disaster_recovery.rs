@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::DAEMON;
 use crate::support::code_blocks;
+use crate::support::manual::LOST_KEY as PAGE;
 
-const PAGE: &str = include_str!("../../../../docs/incidents/lost-key.md");
 const MOUNT: &str = "kms";
 const KEY: &str = "prod-1";
 const NEW_KEY: &str = "prod-1-b";

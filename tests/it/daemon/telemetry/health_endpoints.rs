@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::DAEMON;
+use crate::support::manual::METRICS as DOCUMENTED;
 use crate::support::{Run as _, cli};
 
 const DEK: [u8; 32] = [7; 32];
-const DOCUMENTED: &str = include_str!("../../../../docs/reference/metrics.md");
 
 /// Waits until `/readyz` answers with this status and contains `phrase`. Returns the body.
 async fn wait_readyz(daemon: &Daemon, status: u16, phrase: &str) -> lab::Result<String> {

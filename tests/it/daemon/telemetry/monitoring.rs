@@ -13,13 +13,12 @@ use serde_json::{Value, json};
 use vault_kms_proxy::health::diagnosis::ProblemKind;
 
 use crate::DAEMON;
+use crate::support::manual::{MONITORING as MONITORING_PAGE, RUNBOOK};
 use crate::support::{code_blocks, problem_kinds};
 
 const ALERTS: &str = include_str!("../../../../config/prometheus/alerts.yaml");
 const ALERT_TESTS: &str = include_str!("../../../../config/prometheus/alerts_test.yaml");
 const DASHBOARD: &str = include_str!("../../../../config/grafana/dashboard.json");
-const MONITORING_PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
-const RUNBOOK: &str = include_str!("../../../../docs/incidents/runbook.md");
 
 const PROBLEM_METRIC: &str = "vault_kms_proxy_problem";
 const CANNOT_USE_VAULT: &str = "VaultKmsProxyCannotUseVault";

@@ -11,10 +11,9 @@ use crate::kubeadm::platforms::{
     DECLARED_CLUSTERS, ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, SecretsOnDisk, substitute,
 };
 use crate::kubeadm::{SECRET, block, etcdctl, wait_for};
+use crate::support::manual::{KUBEADM as KUBEADM_PAGE, TROUBLESHOOTING};
 use crate::support::troubleshooting::{KUBEADM_FAILS, WRITES_FAIL, quotes};
 
-const TROUBLESHOOTING: &str = include_str!("../../../../docs/incidents/troubleshooting.md");
-const KUBEADM_PAGE: &str = include_str!("../../../../docs/get-started/kubeadm.md");
 const KUBEADM: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
 
 /// Twice the time for which kube-apiserver keeps writing without its KMS plugin.

@@ -12,8 +12,7 @@ use crate::kubeadm::platforms::{
     ENCRYPTION, ENCRYPTION_READ, ENCRYPTION_WRITE, example, substitute,
 };
 use crate::kubeadm::{MANIFEST, block, wait_for, wait_for_status};
-
-const PAGE: &str = include_str!("../../../../docs/get-started/cluster-api.md");
+use crate::support::manual::CLUSTER_API as PAGE;
 
 const EXAMPLE: &str = "cluster-api/control-plane.yaml";
 

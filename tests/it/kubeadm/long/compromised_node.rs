@@ -13,9 +13,8 @@ use serde_json::{Value, json};
 use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
 use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, encrypt, install, wait_for, wait_for_status};
+use crate::support::manual::COMPROMISED_NODE as PAGE;
 use crate::vault_setup::{Credential, other_teams_token};
-
-const PAGE: &str = include_str!("../../../../docs/incidents/compromised-node.md");
 
 const KUBECTL: &str = "kubectl --kubeconfig attacker/admin.conf";
 

@@ -12,10 +12,9 @@ use tokio::time::Instant;
 use super::writers::{start_writer, stop_writer};
 use crate::DAEMON;
 use crate::kubeadm::{SECRET, block, install, join, kill_apiserver, wait_for, wait_for_status};
+use crate::support::manual::{LOST_KEY, MOVE_KEYS};
 use crate::vault_setup::known_key;
 
-const MOVE_KEYS: &str = include_str!("../../../../docs/operate/move-keys.md");
-const LOST_KEY: &str = include_str!("../../../../docs/incidents/lost-key.md");
 const ANOTHER_KEY: &str = "## Move to another key";
 const ANOTHER_VAULT: &str = "## Move to another Vault";
 const DELETED_KEY: &str = "## The Transit key was deleted or replaced";

@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use crate::DAEMON;
 use crate::kubeadm::platforms::{SecretsOnDisk, example};
 use crate::kubeadm::{TIMER, block, wait_for};
-
-const PAGE: &str = include_str!("../../../../docs/get-started/k3s-rke2.md");
+use crate::support::manual::K3S as PAGE;
 
 const NEW_CLUSTER: &str = "## Create a new cluster";
 

@@ -12,10 +12,8 @@ use crate::kubeadm::{
     MANIFEST, NODES, READY, SECRET, UNINSTALL, block, etcdctl, install, join, wait_for,
     wait_for_status,
 };
+use crate::support::manual::{CREDENTIALS, UPGRADE};
 use crate::vault_setup::Credential;
-
-const CREDENTIALS: &str = include_str!("../../../../docs/operate/credentials.md");
-const UPGRADE: &str = include_str!("../../../../docs/operate/upgrade.md");
 
 /// The version with which the cluster starts. Only the tags of its images are older.
 const EARLIER_VERSION: &str = "1.34.0";

@@ -11,8 +11,8 @@ use crate::kubeadm::{
     ETCDCTL, MANIFEST, READY, SECRET, TIMER, install, kill_apiserver, wait_for, wait_for_status,
 };
 use crate::support::block;
+use crate::support::manual::ANOTHER_PLUGIN as PAGE;
 
-const PAGE: &str = include_str!("../../../../docs/get-started/migrate-from-another-plugin.md");
 const CREATE_ROLE: &str = "### Create a role for the daemon";
 const PREPARE: &str = "### Prepare the nodes";
 const SWITCH: &str = "### Switch one node at a time";

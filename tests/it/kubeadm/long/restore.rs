@@ -7,12 +7,9 @@ use serde_json::Value;
 use super::{deliver_secret_id, remove_old_ca_from_extension_servers, revoke, stored_secret};
 use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, join, wait_for, wait_for_status};
+use crate::support::manual::{BACKUP, LOST_KEY, NEW_CLUSTER, RESTORE};
 use crate::vault_setup::{Credential, known_key};
 
-const BACKUP: &str = include_str!("../../../../docs/operate/backup.md");
-const RESTORE: &str = include_str!("../../../../docs/incidents/restore-etcd.md");
-const LOST_KEY: &str = include_str!("../../../../docs/incidents/lost-key.md");
-const NEW_CLUSTER: &str = include_str!("../../../../docs/get-started/kubeadm-new-cluster.md");
 const ENCRYPTION: &str = include_str!("../../../../config/kubernetes/encryption.yaml");
 const CLUSTER: &str = include_str!("../../../../config/kubernetes/kubeadm.yaml");
 

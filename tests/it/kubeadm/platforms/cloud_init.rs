@@ -6,8 +6,7 @@ use super::cluster::{ControlPlane, example_for_site, replace_block};
 use super::{ENCRYPTION, SecretsOnDisk};
 use crate::DAEMON;
 use crate::kubeadm::{MANIFEST, SECRET, block, etcdctl};
-
-pub(crate) const PAGE: &str = include_str!("../../../../docs/get-started/kubeadm-cloud-init.md");
+pub(crate) use crate::support::manual::CLOUD_INIT as PAGE;
 
 /// Makes the hourly timer fire continuously.
 const FAST_TIMER: &str = r"mkdir -p /run/systemd/system/vault-kms-proxy-reencrypt.timer.d && cd $_

@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use super::{ENCRYPTION, SecretsOnDisk, copy_known_keys, example, substitute};
 use crate::DAEMON;
 use crate::kubeadm::{READY, SECRET, block, wait_for};
-
-const PAGE: &str = include_str!("../../../../docs/get-started/static-pod.md");
+use crate::support::manual::STATIC_POD as PAGE;
 
 const IMAGE: &str = concat!("registry.example/vault-kms-proxy:", env!("CARGO_PKG_VERSION"));
 

@@ -298,7 +298,7 @@ async fn an_invalid_traceparent_starts_a_new_trace() -> lab::Result {
 
 #[tokio::test]
 async fn no_value_of_a_variable_prevents_a_start_or_a_reload() -> lab::Result {
-    let page = include_str!("../../../../../docs/operate/tracing.md");
+    let page = crate::support::manual::TRACING;
     let variables: Vec<_> = page.split('`').filter(|word| word.starts_with("OTEL_")).collect();
     let receiver = Receiver::start().await?;
     let values = [

@@ -5,8 +5,7 @@ use lab::{Machine, Site};
 use super::{Project, unchanged_hosts};
 use crate::DAEMON;
 use crate::kubeadm::{SECRET, block, etcdctl, wait_for};
-
-const PAGE: &str = include_str!("../../../../../docs/get-started/ansible.md");
+use crate::support::manual::ANSIBLE as PAGE;
 
 const INVENTORY: &str = "inventory.yaml";
 

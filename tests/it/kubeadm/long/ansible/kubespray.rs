@@ -7,8 +7,7 @@ use super::{Project, unchanged_hosts};
 use crate::DAEMON;
 use crate::kubeadm::platforms::{SecretsOnDisk, example, substitute};
 use crate::kubeadm::{MANIFEST, READY, SECRET, TIMER, block, wait_for, wait_for_status};
-
-const PAGE: &str = include_str!("../../../../../docs/get-started/kubespray.md");
+use crate::support::manual::KUBESPRAY as PAGE;
 
 const KUBEADM_CONFIG: &str = "--config /etc/kubernetes/kubeadm-config.yaml";
 
