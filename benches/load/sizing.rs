@@ -1,5 +1,5 @@
 //! Measures what a daemon costs in normal operation with KMS v2, when kube-apiserver only calls
-//! Status. The results are in docs/get-started/requirements.md.
+//! Status. The results are in docs/get-started/install.md.
 
 use std::path::Path;
 use std::time::Duration;

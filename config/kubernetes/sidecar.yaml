@@ -1,5 +1,5 @@
 # Runs the daemon as a kube-apiserver sidecar in a hosted control plane. This example uses the
-# namespace `prod-1` in a host cluster named `host-1`. See docs/get-started/hosted-control-planes.md for the procedure.
+# namespace `prod-1` in a host cluster named `host-1`. See config/kubernetes/README.md for the procedure.
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: vault-kms-proxy, namespace: prod-1 }

@@ -279,7 +279,7 @@ fn describe_cleanup(outcome: &cleanup::Outcome) -> String {
 fn describe_old_values(tense: &str, reason: &Unfinished) -> String {
     let remedy = match reason {
         Unfinished::Obstacle(Obstacle::Kine) => {
-            "follow \"Remove unencrypted values from SQLite\" in docs/get-started/k3s-rke2.md"
+            "follow \"Remove unencrypted values from SQLite\" in config/examples/k3s/README.md"
                 .into()
         }
         Unfinished::Obstacle(_) | Unfinished::Abandoned(_) => format!(

@@ -1,4 +1,4 @@
-# Enables encryption in existing kubeadm clusters. See docs/get-started/ansible.md.
+# Enables encryption in existing kubeadm clusters. See config/examples/ansible/README.md.
 #
 # Before you run it, put the package in files/vault-kms-proxy.deb, and run `vault.sh setup` in this
 # directory for each cluster. Set the vault_kms_proxy_* variables only in the inventory, because a

@@ -1,6 +1,6 @@
 # A control plane in which every machine encrypts Secrets from the start. This file contains no
 # secret. Before you apply it, prepare Vault and store the secret ID in a Secret. See
-# docs/get-started/cluster-api.md.
+# config/examples/cluster-api/README.md.
 apiVersion: controlplane.cluster.x-k8s.io/v1beta2
 kind: KubeadmControlPlane
 metadata:

@@ -1,6 +1,6 @@
 #cloud-config
 # The user data for the first control plane node of a new cluster. See
-# docs/get-started/kubeadm-cloud-init.md. This template contains no secret, but the rendered user
+# config/examples/kubeadm/README.md. This template contains no secret, but the rendered user
 # data contains the cluster's secret ID for Vault.
 write_files:
   - path: /etc/kubernetes/encryption/config.yaml

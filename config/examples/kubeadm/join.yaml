@@ -1,5 +1,5 @@
 #cloud-config
-# The user data for each additional control plane node. See docs/get-started/kubeadm-cloud-init.md.
+# The user data for each additional control plane node. See config/examples/kubeadm/README.md.
 # This template contains no secret, but the rendered user data contains the credentials for joining
 # the cluster, and the cluster's secret ID for Vault.
 write_files:

@@ -1,5 +1,5 @@
 # Prepares the control plane nodes of a Kubespray cluster. Run it before cluster.yml, with the same
-# inventory. See docs/get-started/kubespray.md.
+# inventory. See config/examples/kubespray/README.md.
 #
 # Before you run it, put the package in files/vault-kms-proxy.deb, and run `vault.sh setup` in this
 # directory.
@@ -44,7 +44,7 @@
         that: providers[0] in allowed
         fail_msg: >-
           This cluster already has Secrets, and {{ vault_kms_proxy_encryption_config }} could make them unreadable,
-          so nothing was installed. Follow "Encrypt an existing cluster" in docs/get-started/kubespray.md.
+          so nothing was installed. Follow "Encrypt an existing cluster" in config/examples/kubespray/README.md.
         quiet: true
 
     - name: Check that kube-apiserver has --encryption-provider-config before any node encrypts

@@ -48,9 +48,9 @@ impl Installer {
     /// The documentation page that explains how to configure encryption with this tool.
     pub(crate) fn docs_page(self) -> &'static str {
         match self {
-            Self::ClusterApi => "docs/get-started/cluster-api.md",
-            Self::Kubespray => "docs/get-started/kubespray.md",
-            Self::Rancher => "docs/get-started/k3s-rke2.md",
+            Self::ClusterApi => "config/examples/cluster-api/README.md",
+            Self::Kubespray => "config/examples/kubespray/README.md",
+            Self::Rancher => "config/examples/k3s/README.md",
         }
     }
 

@@ -103,7 +103,7 @@ pub(crate) enum PersistError {
         "cannot store the state key with the TPM: {0}. Outage protection still does not survive a \
          reboot. First check that the tpm2-tss libraries (libtss2) are installed, because systemd \
          can report missing libraries as a fault of the TPM. This command also requires a TPM 2.0 \
-         and systemd 250 or later. See docs/operate/outage-protection.md"
+         and systemd 250 or later. See docs/concepts/vault-outages.md"
     )]
     CannotCreate(#[source] Error),
     #[error(

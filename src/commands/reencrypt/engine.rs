@@ -38,7 +38,7 @@ use crate::text::human_duration;
 const KINE_WARNING: &str = "\
     Warning: kine stores the previous, unencrypted value next to each re-encrypted object, and \
     `etcdctl defrag` does not remove it. See \"Remove unencrypted values from SQLite\" in \
-    docs/get-started/k3s-rke2.md";
+    config/examples/k3s/README.md";
 
 /// The maximum number of passes in a run. Each is followed by a scan. One pass normally leaves
 /// nothing to do, but a client or a failing webhook can keep some objects stale.

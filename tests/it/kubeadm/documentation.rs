@@ -55,7 +55,8 @@ flags_last /etc/kubernetes/manifests/kube-apiserver.yaml | diff next/expected -"
 
 /// Fails if the binary or the script refers to a page that the package has not installed.
 const REFERENCED_PAGES_ARE_INSTALLED: &str = "cd /usr/share/doc/vault-kms-proxy
-grep -ahoE 'docs/[a-z0-9/-]+[.]md' /usr/bin/vault-kms-proxy config/vault.sh | sort -u | xargs ls";
+grep -ahoE 'docs/[a-z0-9/-]+[.]md|config/[a-z0-9/-]+/README[.]md' /usr/bin/vault-kms-proxy config/vault.sh |
+    sort -u | xargs ls";
 
 /// Runs the first step of the quickstart, and gives the node the resulting configuration.
 async fn prepare_vault(site: &Site, node: &Machine) -> lab::Result {

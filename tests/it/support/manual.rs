@@ -8,37 +8,34 @@ pub(crate) use self::lookups::LOOKUPS;
 
 pub(crate) const ANOTHER_PLUGIN: &str =
     include_str!("../../../docs/get-started/migrate-from-another-plugin.md");
-pub(crate) const ANSIBLE: &str = include_str!("../../../docs/get-started/ansible.md");
+pub(crate) const ANSIBLE: &str = include_str!("../../../config/examples/ansible/README.md");
 pub(crate) const BACKUP: &str = include_str!("../../../docs/operate/backup.md");
-pub(crate) const CLOUD_INIT: &str = include_str!("../../../docs/get-started/kubeadm-cloud-init.md");
-pub(crate) const CLUSTER_API: &str = include_str!("../../../docs/get-started/cluster-api.md");
+pub(crate) const CLOUD_INIT: &str = include_str!("../../../config/examples/kubeadm/README.md");
+pub(crate) const CLUSTER_API: &str = include_str!("../../../config/examples/cluster-api/README.md");
 pub(crate) const COMPROMISED_NODE: &str =
     include_str!("../../../docs/incidents/compromised-node.md");
 pub(crate) const CONFIGURATION: &str = include_str!("../../../docs/reference/configuration.md");
 pub(crate) const CREDENTIALS: &str = include_str!("../../../docs/operate/credentials.md");
 pub(crate) const DECLARED_CLUSTERS: &str =
     include_str!("../../../docs/get-started/declared-clusters.md");
-pub(crate) const HOSTED_CONTROL_PLANES: &str =
-    include_str!("../../../docs/get-started/hosted-control-planes.md");
+pub(crate) const HOSTED_CONTROL_PLANES: &str = include_str!("../../../config/kubernetes/README.md");
 pub(crate) const JSON_OUTPUT: &str = include_str!("../../../docs/reference/json-output.md");
-pub(crate) const K3S: &str = include_str!("../../../docs/get-started/k3s-rke2.md");
+pub(crate) const K3S: &str = include_str!("../../../config/examples/k3s/README.md");
 pub(crate) const KUBEADM: &str = include_str!("../../../docs/get-started/kubeadm.md");
-pub(crate) const KUBESPRAY: &str = include_str!("../../../docs/get-started/kubespray.md");
+pub(crate) const KUBESPRAY: &str = include_str!("../../../config/examples/kubespray/README.md");
 pub(crate) const LOST_KEY: &str = include_str!("../../../docs/incidents/lost-key.md");
 pub(crate) const METRICS: &str = include_str!("../../../docs/reference/metrics.md");
 pub(crate) const MONITORING: &str = include_str!("../../../docs/operate/monitoring.md");
 pub(crate) const MORE_RESOURCES: &str =
     include_str!("../../../docs/operate/encrypt-more-resources.md");
 pub(crate) const MOVE_KEYS: &str = include_str!("../../../docs/operate/move-keys.md");
-pub(crate) const NEW_CLUSTER: &str =
-    include_str!("../../../docs/get-started/kubeadm-new-cluster.md");
+pub(crate) const NEW_CLUSTER: &str = include_str!("../../../docs/get-started/kubeadm.md");
 pub(crate) const NODES: &str = include_str!("../../../docs/operate/nodes.md");
-pub(crate) const OUTAGE_PROTECTION: &str =
-    include_str!("../../../docs/operate/outage-protection.md");
+pub(crate) const OUTAGE_PROTECTION: &str = include_str!("../../../docs/concepts/vault-outages.md");
 pub(crate) const PREPARE_VAULT: &str = include_str!("../../../docs/get-started/prepare-vault.md");
 pub(crate) const QUICKSTART: &str = include_str!("../../../docs/get-started/quickstart.md");
 pub(crate) const README: &str = include_str!("../../../README.md");
-pub(crate) const RESTORE: &str = include_str!("../../../docs/incidents/restore-etcd.md");
+pub(crate) const RESTORE: &str = include_str!("../../../docs/operate/backup.md");
 pub(crate) const ROTATE_KEYS: &str = include_str!("../../../docs/operate/rotate-keys.md");
 pub(crate) const RUNBOOK: &str = include_str!("../../../docs/incidents/runbook.md");
 pub(crate) const STATIC_KEY: &str =
@@ -46,8 +43,8 @@ pub(crate) const STATIC_KEY: &str =
 pub(crate) const STATIC_POD: &str = include_str!("../../../docs/get-started/static-pod.md");
 pub(crate) const TRACING: &str = include_str!("../../../docs/operate/tracing.md");
 pub(crate) const TROUBLESHOOTING: &str = include_str!("../../../docs/incidents/troubleshooting.md");
-pub(crate) const UNINSTALL: &str = include_str!("../../../docs/operate/uninstall.md");
-pub(crate) const UPGRADE: &str = include_str!("../../../docs/operate/upgrade.md");
+pub(crate) const UNINSTALL: &str = include_str!("../../../docs/operate/nodes.md");
+pub(crate) const UPGRADE: &str = include_str!("../../../docs/operate/nodes.md");
 
 /// Returns the code block below `heading` that begins with `phrase`.
 ///

@@ -1,5 +1,5 @@
 # Install this file on every server node in /etc/rancher/k3s/config.yaml.d. See
-# docs/get-started/k3s-rke2.md.
+# config/examples/k3s/README.md.
 #
 # The `+` appends to the values from config.yaml and from earlier drop-ins. Do not set the same
 # option without `+` in a later drop-in. That would remove these values, and kube-apiserver would no

@@ -83,7 +83,7 @@ async fn enable_only_repairs(node: &Machine) -> lab::Result {
     node.run("kubectl annotate node $(hostname) cluster.x-k8s.io/machine=prod-1-abcde").await?;
     let (code, output) =
         node.exit_code("vault-kms-proxy enable --resource configmaps --apply").await?;
-    assert!(code == 1 && output.contains("docs/get-started/cluster-api.md"), "{output}");
+    assert!(code == 1 && output.contains("config/examples/cluster-api/README.md"), "{output}");
     assert_eq!(
         std::fs::read_to_string(node.path("etc/kubernetes/encryption/config.yaml")?)?,
         ENCRYPTION

@@ -294,7 +294,7 @@ async fn assert_refused_with_rancher(server: &Server, enable: &str) -> lab::Resu
     server.run(&format!("echo '{node}' | kubectl create -f -")).await?;
     let refusal = server.run(&format!("! {} 2>&1", enable.trim())).await?;
     assert!(
-        refusal.contains("through Rancher instead: see docs/get-started/k3s-rke2.md"),
+        refusal.contains("through Rancher instead: see config/examples/k3s/README.md"),
         "{refusal}"
     );
     server.run("kubectl delete node cp1").await.map(drop)

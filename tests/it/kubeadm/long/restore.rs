@@ -35,7 +35,7 @@ const TOKEN_WORKS: &str = "kubectl --kubeconfig /dev/null --server https://$(hos
 /// Starts a cluster that is encrypted from its first write, which is minutes faster than `enable`.
 /// It has the Secret `before`, under version 1 of the key.
 async fn start_cluster(site: &Site) -> lab::Result<Machine> {
-    let step = |phrase| block(NEW_CLUSTER, "## Create the cluster", phrase);
+    let step = |phrase| block(NEW_CLUSTER, "### Create the cluster", phrase);
     let node = site.boot(1).await?;
     let cluster = CLUSTER.replace("kubernetes.example", "cluster.example");
     node.write("cluster.yaml", &cluster).await?;
@@ -65,7 +65,7 @@ END",
     let init = step("kubeadm init --config")?;
     let test_flags = "--skip-phases=addon --skip-token-print --ignore-preflight-errors=all";
     node.run(&format!("{} {test_flags}", init.trim_end())).await?;
-    node.run(&block(NEW_CLUSTER, "## Verify", "vault-kms-proxy")?).await?;
+    node.run(&block(NEW_CLUSTER, "### Verify", "vault-kms-proxy")?).await?;
     node.run(SECRET).await?;
     assert!(stored_secret(&node, "before").await?.contains("prod-1:v1:"));
     Ok(node)

@@ -171,7 +171,7 @@ pub(crate) static LOOKUPS: &[Lookup] = &[
     (MOVE_KEYS, "## Move to another Vault", &["./vault.sh", "cp -p", "vault-kms-proxy reload"]),
     (
         NEW_CLUSTER,
-        "## Create the cluster",
+        "### Create the cluster",
         &[
             "apt install",
             "install -D",
@@ -180,7 +180,7 @@ pub(crate) static LOOKUPS: &[Lookup] = &[
             "vault-kms-proxy status",
         ],
     ),
-    (NEW_CLUSTER, "## Verify", &["vault-kms-proxy"]),
+    (NEW_CLUSTER, "### Verify", &["vault-kms-proxy"]),
     (NODES, "## Add a node", &["apt install", "install", "vault-kms-proxy"]),
     (NODES, "## Remove a node", &["apt-get", "kubeadm reset", "kubectl", "rm", "vault-kms-proxy"]),
     (OUTAGE_PROTECTION, "## Survive a reboot", &["Encrypted", "vault-kms-proxy persist-state-key"]),

@@ -86,7 +86,7 @@ async fn expect_enable_to_refuse(node: &Machine) -> lab::Result {
     let before = node.run(&state).await?;
     let (code, output) =
         node.exit_code("vault-kms-proxy enable --apply --resource configmaps").await?;
-    assert!(code == 1 && output.contains("docs/get-started/kubespray.md"), "{output}");
+    assert!(code == 1 && output.contains("config/examples/kubespray/README.md"), "{output}");
     assert_eq!(node.run(&state).await?, before);
     Ok(())
 }

@@ -4,7 +4,7 @@
 vault_kms_proxy_cluster: prod-1
 # The EncryptionConfiguration to install, from the playbook's files/ directory. Use encryption.yaml
 # for a new cluster. For an existing cluster, follow "Encrypt an existing cluster" in
-# docs/get-started/kubespray.md.
+# config/examples/kubespray/README.md.
 vault_kms_proxy_encryption_config: encryption.yaml
 
 # Variables for Kubespray. Ansible does not merge variables, so if your inventory already sets one
