@@ -9,6 +9,7 @@ pub(crate) use self::lookups::LOOKUPS;
 pub(crate) const ANOTHER_PLUGIN: &str =
     include_str!("../../../docs/get-started/migrate-from-another-plugin.md");
 pub(crate) const ANSIBLE: &str = include_str!("../../../config/examples/ansible/README.md");
+pub(crate) const AUDIT: &str = include_str!("../../../docs/operate/audit.md");
 pub(crate) const BACKUP: &str = include_str!("../../../docs/operate/backup.md");
 pub(crate) const CLOUD_INIT: &str = include_str!("../../../config/examples/kubeadm/README.md");
 pub(crate) const CLUSTER_API: &str = include_str!("../../../config/examples/cluster-api/README.md");

@@ -8,8 +8,9 @@ use tokio::process::Command;
 
 use super::{OBJECTS, SECRETS, reencrypt, rotate};
 use crate::DAEMON;
-use crate::commands::json_output::{PAGE, assert_documented_fields, run_json};
-use crate::support::{Run as _, code_blocks};
+use crate::commands::json_output::{assert_documented_fields, run_json};
+use crate::support::Run as _;
+use crate::support::manual::{AUDIT, block};
 
 #[tokio::test]
 #[ignore = "needs kube-apiserver, etcd, jq and user namespaces"]
@@ -32,7 +33,7 @@ fn scan(bed: &Testbed) -> Command {
 
 /// Runs the example as it is printed, except that it has to be given the EncryptionConfiguration.
 async fn run_example(bed: &Testbed) -> lab::Result<Value> {
-    let example = code_blocks(PAGE).next().context("no example")?;
+    let example = block(AUDIT, "## Show that every Secret is encrypted", "vault-kms-proxy scan")?;
     let file = bed.kubernetes.encryption_file(0);
     let script = example.replace(" scan ", &format!(" scan --file {} ", file.display()));
     let jq = lab::install::jq()?;

@@ -37,6 +37,7 @@ pub(crate) static LOOKUPS: &[Lookup] = &[
     ),
     (ANSIBLE, "## Encrypt an existing cluster", &["ansible-playbook -i"]),
     (ANSIBLE, "## Replace the credential", &["ansible-playbook -i"]),
+    (AUDIT, "## Show that every Secret is encrypted", &["vault-kms-proxy scan"]),
     (BACKUP, "## Back up etcd", &["cp", "kubectl", "mkdir"]),
     (BACKUP, "## Back up Vault", &["vault"]),
     (BACKUP, "## Verify a backup", &["[…]", "vault-kms-proxy"]),
