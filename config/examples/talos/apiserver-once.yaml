@@ -1,5 +1,5 @@
 # A machine configuration patch that mounts the daemon's socket in kube-apiserver. See
-# docs/get-started/static-pod.md.
+# config/examples/talos/README.md.
 #
 # Do not apply this patch to a node twice. Talos would add the volume again, and kubelet rejects
 # all static pods of Talos if one has a duplicate volume.

@@ -1,5 +1,5 @@
 # A template for the machine configuration patch that installs the cluster's secret ID for Vault.
-# envsubst inserts the secret ID. Do not write it here. See docs/get-started/static-pod.md.
+# envsubst inserts the secret ID. Do not write it here. See config/examples/talos/README.md.
 apiVersion: v1alpha1
 kind: EtcFileConfig
 name: vault-kms-proxy/secret-id

@@ -1,5 +1,5 @@
 # A machine configuration patch that runs the daemon on the control plane nodes of Talos 1.14. It
-# has not been tested on Talos. See docs/get-started/static-pod.md.
+# has not been tested on Talos. See config/examples/talos/README.md.
 #
 # Talos replaces the files and the pod, so you can apply this patch again after each change.
 apiVersion: v1alpha1

@@ -1,7 +1,7 @@
 # A machine configuration patch that replaces the whole EncryptionConfiguration.
 #
 # Do not apply it unchanged to an existing cluster. It would delete the static key of Talos, without
-# which the cluster's Secrets cannot be read. See docs/get-started/static-pod.md.
+# which the cluster's Secrets cannot be read. See config/examples/talos/README.md.
 #
 # Keep the first document. Without it, Talos appends to the current list of resources, and the
 # current provider continues to encrypt every Secret.

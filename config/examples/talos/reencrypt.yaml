@@ -4,7 +4,7 @@
 #
 # Apply this file with kubectl. The CronJob replaces the systemd timer in the .deb and .rpm
 # packages. Like the timer, it has cluster-admin privileges and full access to etcd. See
-# docs/get-started/static-pod.md.
+# config/examples/talos/README.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
