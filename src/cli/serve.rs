@@ -138,8 +138,8 @@ async fn start_tracing(settings: Option<TraceSettings>) -> AbortOnDropHandle<()>
 /// Builds the daemon's runtime: one thread, or two to four on machines with at least eight cores.
 ///
 /// A single thread can handle more calls than Vault can serve. It also avoids cross-thread wakeups,
-/// and sends all the responses of a batch in one write. With two threads, which wake each other for
-/// every call, a Decrypt in a development version took 254 µs of CPU time instead of 151 µs.
+/// and sends all the responses of a batch in one write. Two threads wake each other for every call,
+/// so a Decrypt needs about 70% more CPU time with them.
 fn build_daemon_runtime() -> std::io::Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     match cores / CORES_PER_THREAD {

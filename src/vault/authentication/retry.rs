@@ -29,8 +29,8 @@ use crate::telemetry::traces;
 use crate::vault::token::Token;
 use crate::vault::{Call, CallError, CallErrorKind, Response};
 
-/// The initial backoff after Vault has rejected a new token. We measured that a token reaches the
-/// standbys within 130 ms, or within 2.5 s if a standby has just restarted.
+/// The initial backoff after Vault has rejected a new token. A token reaches the standbys within
+/// 130 ms, or within 2.5 s if a standby has just restarted.
 const NEW_TOKEN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The maximum number of times that a call is retried while its token is new.

@@ -16,7 +16,7 @@ use crate::vault::endpoints::Endpoint;
 use crate::vault::{Fault, RequiredNode, Verb};
 
 /// The delay before a call retries the same endpoint. It is long enough for a standby to catch up
-/// with the active node. In our measurements, catching up took at most 126 ms.
+/// with the active node, which takes up to 130 ms.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(150);
 
 /// The retry delay after a redirect from an endpoint that may be a load balancer. It is just long
