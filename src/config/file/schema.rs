@@ -1,5 +1,8 @@
-//! The schema of the configuration file: its YAML keys, the types of their values, and their
-//! defaults.
+//! The schema of the configuration file: its YAML keys, the types of their values, their defaults
+//! and their descriptions.
+//!
+//! The doc comments in each `keys!` table become the rows of docs/reference/configuration.md, so
+//! their links are relative to that page.
 
 use figment::value::{Dict, Value};
 
@@ -9,6 +12,9 @@ pub(in crate::config) struct Key {
     pub(in crate::config) name: &'static str,
     pub(in crate::config) value_type: ValueType,
     pub(in crate::config) default: Option<&'static str>,
+    /// The lines of the key's doc comment.
+    #[cfg(test)]
+    pub(in crate::config) description: &'static [&'static str],
 }
 
 /// The kind of value that a key accepts.
@@ -31,13 +37,30 @@ pub(in crate::config) enum ValueType {
 
 use ValueType::{List, Mapping, MixedList, NamedMappings, Scalar, Secret};
 
-const fn key(name: &'static str, value_type: ValueType) -> Key {
-    Key { name, value_type, default: None }
+/// Declares the keys of a mapping, each as `"name": type` or as `"name": type => default`.
+///
+/// If a key is required, or if the `settings` module chooses its default, end its doc comment with
+/// the line `Default: TEXT`. A [`Mapping`] has no row in the documentation, and needs no comment.
+macro_rules! keys {
+    ($($(#[doc = $line:literal])* $name:literal: $value_type:expr $(=> $default:expr)?,)+) => {
+        &[$(Key {
+            name: $name,
+            value_type: $value_type,
+            default: optional!($($default)?),
+            #[cfg(test)]
+            description: &[$($line),*],
+        }),+]
+    };
 }
 
-/// Declares a single-valued key that has a default.
-const fn with_default(name: &'static str, default: &'static str) -> Key {
-    Key { name, value_type: Scalar, default: Some(default) }
+/// Wraps its argument in `Some`, or is `None` without one.
+macro_rules! optional {
+    () => {
+        None
+    };
+    ($value:expr) => {
+        Some($value)
+    };
 }
 
 /// The settings and mappings that cannot be changed by a reload.
@@ -45,123 +68,299 @@ pub(in crate::config) const REQUIRES_RESTART: &[&str] =
     &["socket", "admin", "log.format", "stateDir"];
 
 /// The top-level keys.
-pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = &[
-    key("keyNames", MixedList(KEK_KEYS)),
+pub(in crate::config) const TOP_LEVEL_KEYS: &[Key] = keys! {
+    /// The list of keys. Each item is a name, or a mapping with the following settings.
+    /// Default: Required
+    "keyNames": MixedList(KEK_KEYS),
+
     // In a file without `clusters`, the keys from `addr` to `auth` describe the only Vault cluster.
-    key("addr", List),
-    key("namespace", Scalar),
-    key("transitPath", Scalar),
-    key("vaultCACert", Scalar),
-    key("clientCert", Scalar),
-    key("clientKey", Scalar),
-    key("tlsServerName", Scalar),
-    key("allowPlaintext", Scalar),
-    key("token", Secret),
-    key("tokenFile", Scalar),
-    key("roleID", Secret),
-    key("roleIDFile", Scalar),
-    key("secretID", Secret),
-    key("secretIDFile", Scalar),
-    key("authPath", Scalar),
-    key("auth", Mapping(AUTH)),
-    key("clusters", NamedMappings(CLUSTER_KEYS)),
-    key("socket", Mapping(SOCKET)),
-    key(
-        "rotation",
-        Mapping(&[with_default("refresh", "60s"), with_default("activationDelay", "120s")]),
-    ),
-    key("write", Mapping(&[with_default("format", "named")])),
-    key("status", Mapping(&[with_default("grace", "120s")])),
-    key("outage", Mapping(OUTAGE)),
-    key("legacy", Mapping(&[key("key", Scalar)])),
-    key("admin", Mapping(ADMIN)),
-    key("log", Mapping(&[with_default("level", "info"), with_default("format", "text")])),
-    key(
-        "traces",
-        Mapping(&[key("endpoint", Scalar), key("protocol", Scalar), key("sampleRatio", Scalar)]),
-    ),
-    with_default("shutdownGrace", "10s"),
-    with_default("reloadTimeout", "15s"),
-    with_default("watchConfig", "false"),
-    key("knownKeys", List),
-    key("retired", List),
-    key("stateDir", Scalar),
-];
+
+    /// The address of every Vault node, or of the load balancer. One URL of the form
+    /// `https://host[:port][/path]`, or a list of them. Use the same order on every control plane
+    /// node.
+    /// Default: Required
+    "addr": List,
+    /// The [namespace](../get-started/prepare-vault.md#namespaces) of the auth method and the keys.
+    /// Vault Community ignores every `namespace` setting without an error.
+    /// Default: The root namespace
+    "namespace": Scalar,
+    /// The mount path of the Transit secrets engine. `vault.sh` and the package's file set it to
+    /// `kms`.
+    /// Default: `transit`
+    "transitPath": Scalar,
+    /// A PEM file with the CA certificates to trust, or with Vault's self-signed certificate.
+    /// Default: The built-in public CAs, not the system's trust store
+    "vaultCACert": Scalar,
+    /// A PEM file with the client certificate, followed by any intermediate certificates.
+    "clientCert": Scalar,
+    /// A PEM file with the private key for `clientCert`. Both can be the same file.
+    "clientKey": Scalar,
+    /// The name to expect in Vault's certificate.
+    /// Default: The host in `addr`
+    "tlsServerName": Scalar,
+    /// Allows `http://` for addresses other than loopback. Tokens and keys then cross the network
+    /// unencrypted.
+    /// Default: `false`
+    "allowPlaintext": Scalar,
+    /// Shorthand for `auth.token`.
+    "token": Secret,
+    /// Shorthand for `auth.tokenFile`.
+    "tokenFile": Scalar,
+    /// Shorthand for `auth.appRole.roleID`.
+    "roleID": Secret,
+    /// Shorthand for `auth.appRole.roleIDFile`.
+    "roleIDFile": Scalar,
+    /// Shorthand for `auth.appRole.secretID`.
+    "secretID": Secret,
+    /// Shorthand for `auth.appRole.secretIDFile`.
+    "secretIDFile": Scalar,
+    /// For the shorthands only. The daemon logs in at `<authPath>/approle` or `<authPath>/cert`, as
+    /// Oracle's plugin does.
+    /// Default: `auth`
+    "authPath": Scalar,
+    "auth": Mapping(AUTH),
+
+    /// A mapping from a name of your choice to the settings of a Vault cluster, such as
+    /// `clusters.<name>.addr`.
+    "clusters": NamedMappings(CLUSTER_KEYS),
+    "socket": Mapping(SOCKET),
+    "rotation": Mapping(ROTATION),
+    "write": Mapping(WRITE),
+    "status": Mapping(STATUS),
+    "outage": Mapping(OUTAGE),
+    "legacy": Mapping(LEGACY),
+    "admin": Mapping(ADMIN),
+    "log": Mapping(LOG),
+    "traces": Mapping(TRACES),
+    /// How long calls in flight may take after SIGTERM. From `1s` to `10m`. Keep it shorter than
+    /// the unit's `TimeoutStopSec`, which is 30 seconds.
+    "shutdownGrace": Scalar => "10s",
+    /// How long each stage of a reload waits for Vault. A reload has up to five, and `reload` and
+    /// `systemctl reload` wait for all of them. From `1s` to `10m`.
+    "reloadTimeout": Scalar => "15s",
+    /// Reloads the configuration automatically when the content of the file changes.
+    "watchConfig": Scalar => "false",
+    /// Entries that [identify the keys](#known-keys) in `keyNames`.
+    "knownKeys": List,
+    /// The names of keys, or the key IDs of lost versions, that no object and no backup needs. A
+    /// reload removes a key from `keyNames` only if it is listed here. Listing a key ID stops the
+    /// daemon from reporting that version as lost, and **allows it to discard that version's local
+    /// key**, which may be the last copy.
+    "retired": List,
+    /// The directory for `state.json`. Only the daemon's user should be able to write to it.
+    /// Default: systemd's `StateDirectory=`, or `/var/lib/vault-kms-proxy`
+    "stateDir": Scalar,
+};
 
 /// The YAML keys of an item in `keyNames`, which describes one KEK.
-const KEK_KEYS: &[Key] = &[
-    key("name", Scalar),
-    key("transitKey", Scalar),
-    key("mount", Scalar),
-    key("transitPath", Scalar),
-    key("namespace", Scalar),
-    key("cluster", Scalar),
-    key("epoch", Scalar),
-    key("activeVersion", Scalar),
-];
+const KEK_KEYS: &[Key] = keys! {
+    /// The name that the daemon writes into every ciphertext. Do not change it, because existing
+    /// ciphertexts refer to it.
+    /// Default: Required
+    "name": Scalar,
+    /// The name of the Transit key in Vault.
+    /// Default: The value of `name`
+    "transitKey": Scalar,
+    /// The mount path of the Transit secrets engine.
+    /// Default: The Vault cluster's `transitPath`
+    "mount": Scalar,
+    /// An alias for `mount`.
+    "transitPath": Scalar,
+    /// The [namespace](../get-started/prepare-vault.md#namespaces) of the Transit secrets engine.
+    /// Default: The Vault cluster's `namespace`
+    "namespace": Scalar,
+    /// The entry in `clusters` that holds the key. Required if there is more than one entry.
+    /// Default: The only Vault cluster
+    "cluster": Scalar,
+    /// An arbitrary label. Changing it acknowledges that the Transit key was replaced, and that
+    /// **everything encrypted with the old key is [lost](../incidents/lost-key.md)**.
+    "epoch": Scalar,
+    /// Pins the key version that encrypts. Use it only in an emergency, because the daemon then
+    /// ignores rotations.
+    /// Default: The newest version that is older than `rotation.activationDelay`
+    "activeVersion": Scalar,
+};
 
-/// The keys of an entry in `clusters`.
-pub(in crate::config) const CLUSTER_KEYS: &[Key] = &[
-    key("addr", List),
-    key("namespace", Scalar),
-    key("transitPath", Scalar),
-    key("vaultCACert", Scalar),
-    key("clientCert", Scalar),
-    key("clientKey", Scalar),
-    key("tlsServerName", Scalar),
-    key("allowPlaintext", Scalar),
-    key("auth", Mapping(AUTH)),
-];
+/// The keys of an entry in `clusters`. The top-level keys with the same names describe them.
+pub(in crate::config) const CLUSTER_KEYS: &[Key] = keys! {
+    "addr": List,
+    "namespace": Scalar,
+    "transitPath": Scalar,
+    "vaultCACert": Scalar,
+    "clientCert": Scalar,
+    "clientKey": Scalar,
+    "tlsServerName": Scalar,
+    "allowPlaintext": Scalar,
+    "auth": Mapping(AUTH),
+};
 
-const AUTH: &[Key] = &[
-    key("namespace", Scalar),
-    key("token", Secret),
-    key("tokenFile", Scalar),
-    key("appRole", Mapping(APP_ROLE)),
-    key("kubernetes", Mapping(JWT_AUTH)),
-    key("jwt", Mapping(JWT_AUTH)),
-    key("cert", Mapping(&[key("role", Scalar), key("mount", Scalar)])),
-    key("userpass", Mapping(USERPASS)),
-];
+const AUTH: &[Key] = keys! {
+    /// The namespace of the auth method. `root` selects the root namespace.
+    /// Default: The Vault cluster's `namespace`
+    "namespace": Scalar,
+    /// The token itself. Causes a warning.
+    "token": Secret,
+    /// A file that contains a token, which another program such as Vault Agent keeps valid.
+    "tokenFile": Scalar,
+    "appRole": Mapping(APP_ROLE),
+    "kubernetes": Mapping(KUBERNETES),
+    "jwt": Mapping(JWT),
+    "cert": Mapping(CERT),
+    "userpass": Mapping(USERPASS),
+};
 
-const APP_ROLE: &[Key] = &[
-    key("roleID", Secret),
-    key("roleIDFile", Scalar),
-    key("secretID", Secret),
-    key("secretIDFile", Scalar),
-    key("mount", Scalar),
-];
+const APP_ROLE: &[Key] = keys! {
+    /// The role ID.
+    /// Default: Required, unless `roleIDFile` is set
+    "roleID": Secret,
+    /// A file that contains the role ID.
+    "roleIDFile": Scalar,
+    /// The secret ID itself. Causes a warning.
+    "secretID": Secret,
+    /// A file that contains the secret ID. Not needed for a role with `bind_secret_id=false`.
+    "secretIDFile": Scalar,
+    /// The mount path under `auth/`.
+    /// Default: `approle`
+    "mount": Scalar,
+};
 
-/// The keys of the `kubernetes` and `jwt` auth methods.
-const JWT_AUTH: &[Key] = &[key("role", Scalar), key("tokenFile", Scalar), key("mount", Scalar)];
+const KUBERNETES: &[Key] = keys! {
+    /// The Kubernetes auth role.
+    /// Default: Required
+    "role": Scalar,
+    /// A file that contains the service account token.
+    /// Default: `/var/run/secrets/kubernetes.io/serviceaccount/token`
+    "tokenFile": Scalar,
+    /// The mount path under `auth/`.
+    /// Default: `kubernetes`
+    "mount": Scalar,
+};
 
-const USERPASS: &[Key] = &[
-    key("username", Scalar),
-    key("password", Secret),
-    key("passwordFile", Scalar),
-    key("mount", Scalar),
-];
+const JWT: &[Key] = keys! {
+    /// The JWT role.
+    /// Default: The mount's `default_role`
+    "role": Scalar,
+    /// A file that contains a JSON Web Token (JWT), such as a SPIFFE JWT-SVID. Its issuer must keep
+    /// the file up to date.
+    /// Default: Required
+    "tokenFile": Scalar,
+    /// The mount path under `auth/`.
+    /// Default: `jwt`
+    "mount": Scalar,
+};
 
-const SOCKET: &[Key] = &[
-    with_default("path", "/run/vault-kms-proxy/kms.sock"),
-    with_default("mode", "0600"),
-    key("owner", Scalar),
-    key("group", Scalar),
-    with_default("sharedDirectory", "false"),
-];
+const CERT: &[Key] = keys! {
+    /// The certificate role.
+    /// Default: Any role that matches
+    "role": Scalar,
+    /// The mount path under `auth/`.
+    /// Default: `cert`
+    "mount": Scalar,
+};
 
-const OUTAGE: &[Key] = &[
-    with_default("enabled", "false"),
-    with_default("maxAge", "12h"),
-    with_default("testInterval", "60s"),
-    with_default("stateKeyFile", "/run/vault-kms-proxy-state-key/key"),
-];
+const USERPASS: &[Key] = keys! {
+    /// The username.
+    /// Default: Required
+    "username": Scalar,
+    /// The password itself. Causes a warning.
+    "password": Secret,
+    /// A file that contains the password.
+    /// Default: Required, unless `password` is set
+    "passwordFile": Scalar,
+    /// The mount path under `auth/`.
+    /// Default: `userpass`
+    "mount": Scalar,
+};
+
+const SOCKET: &[Key] = keys! {
+    /// An absolute path of at most 107 bytes, with an optional `unix://` prefix.
+    "path": Scalar => "/run/vault-kms-proxy/kms.sock",
+    /// The file mode, in octal. Use `0660` to let a group connect.
+    "mode": Scalar => "0600",
+    /// The owner, as a name or a number.
+    /// Default: The daemon's user
+    "owner": Scalar,
+    /// The group, as a name or a number.
+    /// Default: The daemon's group
+    "group": Scalar,
+    /// Allows the socket to be in a world-writable directory, such as an `emptyDir` volume. Any
+    /// user of that directory can replace the socket, so mount it only into containers that you
+    /// trust.
+    "sharedDirectory": Scalar => "false",
+};
+
+const ROTATION: &[Key] = keys! {
+    /// How often the daemon reads the list of versions of each key. From `1s` to `1h`.
+    "refresh": Scalar => "60s",
+    /// How old a new version must be, by Vault's clock, before it encrypts. From `1s` to `30d`.
+    "activationDelay": Scalar => "120s",
+};
+
+const WRITE: &[Key] = keys! {
+    /// The format of new ciphertexts. `named` writes `<name>:vN:…`. `vault` writes `vault:vN:…`,
+    /// which other Vault plugins can read. `vault` cannot be combined with outage protection.
+    "format": Scalar => "named",
+};
+
+const STATUS: &[Key] = keys! {
+    /// How long the daemon keeps reporting `ok` in the KMS v2 Status call after the last successful
+    /// use of the key, while Vault is unavailable and no local key can encrypt. From `1s` to `1h`.
+    "grace": Scalar => "120s",
+};
+
+const OUTAGE: &[Key] = keys! {
+    /// Turns outage protection on. **The package's file, `vault.sh` and the Terraform module set it
+    /// to `true`.**
+    "enabled": Scalar => "false",
+    /// How long a local key stays usable after Vault last verified it. At least twice
+    /// `outage.testInterval`, and at most `7d`.
+    "maxAge": Scalar => "12h",
+    /// How often the daemon asks Vault to verify each local key. From `1s` to `1h`.
+    "testInterval": Scalar => "60s",
+    /// A file with the [state key](../concepts/vault-outages.md#survive-a-reboot). A file of your
+    /// own must contain 32 random bytes and survive a reboot.
+    "stateKeyFile": Scalar => "/run/vault-kms-proxy-state-key/key",
+};
+
+const LEGACY: &[Key] = keys! {
+    /// The key to try first for a ciphertext that does not name its key, such as `vault:vN:…`. The
+    /// daemon then tries the other keys in order.
+    /// Default: The first key in `keyNames`
+    "key": Scalar,
+};
 
 /// The default of `admin.listen`.
 pub(crate) const DEFAULT_ADMIN_LISTEN: &str = "127.0.0.1:9480";
 
-const ADMIN: &[Key] =
-    &[Key { name: "listen", value_type: List, default: Some(DEFAULT_ADMIN_LISTEN) }];
+const ADMIN: &[Key] = keys! {
+    /// Where the daemon serves its
+    /// [metrics and health endpoints](../operate/monitoring.md#health-endpoints), without
+    /// authentication: an IP address and port, a list of them, or `off`. `status` and `check`
+    /// connect over loopback.
+    "listen": List => DEFAULT_ADMIN_LISTEN,
+};
+
+const LOG: &[Key] = keys! {
+    /// `error`, `warn`, `info`, `debug` or `trace`. You can also set a level for each module, as in
+    /// `info,vault_kms_proxy::vault=debug`.
+    "level": Scalar => "info",
+    /// `text` or `json`. The daemon writes its log to standard error.
+    "format": Scalar => "text",
+};
+
+const TRACES: &[Key] = keys! {
+    /// The URL of an OTLP receiver, such as `http://127.0.0.1:4317`, or `off`.
+    /// Default: No traces
+    "endpoint": Scalar,
+    /// `grpc` or `http/protobuf`. For HTTP, the daemon appends `/v1/traces` to the endpoint, unless
+    /// it already ends with that path.
+    /// Default: `grpc`
+    "protocol": Scalar,
+    /// The fraction of calls and of background work to trace, from 0 to 1. A call that carries a
+    /// trace context follows the caller's decision instead.
+    /// Default: `1.0`
+    "sampleRatio": Scalar,
+};
 
 /// The keys for which an empty value is an error. For most others, it is the same as omitting the key.
 /// A template's unset variable must not change which key encrypts or which CA is trusted, weaken a

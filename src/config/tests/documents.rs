@@ -1,9 +1,9 @@
-//! Checks that the example files are valid and that docs/reference/configuration.md is complete.
-
-use std::collections::BTreeMap;
+//! Checks that the example files are valid, and generates the tables of settings in
+//! docs/reference/configuration.md.
 
 use super::*;
-use crate::config::file::schema::{Key, TOP_LEVEL_KEYS, ValueType};
+use crate::config::file::schema::{CLUSTER_KEYS, Key, TOP_LEVEL_KEYS, ValueType};
+use crate::generated_page;
 
 const STARTER_CONFIG: &str = include_str!("../../../config/vault-plugin.yaml");
 const REFERENCE_CONFIG: &str = include_str!("../../../config/reference.yaml");
@@ -17,38 +17,59 @@ fn example_case(text: &str) -> Case {
     Case::yaml(&text.replace("5a3d7a2c", "00000000"))
 }
 
-/// Returns all configuration keys, indexed by their paths as spelled in the documentation.
-fn all_keys(keys: &'static [Key], prefix: &str) -> BTreeMap<String, &'static Key> {
-    let mut found = BTreeMap::new();
+/// Returns `keys` and the keys nested in them, each with its path as spelled in the documentation.
+/// The keys of an entry in `clusters` are omitted, because they repeat top-level keys.
+fn all_keys(keys: &'static [Key], prefix: &str) -> Vec<(String, &'static Key)> {
+    let mut found = Vec::new();
     for key in keys {
         let path = format!("{prefix}{}", key.name);
-        found.extend(match key.value_type {
+        let nested = match key.value_type {
             ValueType::Mapping(keys) => all_keys(keys, &format!("{path}.")),
-            ValueType::NamedMappings(keys) => all_keys(keys, &format!("{path}.<name>.")),
             ValueType::MixedList(keys) => all_keys(keys, &format!("{path}[].")),
-            ValueType::Scalar | ValueType::Secret | ValueType::List => BTreeMap::new(),
-        });
-        found.insert(path, key);
+            _ => Vec::new(),
+        };
+        found.push((path, key));
+        found.extend(nested);
     }
     found
 }
 
-/// Returns the table rows in docs/reference/configuration.md, indexed by the settings that they
-/// describe. The settings are named in the columns before `Description`.
-fn documented_rows() -> BTreeMap<&'static str, &'static str> {
-    let mut rows = BTreeMap::new();
-    let mut columns = 0;
-    for row in DOCUMENTATION.lines() {
-        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        columns = match cells.iter().position(|cell| *cell == "Description") {
-            Some(header) => header,
-            None if row.starts_with('|') => columns,
-            None => 0,
-        };
-        let names = cells.iter().take(columns).filter_map(|cell| cell.strip_prefix('`'));
-        rows.extend(names.filter_map(|name| Some((name.strip_suffix('`')?, row))));
+/// Returns the keys that need a row in the documentation.
+fn documented_keys() -> Vec<(String, &'static Key)> {
+    let mut keys = all_keys(TOP_LEVEL_KEYS, "");
+    keys.retain(|(_, key)| !matches!(key.value_type, ValueType::Mapping(_)));
+    keys
+}
+
+/// Generates a table of the settings that are at or below `paths`, which are separated by spaces.
+fn settings_table(paths: &str) -> String {
+    let mut table = "| Setting | Description | Default |\n|---|---|---|\n".to_owned();
+    for parent in paths.split(' ') {
+        let mut keys = documented_keys();
+        keys.retain(|(path, _)| {
+            let rest = path.strip_prefix(parent);
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+        });
+        assert!(!keys.is_empty(), "the schema has no setting `{parent}`");
+        for (path, key) in keys {
+            table.push_str(&settings_row(&path, key));
+        }
     }
-    rows
+    table
+}
+
+fn settings_row(path: &str, key: &Key) -> String {
+    // Each line of a doc comment begins with a space.
+    let joined = key.description.concat();
+    let comment = joined.trim();
+    let (description, described_default) =
+        comment.split_once(" Default: ").unwrap_or((comment, ""));
+    assert!(!description.is_empty(), "`{path}` has no doc comment in the schema");
+    let default = match key.default {
+        Some(value) => format!("`{value}`"),
+        None => described_default.to_owned(),
+    };
+    format!("| `{path}` | {description} | {default} |\n")
 }
 
 #[test]
@@ -85,23 +106,29 @@ fn the_multi_cluster_config_is_valid() {
 }
 
 #[test]
-fn the_reference_config_and_the_docs_show_the_defaults() {
-    let rows = documented_rows();
+fn the_reference_config_shows_the_defaults() {
     let example = example_case(REFERENCE_CONFIG).accepted().redacted;
     for (path, key) in all_keys(TOP_LEVEL_KEYS, "") {
         let Some(default) = key.default else { continue };
         assert_eq!(example.values[&path], default, "{path} in the example");
-        assert!(rows[&*path].contains(&format!("| `{default}` |")), "{path}: {}", rows[&*path]);
     }
 }
 
 #[test]
-fn the_docs_list_exactly_the_keys_in_the_schema() {
-    // The documentation describes the `auth` mapping only once, so skip its copy in `clusters`.
-    let is_repeated = |path: &String| path.starts_with("clusters.<name>.auth.");
-    let existing: Vec<String> =
-        all_keys(TOP_LEVEL_KEYS, "").into_keys().filter(|path| !is_repeated(path)).collect();
-    assert_eq!(documented_rows().into_keys().collect::<Vec<_>>(), existing);
+fn docs_configuration_md_is_up_to_date() {
+    generated_page::assert_tables_up_to_date("docs/reference/configuration.md", settings_table);
+}
+
+#[test]
+fn each_setting_is_in_one_table() {
+    for (path, _) in documented_keys() {
+        let rows = DOCUMENTATION.matches(&format!("\n| `{path}` |")).count();
+        assert_eq!(rows, 1, "exactly one BEGIN GENERATED comment must cover `{path}`");
+    }
+    for key in CLUSTER_KEYS {
+        let is_top_level = TOP_LEVEL_KEYS.iter().any(|top_level| top_level.name == key.name);
+        assert!(is_top_level, "no table describes `clusters.<name>.{}`", key.name);
+    }
 }
 
 #[test]

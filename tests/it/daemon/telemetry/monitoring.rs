@@ -164,18 +164,6 @@ fn each_runbook_section_warns_against_a_restart() -> lab::Result {
 }
 
 #[test]
-fn the_monitoring_page_lists_each_alert_with_its_severity() -> lab::Result {
-    for rule in alert_rules()? {
-        let name = rule["alert"].as_str().context("a rule has no name")?;
-        let severity = rule["labels"]["severity"].as_str().context("a rule has no severity")?;
-        let anchor = name.to_lowercase();
-        let row = format!("| [{name}](../incidents/runbook.md#{anchor}) | {severity} |");
-        assert!(MONITORING_PAGE.contains(&row), "docs/operate/monitoring.md lacks {row}");
-    }
-    Ok(())
-}
-
-#[test]
 fn the_documented_prometheus_rule_has_every_alert_with_an_absolute_url() -> lab::Result {
     let directory = tempfile::tempdir()?;
     std::os::unix::fs::symlink(repository().join("config"), directory.path().join("config"))?;
