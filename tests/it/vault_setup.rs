@@ -8,6 +8,7 @@
 mod allow_key;
 mod connection;
 mod credentials;
+mod export_key;
 mod known_keys;
 mod module;
 mod script;

@@ -253,40 +253,13 @@ async fn a_backup_is_restored_on_new_machines_and_in_place() -> lab::Result {
     lab::with_machines(async || Box::pin(restore_on_new_machines()).await).await
 }
 
-/// Exports `prod-1` from `vault.snap` to `prod-1.backup`. The script also does what the page asks
-/// of the operator: it waits for `vault status`, and enters the unseal key.
+/// Exports `prod-1` from `vault.snap` to `prod-1.backup`.
 async fn export_key(site: &Site) -> lab::Result {
-    let step = |phrase| block(LOST_KEY, "### 1. Export the key from a temporary Vault", phrase);
-    let unseal_key = site.vault.unseal_key();
-    let script = [
-        r#"wait_for_status() {
-            for _ in {1..120}; do (vault status 2>/dev/null || true) | grep -E "$1" && return; sleep 1; done
-            cat temporary-vault/log >&2
-            return 1
-        }"#,
-        &step("ip link")?,
-        "wait_for_status '^Initialized +false'",
-        &step("vault operator init")?,
-        "wait_for_status '^HA Mode +active'",
-        &step("vault operator raft")?,
-        "wait_for_status '^Sealed +true'",
-        &step("kill")?,
-        "wait_for_status '^Sealed +true'",
-        &format!("{} {unseal_key}", step("vault operator unseal")?.trim_end()),
-        "wait_for_status '^HA Mode +active'",
-        &step("otp=")?,
-        &format!("{{ {}\n}} <<<{unseal_key}", step("read")?),
-        &step("export VAULT_TOKEN")?,
-        &step("vault read")?,
-        &step("vault write")?,
-        &step("exit")?,
-    ];
-    site.write("export.sh", &script.join("\n"))?;
-    // The script stops the server by its process ID, so `vault` must not be a shell function.
-    let add_to_path = r#"mkdir bin; ln -s "$VAULT" bin/vault; PATH=$PWD/bin:$PATH"#;
-    let shell = step("unshare")?.trim_end().to_owned();
-    site.administer(&format!("{add_to_path}\n{shell} -euo pipefail export.sh")).await?;
-    site.administer(&step("rm")?).await.map(drop)
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/config/export-key.sh");
+    let command =
+        block(LOST_KEY, "### 1. Export the key from a temporary Vault", "./export-key.sh")?;
+    site.write("unseal-keys", &site.vault.unseal_key())?;
+    site.administer(&format!("ln -s '{script}' .\nexec <unseal-keys\n{command}")).await.map(drop)
 }
 
 /// Replaces each entry in `knownKeys` of an example with that of the Transit key behind its name.

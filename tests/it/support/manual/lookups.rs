@@ -119,9 +119,10 @@ pub(crate) static LOOKUPS: &[Lookup] = &[
     (KUBESPRAY, "## Restore lost flags", &["vault-kms-proxy"]),
     (LOST_KEY, "## Find the cause", &["vault-kms-proxy reload"]),
     (LOST_KEY, "## The Transit key was deleted or replaced", &["./vault.sh"]),
+    (LOST_KEY, "### 1. Export the key from a temporary Vault", &["./export-key.sh"]),
     (
         LOST_KEY,
-        "### 1. Export the key from a temporary Vault",
+        "### Export the key manually",
         &[
             "exit",
             "export VAULT_TOKEN",
