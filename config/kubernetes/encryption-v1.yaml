@@ -1,5 +1,6 @@
 # KMS v1, for Kubernetes 1.28 and older. If the cluster has several control plane nodes, first
-# follow docs/get-started/kubeadm.md. Since 1.29, KMS v1 needs kube-apiserver's --feature-gates=KMSv1=true.
+# follow "Earlier versions of Kubernetes" in docs/reference/compatibility.md.
+# Since 1.29, KMS v1 needs kube-apiserver's --feature-gates=KMSv1=true.
 # For 1.12 and older, use `apiVersion: v1` and `kind: EncryptionConfig`, and leave out the
 # provider's apiVersion.
 apiVersion: apiserver.config.k8s.io/v1

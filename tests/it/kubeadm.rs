@@ -7,7 +7,7 @@
 use lab::Machine;
 
 use crate::support::block;
-use crate::support::manual::{NODES, QUICKSTART, UNINSTALL};
+use crate::support::manual::{NODES, QUICKSTART, README, UNINSTALL};
 
 mod documentation;
 mod failed_restart;
@@ -33,17 +33,16 @@ const SECRET: &str = "kubectl create secret generic before --from-literal=passwo
 /// [`documentation`] takes from the full page.
 #[test]
 fn the_readme_has_the_commands_of_the_quickstart() -> lab::Result {
-    let readme = crate::support::manual::README;
     let steps = [
-        ("## 1. Prepare Vault", "./vault.sh"),
-        ("## 2. Install the daemon", "apt install"),
-        ("## 4. Enable encryption", "vault-kms-proxy enable --apply"),
-        ("## 5. Verify", "kubectl create"),
-        ("## 5. Verify", "k8s:enc:"),
+        block(QUICKSTART, "## 1. Prepare Vault", "./vault.sh")?,
+        block(QUICKSTART, "## 2. Install the daemon", "apt install")?,
+        block(QUICKSTART, "## 4. Enable encryption", "vault-kms-proxy enable --apply")?,
     ];
-    for (heading, phrase) in steps {
-        assert_eq!(block(readme, "## Quickstart", phrase)?, block(QUICKSTART, heading, phrase)?);
-    }
+    let commands = |text: &str| -> Vec<String> {
+        let without_comments = text.lines().filter_map(|line| line.split('#').next());
+        without_comments.map(str::trim).filter(|line| !line.is_empty()).map(String::from).collect()
+    };
+    assert_eq!(commands(&block(README, "## Install", "# As")?), commands(&steps.join("\n")));
     Ok(())
 }
 

@@ -204,17 +204,7 @@ pub(crate) static LOOKUPS: &[Lookup] = &[
         "## 5. Verify",
         &["k8s:enc:", "kubectl create", "kubectl delete", "vault-kms-proxy scan"],
     ),
-    (
-        README,
-        "## Quickstart",
-        &[
-            "./vault.sh",
-            "apt install",
-            "k8s:enc:",
-            "kubectl create",
-            "vault-kms-proxy enable --apply",
-        ],
-    ),
+    (README, "## Install", &["# As"]),
     (
         RESTORE,
         "## Restore etcd in place",
