@@ -18,8 +18,6 @@ pub(super) const ENCRYPTION_READ: &str =
 pub(super) const ENCRYPTION_WRITE: &str =
     include_str!("../../../config/kubernetes/encryption-2-write.yaml");
 
-/// The page about what all platforms have in common.
-
 /// Returns the content of a file in `config/examples`.
 pub(super) fn example(path: &str) -> lab::Result<String> {
     let path = format!("{}/config/examples/{path}", env!("CARGO_MANIFEST_DIR"));
