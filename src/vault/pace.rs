@@ -42,6 +42,10 @@ const EXTENSION_THRESHOLD: Duration = Duration::from_millis(1_250);
 /// A step that takes less than this is not worth mentioning.
 pub(super) const NOTICEABLE_DELAY: Duration = Duration::from_millis(500);
 
+/// A request or a connection that is abandoned sooner than this is not late. Usually, a hedge has
+/// overtaken it.
+pub(super) const MIN_LATENESS: Duration = Duration::from_secs(1);
+
 /// How many requests in a row an extended timeout allows for. The longest step has three: it
 /// encrypts a local key, decrypts it again, and confirms that the active node has responded.
 const REQUESTS_PER_STEP: u32 = 4;

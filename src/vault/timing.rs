@@ -6,18 +6,14 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
-use super::pace::{BACKGROUND_BUDGET, LateRequest, Pace, Step};
+use super::pace::{BACKGROUND_BUDGET, LateRequest, MIN_LATENESS, Pace, Step};
 use super::{Call, Fault, RequiredNode, Response, Verb, health_check};
 use crate::clock::Deadline;
-
-/// A request that is abandoned sooner than this is not late. Usually, a hedge has overtaken it.
-const MIN_LATENESS: Duration = Duration::from_secs(1);
 
 type Exchange = BoxFuture<'static, Result<Response, Fault>>;
 

@@ -33,7 +33,7 @@ use tower::{BoxError, ServiceExt as _};
 use crate::config::values::port;
 use crate::error_chain::{causes, find_cause};
 use crate::tls::TlsSnapshot;
-use crate::vault::pace::{BACKGROUND_BUDGET, NOTICEABLE_DELAY, Pace, Step};
+use crate::vault::pace::{BACKGROUND_BUDGET, MIN_LATENESS, NOTICEABLE_DELAY, Pace, Step};
 
 /// The usual timeout for establishing a TCP connection, including any tunnel through an HTTP proxy.
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,6 +78,31 @@ struct Spare {
     opened_at: Instant,
 }
 
+/// A connection that a request waits for. If it is late when that wait ends for any reason, it moves
+/// to the background.
+struct Opening {
+    /// `None` once the connection has succeeded or failed.
+    connecting: Option<Connecting>,
+    connector: Arc<Connector>,
+    uri: Uri,
+    tls: Arc<TlsSnapshot>,
+    started_at: Instant,
+}
+
+// === impl Opening ===
+
+impl Drop for Opening {
+    fn drop(&mut self) {
+        if let Some(connecting) = self.connecting.take()
+            && self.started_at.elapsed() >= MIN_LATENESS
+        {
+            let connector = Arc::clone(&self.connector);
+            let finish = connector.finish_late(connecting, self.uri.clone(), Arc::clone(&self.tls));
+            self.connector.pace.finish_late(Step::Connection, finish);
+        }
+    }
+}
+
 // === impl Connector ===
 
 impl Connector {
@@ -96,15 +121,17 @@ impl Connector {
         }
 
         let has_tcp = Arc::new(AtomicBool::new(false));
-        let mut connecting = self.open(&uri, &tls, &has_tcp);
-        let error = tokio::select! {
+        let connecting = Some(self.open(&uri, &tls, &has_tcp));
+        let connector = Arc::clone(&self);
+        let mut opening = Opening { connecting, connector, uri, tls, started_at: Instant::now() };
+        let connecting = opening.connecting.as_mut().expect("it has just been set");
+        let result = tokio::select! {
             biased;
-            result = &mut connecting => return result,
-            error = self.wait_until_late(&has_tcp) => error,
+            result = connecting => result,
+            error = self.wait_until_late(&has_tcp) => return Err(error.into()),
         };
-        let finish = Arc::clone(&self).finish_late(connecting, uri, tls);
-        self.pace.finish_late(Step::Connection, finish);
-        Err(error.into())
+        opening.connecting = None;
+        result
     }
 
     /// Waits until a connection that starts now is late, and returns which step has timed out.

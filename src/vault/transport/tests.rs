@@ -594,6 +594,37 @@ async fn a_stalled_tls_handshake_times_out_before_the_request_deadline() {
     assert!(!fault.maybe_processed());
 }
 
+#[tokio::test]
+async fn a_slow_connection_is_finished_although_its_request_has_given_up() {
+    let ours = Authority::new("ours");
+    let directory = tempfile::tempdir().unwrap();
+    let ca_file = Some(ours.write(directory.path(), "ca.pem"));
+    let acceptor = acceptor(ours.issue("127.0.0.1", ValidityPeriod::Current), None);
+    let has_given_up = tokio_util::sync::CancellationToken::new();
+    let gate = has_given_up.clone();
+    let (port, _server) = server(move |_, stream| {
+        let acceptor = acceptor.clone();
+        let gate = gate.clone();
+        async move {
+            gate.cancelled().await;
+            let _held = acceptor.accept(stream).await;
+            std::future::pending().await
+        }
+    })
+    .await;
+    let url: Uri = format!("https://127.0.0.1:{port}").parse().unwrap();
+    let tls = LoadedTls::read(&TlsSettings { ca_file, ..TlsSettings::default() }).unwrap();
+    let pace = pace();
+    let name = EndpointName::from_url(&url);
+    let http = HttpTransport::new(name, url, None, None, tls, Arc::clone(&pace));
+
+    let impatient = Call { deadline: Deadline::after(Duration::from_secs(2)), ..call() };
+    assert!(http.send(impatient).await.is_err());
+    has_given_up.cancel();
+    let finished = timeout(Duration::from_secs(10), pace.late_success.notified()).await;
+    assert!(finished.is_ok(), "the connection was dropped with its request");
+}
+
 /// A post-quantum ClientHello spans two packets. Some firewalls drop the second one, and others
 /// reset the connection.
 #[tokio::test]
