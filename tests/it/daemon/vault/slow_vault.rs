@@ -86,6 +86,8 @@ async fn a_start_and_a_check_succeed_with_slow_handshakes() -> lab::Result {
     let node = StoppedNode::new().await?;
     node.proxy.slow_down(Duration::from_millis(3_500), Duration::ZERO);
     let daemon = node.boot().await?;
+    // Calls fail until the local key is derived, and `check` would rightly report that.
+    daemon.wait_readyz("ready, with the local keys of v1", WAIT_TIMEOUT).await?;
     wait_until_calls_work(&daemon, WAIT_TIMEOUT).await?;
     let warning = "is slow: a new connection takes 3.";
     daemon.wait_readyz(warning, WAIT_TIMEOUT).await?;
